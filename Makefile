@@ -42,7 +42,7 @@ PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
 	touch $@
 
 matrix: .venv .venv/matrix .venv-mpi/installed ## Run every cell of the runtime matrix, docs/where_it_runs.md, slow ones too (ARGS="-k elastic": some of them)
-	MPI_BIN=$(CURDIR)/.venv-mpi/bin $(BIN)/python -m pytest tests/matrix tests/test_losses.py -m "matrix or not matrix" $(ARGS)
+	MPI_BIN=$(CURDIR)/.venv-mpi/bin $(BIN)/python -m pytest tests/matrix tests/nn/test_losses.py -m "matrix or not matrix" $(ARGS)
 
 faults: .venv ## Play every fault that is looked after, and print what came of it (ARGS=SIGKILL: some of them)
 	$(BIN)/python -m tests.faults $(ARGS)

@@ -20,7 +20,6 @@ from torch.distributed import (  # type: ignore[attr-defined]  # documented, but
     TCPStore,
 )
 
-from collectives.common import TimeIsUpError, bounded, check_timeout
 from collectives.engine.communicator import known_cause, leave_all, release
 from collectives.engine.handshake import greet
 from collectives.errors import ArgumentError, CollectivesError, ContextError, PeerLost
@@ -34,6 +33,8 @@ from collectives.runtime.bind import (
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from collectives.transport.process_group import meet_at_end, store_of
+from collectives.utils.settings import check_timeout
+from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -234,8 +235,8 @@ class RawDDPAdapter:
                 " out, or install a torch that has it"
             )
         try:
-            bounded(start, self._timeout + 2)  # a call that knows more says so itself
-        except TimeIsUpError:
+            call_with_timeout(start, self._timeout + 2)  # a call that knows more says so itself
+        except CallTimeoutError:
             host, port = address_of(launch, os.environ)
             raise ContextError(
                 f"RawDDPAdapter: expected all ranks to connect at {host}:{port} within"

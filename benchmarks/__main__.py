@@ -86,7 +86,7 @@ def draw_speed(samples: Samples, file: Path) -> None:
     ax.set_yscale("log")
     ax.set_xticks(SIZES[::2], list(map(in_bytes, SIZES[::2])))
     ax.set_yticks([1e-5, 1e-4, 1e-3, 1e-2, 1e-1], ["10 µs", "100 µs", "1 ms", "10 ms", "100 ms"])
-    ax.set(xlabel="size of the tensor for each neighbour", ylabel="time of an exchange")
+    ax.set(xlabel="size of the tensor for each neighbor", ylabel="time of an exchange")
     ax.grid(alpha=0.3)
     ax.legend(frameon=False)
     figure.savefig(file, metadata={"Date": None})

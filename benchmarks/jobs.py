@@ -25,7 +25,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives.nn import SigLipLoss
 from collectives.tools.bench import in_words, race
-from tests.test_losses import OPEN_CLIP, open_clip_losses
+from tests.nn.test_losses import OPEN_CLIP, open_clip_losses
 
 USUAL, AGAIN = "usual code", "again (A/A)"
 SAME_HOST, OVER_GLOO = "ours, same host", "ours, over gloo"
@@ -112,7 +112,7 @@ def in_bytes(size: int) -> str:
 
 
 def jobs_of_two() -> Iterator[Job]:
-    """Yield what two ranks do, of which each is the left and the right neighbour of the other."""
+    """Yield what two ranks do, of which each is the left and the right neighbor of the other."""
     rank, peer = dist.get_rank(), 1 - dist.get_rank()
     yield from (exchange_job(rank, size) for size in SIZES)
     many = list(torch.full((100, 1024), float(rank)))
@@ -131,7 +131,7 @@ def jobs_of_two() -> Iterator[Job]:
 
 
 def exchange_job(rank: int, size: int) -> Job:
-    """A tensor of so many bytes to each neighbour; bare calls and MPI keep their buffers."""
+    """A tensor of so many bytes to each neighbor; bare calls and MPI keep their buffers."""
     peer, (a, b) = 1 - rank, torch.full((2, size // 4), float(rank))
     return Job(
         in_bytes(size),
@@ -142,7 +142,7 @@ def exchange_job(rank: int, size: int) -> Job:
 
 
 def neighbour_exchange_bidir(left: int, right: int, to_left: Tensor, to_right: Tensor) -> Pair:
-    """Exchange with both neighbours as the function of open_clip does that people copy."""
+    """Exchange with both neighbors as the function of open_clip does that people copy."""
     from_left, from_right = torch.zeros_like(to_right), torch.zeros_like(to_left)
     operations = [
         dist.P2POp(dist.isend, to_right, right),
@@ -156,7 +156,7 @@ def neighbour_exchange_bidir(left: int, right: int, to_left: Tensor, to_right: T
 
 
 def neighbour_exchange(source: int, destination: int, tensor: Tensor) -> Tensor:
-    """Send to one neighbour and receive from the other in the same way."""
+    """Send to one neighbor and receive from the other in the same way."""
     received = torch.zeros_like(tensor)
     send, receive = (dist.isend, tensor, destination), (dist.irecv, received, source)
     for work in dist.batch_isend_irecv([dist.P2POp(*send), dist.P2POp(*receive)]):

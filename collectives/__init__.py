@@ -1,4 +1,4 @@
-"""Neighbour exchange for PyTorch: ranks hand tensors to their neighbours, and gradients come back.
+"""Neighbor exchange for PyTorch: ranks hand tensors to their neighbors, and gradients come back.
 
 The library in seven levels; each imports only what stands below it::
 
@@ -7,7 +7,7 @@ The library in seven levels; each imports only what stands below it::
     operations                     what can I call? plain functions, one module a family
     autograd                       the one differentiable exchange, eager and compiled
     engine                         from a plan to messages that have arrived; who is stuck, and why
-    topology  transport  runtime   who is whose neighbour; how bytes move; which rank am I
+    topology  transport  runtime   who is whose neighbor; how bytes move; which rank am I
     errors  common                 what can go wrong; settings and small things
 
 The life of ``exchange.shift(x)``: ``operations/p2p.py`` makes a plan (who sends what to whom),

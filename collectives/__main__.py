@@ -16,7 +16,7 @@ from .tools.timeline import write_timeline
 def main() -> int:
     """Run the command line; return the exit status: 1 where something is wrong."""
     parser = argparse.ArgumentParser(
-        prog="python -m collectives", description="Neighbour exchange for PyTorch."
+        prog="python -m collectives", description="Neighbor exchange for PyTorch."
     )
     commands = parser.add_subparsers(dest="command", required=True)
     doctor = commands.add_parser(

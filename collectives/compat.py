@@ -78,10 +78,10 @@ def neighbour_exchange_bidir(
     tensor_to_right: Tensor,
     group: ProcessGroup | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Exchange with both neighbours; return ``(from_right, from_left)``, as open_clip does.
+    """Exchange with both neighbors; return ``(from_right, from_left)``, as open_clip does.
 
     No gradient flows: for that there is :func:`neighbour_exchange_bidir_with_grad`. ``from_right``
-    is expected like ``tensor_to_left``, ``from_left`` like ``tensor_to_right``. The neighbours need
+    is expected like ``tensor_to_left``, ``from_left`` like ``tensor_to_right``. The neighbors need
     not be those of a ring, but must agree: this rank is the ``right_rank`` of its ``left_rank``.
 
     Raises:

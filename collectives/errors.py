@@ -8,7 +8,7 @@
     ├── ArgumentError (ValueError)      a tree, a tensor or an option that cannot be exchanged
     └── ExchangeError (RuntimeError)    an exchange that was started and did not succeed
         ├── ExchangeMismatch            the ranks did not call the same exchange
-        ├── PeerLost                    a neighbour is gone
+        ├── PeerLost                    a neighbor is gone
         ├── ExchangeTimeout (TimeoutError)  nothing came within the deadline
         ├── DeadExchange                the backward of an exchange did not run on this rank
         ├── PendingDropped              a Pending was thrown away without wait()
@@ -46,7 +46,7 @@ class ExchangeMismatch(ExchangeError):  # noqa: N818 - named for what happened, 
 
 
 class PeerLost(ExchangeError):  # noqa: N818
-    """A neighbour closed its connection: its process ended or left the group."""
+    """A neighbor closed its connection: its process ended or left the group."""
 
 
 class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818

@@ -11,12 +11,6 @@ import torch
 
 from .autograd import compile as compiled
 from .autograd.join import join
-from .common import (
-    check_settings,
-    check_timeout,
-    constant_while_compiling,
-    outside_graphs,
-)
 from .engine.communicator import Communicator, communicator_of
 from .engine.messages import Identity, differentiable
 from .engine.prepared import PreparedCall, Statistics, Verify
@@ -24,6 +18,8 @@ from .errors import ArgumentError, CollectivesError, ContextError, ExchangeClose
 from .operations import collective, halo, neighborhood, p2p, ring
 from .topology import Mesh, Topology
 from .transport.process_group import transport_for
+from .utils.compiler import assume_constant_result, disable_compile
+from .utils.settings import check_settings, check_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,7 +35,7 @@ E = TypeVar("E", bound="Exchange")
 
 
 class Exchange:
-    """Exchanges tensors with neighbours, differentiably, in every runtime.
+    """Exchanges tensors with neighbors, differentiably, in every runtime.
 
     Every rank calls the same operations in the same order. Results are new tensors, never views of
     an input; on one rank they are copies. An Exchange may be made before any rank is known (in
@@ -211,7 +207,7 @@ class Exchange:
             raise ArgumentError(f"join: expected a floating-point tensor, got {loss!r}")
         return join(self.communicator, loss)
 
-    @outside_graphs
+    @disable_compile
     def mark_step(self, *numbers: int) -> None:
         """Tell where the training loop stands: ranks that are out of step no longer match.
 
@@ -286,7 +282,7 @@ class Exchange:
         self.communicator.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
-        """End this Exchange; the process group stays. Neighbours that wait for it get an error."""
+        """End this Exchange; the process group stays. Neighbors that wait for it get an error."""
         communicator, self._communicator = self._communicator, None
         closed, self._closed = self._closed, True
         if communicator is not None and not closed and communicator.usable():
@@ -330,7 +326,7 @@ class Exchange:
         return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
 
 
-@constant_while_compiling
+@assume_constant_result
 def _bind_while_compiling(handle: str) -> None:
     """Run ``bind`` instead of compiling it."""
     exchange = compiled.find(handle)

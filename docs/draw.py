@@ -57,7 +57,7 @@ def tensor(x: float, y: float, name: str, color: str) -> str:
 
 
 def draw_halo() -> None:
-    """Four ranks of a 2 x 2 mesh: each gets a border of its neighbours' values."""
+    """Four ranks of a 2 x 2 mesh: each gets a border of its neighbors' values."""
     colors = (BLUE, ORANGE, "#2b8a3e", "#7048a8")
     parts = [label(125, 28, "a tensor in four shards"), arrow("M226 187H302", GREY)]
     parts.append(label(455, 28, "each shard with its halo"))
@@ -118,7 +118,7 @@ def draw_exchange() -> None:
             tensor((left + right) / 2, y - 14, "b", BLUE),
             tensor((left + right) / 2, y + 14, "a", ORANGE),
         ]
-    # The ends of the row are neighbours too.
+    # The ends of the row are neighbors too.
     parts += [
         arrow("M620 92H670q14 0 14 14V204q0 14-14 14H30q-14 0-14-14V106q0-14 14-14H79", BLUE),
         arrow("M80 120H54q-12 0-12 12V174q0 12 12 12H646q12 0 12-12V132q0-12-12-12H621", ORANGE),

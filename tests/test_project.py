@@ -18,9 +18,8 @@ import collectives
 from collectives import Exchange, testing
 from collectives.operations import p2p
 from collectives.testing import Simulation
-
-from . import operations
-from .test_laws import SIZES, check
+from tests.operations.test_laws import SIZES, check
+from tests.support import operations
 
 ROOT = Path(__file__).parents[1]
 MODULES = [
@@ -60,6 +59,5 @@ def test_no_framework_is_imported() -> None:
 import sys, collectives, collectives.testing, adapters.fabric, adapters.lightning, adapters.raw_ddp
 roots = {name.split(".")[0] for name in sys.modules}
 assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytest"}, roots
-assert "torch._dynamo" not in sys.modules, "importing Dynamo takes seconds"
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

@@ -1,7 +1,7 @@
 """What people reported of exchanges on plain torch, Lightning and Fabric: each is right here.
 
 Each program stands for the reports in its docstring, and ``@gives`` says what rank r returns, by
-the ranks of its neighbours on a ring. Reports of halos, rings, graphs and launchers are tested
+the ranks of its neighbors on a ring. Reports of halos, rings, graphs and launchers are tested
 beside the operations that they are about.
 """
 
@@ -85,7 +85,7 @@ def gradient(x: Tensor) -> float:
 def each_side_gets_what_was_meant_for_it(exchange: Exchange) -> object:
     """pytorch/pytorch#2744, NVIDIA/nccl#389: on two ranks values and gradients were swapped.
 
-    pytorch/pytorch#106164, NVIDIA/physicsnemo#1400: one rank, its own neighbour, was an error.
+    pytorch/pytorch#106164, NVIDIA/physicsnemo#1400: one rank, its own neighbor, was an error.
     """
     to_left, to_right = (full(exchange.rank + x, 2, grad=True) for x in (0.1, 0.2))
     from_left, from_right = exchange.exchange(to_left=to_left, to_right=to_right)
@@ -170,7 +170,7 @@ def a_thousand_small_tensors_are_one_message(exchange: Exchange) -> object:
 
 @gives(lambda left, *_: left)
 def what_was_sent_may_be_written_to_afterwards(exchange: Exchange) -> object:
-    """pytorch/tutorials#3009, #3052: the neighbour got what was written after it was sent."""
+    """pytorch/tutorials#3009, #3052: the neighbor got what was written after it was sent."""
     mine = full(exchange.rank, 100_000)
     pending = exchange.start_shift(mine)
     mine.fill_(9)

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 from torch._C import _functorch
 
-from ..common import check_timeout
 from ..engine.messages import Spec, differentiable
 from ..engine.prepared import Options, prepare_call
 from ..errors import ArgumentError
+from ..utils.settings import check_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

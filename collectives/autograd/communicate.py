@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.autograd import forward_ad
 
-from ..common import transforms_active
 from ..engine.messages import differentiable
 from ..engine.prepared import Options
 from ..errors import ExchangeError
+from ..utils.torch_internals import forward_ad_active, transforms_active
 from . import compile as compiled
 from . import transforms
 from .arguments import fill_missing, make_call, none_for_integers, send_tangents
@@ -89,7 +88,7 @@ def start_communicate(
     call, options, tensors = make_call(
         communicator, exchange, plan, tensors, expected, fill, out, timeout
     )
-    if transforms_active() or forward_ad._current_level >= 0:
+    if transforms_active() or forward_ad_active():
         arrived = communicate(
             exchange, plan, tensors, expected, fill=fill, out=out, timeout=timeout
         )
@@ -111,7 +110,7 @@ def start_communicate(
 
 
 def _needs_autograd(call: PreparedCall) -> bool:
-    return call.differentiable and (call.grad or forward_ad._current_level >= 0)
+    return call.differentiable and (call.grad or forward_ad_active())
 
 
 class _Link:

@@ -18,11 +18,12 @@ import torch
 from torch import Tensor
 from torch.fx.node import has_side_effect
 
-from ..common import check_timeout, constant_while_compiling
 from ..engine.messages import Spec
 from ..engine.plan import Plan, Transfer
 from ..engine.prepared import Options, only_differentiable, phase_of_gradient, prepare_call
 from ..errors import ArgumentError, ContextError
+from ..utils.compiler import assume_constant_result
+from ..utils.settings import check_timeout
 from .arguments import check_fill, fill_missing, none_for_integers
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ class _Constants(NamedTuple):
     timeout: float | None
 
 
-@constant_while_compiling
+@assume_constant_result
 def _write(
     exchange: str,
     plan: tuple[str, tuple[_Plain, ...], tuple[_Plain, ...]],
@@ -234,7 +235,7 @@ _communicate = torch.library.custom_op(
 )
 _communicate.register_fake(_fake)
 _communicate.register_autograd(_backward, setup_context=_save)
-# Neighbours wait for it whether or not its results are used. At import: a graph that was compiled
+# Neighbors wait for it whether or not its results are used. At import: a graph that was compiled
 # before this would be found in inductor's cache without it.
 has_side_effect(torch.ops.collectives.communicate.default)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
-from ..common import transforms_active
+from ..utils.torch_internals import transforms_active
 from . import compile as compiled
 
 if TYPE_CHECKING:

@@ -19,10 +19,12 @@ from torch.autograd.graph import increment_version
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
 from torch.utils._python_dispatch import _disable_current_modes
 
-from ..common import LARGE, allocate, calling_line, inside_backward
 from ..errors import ArgumentError, ExchangeError, PendingDropped
 from ..transport import Message
 from ..transport.process_group import ProcessGroupTransport
+from ..utils.call_site import find_call_site
+from ..utils.memory import LARGE, allocate
+from ..utils.torch_internals import inside_backward
 from . import handshake
 from .flight_recorder import Entry, FlightRecorder, at_step
 from .messages import checksum
@@ -123,7 +125,7 @@ class Communicator:
         if not number:
             self.number = number = self.number + 1
         description = at_step(call.messages.description, self.marks + self.loop)
-        place = calling_line(sys._getframe(3))  # frames 0 to 2 are always our own functions
+        place = find_call_site(sys._getframe(3))  # frames 0 to 2 are always our own functions
         entry = self.recorder.start(
             Entry(number, description, call.messages.peers, place, exchange.owner)
         )
@@ -184,7 +186,7 @@ class Communicator:
             topology=call.exchange.identity.topology,
             verify=call.exchange.identity.verify,
             timeout=timeout or call.exchange.timeout,
-            place=str(calling_line()),
+            place=str(find_call_site()),
         )
         self._handshake_done = True
 

@@ -22,8 +22,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..common import calling_line, flight_record_folder
 from ..errors import ArgumentError
+from ..utils.call_site import find_call_site
+from ..utils.settings import flight_record_folder
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -188,7 +189,7 @@ class FlightRecorder:
             host=socket.gethostname(),
             pid=os.getpid(),
             written=time.time(),
-            place=str(calling_line(frame)) if frame is not None else "",
+            place=str(find_call_site(frame)) if frame is not None else "",
             complete=self.count <= len(entries),
             waiting=None if waiting is None else _at_clock(waiting, clock),
             entries=tuple(_at_clock(entry, clock) for entry in entries),

@@ -27,11 +27,11 @@ import torch
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not listed
 
 from .. import errors
-from ..common import TimeIsUpError, bounded
 from ..errors import CollectivesError, ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from ..runtime.launch import find_launch
 from ..transport import Message, same_host
 from ..transport.process_group import store_of
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from .flight_recorder import SAME_CALLS, TENSORS_DIFFER, Description, Entry, difference, in_words
 from .watchdog import Watchdog, connection_lost, describe
 
@@ -136,8 +136,8 @@ def meet(
 
     try:
         check()
-        bounded(come, timeout + _GRACE, check)
-    except TimeIsUpError as error:
+        call_with_timeout(come, timeout + _GRACE, check)
+    except CallTimeoutError as error:
         raise ExchangeTimeout(
             f"{place}: the rendezvous store did not answer within {timeout:g} s {watchdog.here}:"
             " the process that holds it is stopped or cannot be reached; start all ranks again"
@@ -173,8 +173,8 @@ def stay_away(groups: Sequence[ProcessGroup], reason: str) -> None:
             decline(store_of(group), group.rank(), f"rank {group.rank()} {reason}")
 
     if groups:
-        with suppress(TimeIsUpError, RuntimeError):  # without a store there is nobody to tell
-            bounded(tell, 1.0)
+        with suppress(CallTimeoutError, RuntimeError):  # without a store there is nobody to tell
+            call_with_timeout(tell, 1.0)
 
 
 def greet(

@@ -1,7 +1,7 @@
 """The order of exchanges in backward, which must be the same on every rank.
 
 Autograd runs the backward of an exchange only where the loss depends on its result. A rank whose
-loss does not (a causal skip, a detached term, an unused output) would leave its neighbours waiting.
+loss does not (a causal skip, a detached term, an unused output) would leave its neighbors waiting.
 So a tensor without elements, the token, goes into each exchange and comes out of it: exchange k + 1
 depends on exchange k, and ``join(loss)`` makes the loss depend on the last one, so on all of them.
 """
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ..common import inside_backward
 from ..errors import DeadExchange
+from ..utils.torch_internals import inside_backward
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from ..common import cached_unless_compiling
 from ..errors import ArgumentError, ExchangeMismatch
+from ..utils.compiler import cached_unless_compiling
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,7 +30,7 @@ class Transfer(NamedTuple):
         peer: The other rank; this rank itself: a local copy; None: nobody (what would be received
             is filled, what would be sent stays).
         channel: The same number on both ends; it tells apart what travels between the same two
-            ranks. On two ranks both neighbours are the same rank, and only the channel says that
+            ranks. On two ranks both neighbors are the same rank, and only the channel says that
             what I sent to my left arrives as its ``from_right``.
         leaf: Position of the tensor in the tree that it belongs to.
         tree: How that tree is built, in words; "" for a single tensor.
@@ -64,7 +64,7 @@ class Plan(NamedTuple):
 def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
     """One tensor moves ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
-    source, destination = mesh.neighbours(rank, index, offset)
+    source, destination = mesh.neighbors(rank, index, offset)
     operation = f"shift(offset={offset}, axis={mesh.axes[index]!r})"
     return Plan(operation, (Transfer(destination),), (Transfer(source),))
 
@@ -73,7 +73,7 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
 def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
     """One tensor goes to the left (channel 0) and one to the right (channel 1)."""
     mesh, index = find_axis(topology, axis, "exchange")
-    left, right = mesh.neighbours(rank, index, 1)
+    left, right = mesh.neighbors(rank, index, 1)
     operation = f"exchange(axis={mesh.axes[index]!r})"
     sends = (Transfer(left, 0), Transfer(right, 1))
     return Plan(operation, sends, (Transfer(right, 0), Transfer(left, 1)))

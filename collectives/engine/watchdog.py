@@ -27,10 +27,11 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 
 from .. import errors
-from ..common import TimeIsUpError, bounded, interrupting_signals, stall_seconds
 from ..errors import CollectivesError, PeerLost
 from ..transport import RESERVED_TAG, Message
 from ..transport.process_group import abort_all_groups, failure_kind
+from ..utils.settings import interrupting_signals, stall_seconds
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from .flight_recorder import Cause, FlightRecord, count_in_words, dump, in_words, judge
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class Watchdog:
             said, here = f"{entry} failed {after} {self.here}: {cause.text}{by}", ""
             error_class = getattr(errors, cause.kind, errors.ExchangeError)
         record = dump(self.record(failure=said.splitlines()[0]))
-        self._transport.abort()  # so that the neighbours need not wait for their own deadlines
+        self._transport.abort()  # so that the neighbors need not wait for their own deadlines
         said = said if here in said else f"{said} {here}"
         return error_class(f"{said}\n{record}" if record else said)
 
@@ -179,8 +180,8 @@ class Watchdog:
         if self._store is None or self._frozen:
             return otherwise
         try:
-            return bounded(call, _STORE_TIMEOUT)
-        except TimeIsUpError:
+            return call_with_timeout(call, _STORE_TIMEOUT)
+        except CallTimeoutError:
             self._frozen = True
         except Exception:  # noqa: BLE001 - without the store, what is known here must do
             pass

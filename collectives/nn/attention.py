@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 
 from ..autograd.communicate import needs_gradient
-from ..common import outside_graphs
 from ..errors import ArgumentError
 from ..operations.ring import check_periodic, refuse_create_graph
+from ..utils.compiler import disable_compile
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 aten: Any = torch.ops.aten
 
 
-@outside_graphs
+@disable_compile
 def ring_attention(
     query: Tensor,
     key: Tensor,
@@ -205,7 +205,7 @@ class _RingAttention(torch.autograd.Function):
         return token.detach(), output
 
     @staticmethod
-    @outside_graphs
+    @disable_compile
     def backward(ctx: Any, _: Tensor, grad: Tensor) -> tuple[Tensor | None, ...]:
         ring: _Ring = ctx.ring
         exchange, axis = ring.exchange, ring.axis

@@ -1,4 +1,4 @@
-"""Halos: a shard of a field with the rows of the neighbouring shards around it.
+"""Halos: a shard of a field with the rows of the neighboring shards around it.
 
 One dimension after the other: what is sent along the second includes what came along the first. So
 the corners are right without messages of their own.
@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import torch
 from torch import Tensor
-from torch.autograd import forward_ad
 
 from ..autograd.communicate import communicate
-from ..common import transforms_active
 from ..engine.plan import Axis, Plan, Transfer
 from ..errors import ArgumentError, ExchangeError
+from ..utils.torch_internals import forward_ad_active, transforms_active
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,7 +51,7 @@ def halo_exchange(
     out: Tensor | None = None,
     timeout: float | None = None,
 ) -> Tensor:
-    """Return the shard with the neighbours' rows around it, corners included.
+    """Return the shard with the neighbors' rows around it, corners included.
 
     Every rank must call it, with the same dims, width and mode. Gradient: :func:`halo_reduce`.
 
@@ -98,7 +97,7 @@ def halo_reduce(
     """Return the shard, with all halos added to the rows that they are copies of.
 
     The adjoint of :func:`halo_exchange`: what each rank has summed up in its halo (forces on a
-    neighbour's particles) goes to the rank that owns the row. Every rank must call it.
+    neighbor's particles) goes to the rank that owns the row. Every rank must call it.
 
     Args:
         y: A padded shard, as :func:`halo_exchange` returns it for the same other arguments.
@@ -131,7 +130,7 @@ def halo_reduce(
 
 def _recording() -> bool:
     """Return whether operators are recorded: for a gradient, by a transform or a compiler."""
-    with_grad = torch.is_grad_enabled() or forward_ad._current_level >= 0
+    with_grad = torch.is_grad_enabled() or forward_ad_active()
     return with_grad or transforms_active() or torch.compiler.is_dynamo_compiling()
 
 
@@ -167,7 +166,7 @@ def _surround(
 ) -> list[Tensor]:
     """Return the rows in front of a shard, the shard in one or three parts, and those behind it."""
     dim, between = halo.dim, x.shape[halo.dim] - halo.before - halo.after
-    # My first rows lie behind the left neighbour's shard, my last ones in front of the right one's.
+    # My first rows lie behind the left neighbor's shard, my last ones in front of the right one's.
     if between >= 0:  # the backward of split copies a shard once, that of narrow for each slab
         parts = x.split([halo.after, between, halo.before], dim)
         slabs = [parts[0], parts[2]]
@@ -195,7 +194,7 @@ def plan_halo(
 ) -> Halo:
     """Return the halo of a shard of ``size`` rows; ``wraps``: periodic axes close the field."""
     mesh, rank, (before, after) = cast("Cartesian", self.topology), self.rank, width
-    left, right = mesh.neighbours(rank, axis, 1)
+    left, right = mesh.neighbors(rank, axis, 1)
     if not wraps:
         line = mesh.along(axis, rank)
         left, right = None if rank == line[0] else left, None if rank == line[-1] else right

@@ -1,4 +1,4 @@
-"""Operations along all edges of a topology at once, and gossip: averaging with neighbours.
+"""Operations along all edges of a topology at once, and gossip: averaging with neighbors.
 
 Over a Graph, what arrives stands in the order of the edges that lead to this rank
 (``graph.sources(rank)``), and what is sent in the order of those that leave it
@@ -22,12 +22,12 @@ from torch.nn import Module
 
 from ..autograd.arguments import checked
 from ..autograd.compile import find
-from ..common import constant_while_compiling, outside_graphs
 from ..engine.plan import Plan, Transfer, plan_edges
 from ..errors import ArgumentError, TopologyError
 from ..topology import Schedule
 from ..topology.base import ROUNDING
 from ..topology.mesh import Cartesian
+from ..utils.compiler import assume_constant_result, disable_compile
 from .collective import Line, specs_of
 from .p2p import send_trees
 from .trees import flatten, unflatten
@@ -202,7 +202,7 @@ def neighbor_allreduce(
 # ---- gossip --------------------------------------------------------------------------------------
 
 
-@outside_graphs
+@disable_compile
 def gossip_(
     self: Exchange,
     params: Module | Iterable[Tensor],
@@ -210,7 +210,7 @@ def gossip_(
     *,
     timeout: float | None = None,
 ) -> None:
-    """Average parameters with the neighbours, in place: x_i <- sum_j W[i, j] x_j.
+    """Average parameters with the neighbors, in place: x_i <- sum_j W[i, j] x_j.
 
     W is the ``mixing_matrix()`` of the topology, or of a Schedule's graph of that step. What all
     ranks have comes closer to one value, by ``1 - topology.spectral_gap()`` with each call; that
@@ -263,7 +263,7 @@ def gossip_(
             torch._foreach_copy_(group, views)
 
 
-@outside_graphs
+@disable_compile
 def consensus_distance(
     self: Exchange, params: Module | Iterable[Tensor], *, timeout: float | None = None
 ) -> float:
@@ -391,7 +391,7 @@ def _constant(self: Exchange, step: int | None) -> int | None:
     return list(range(period))[step % period]  # an index is always known
 
 
-@constant_while_compiling
+@assume_constant_result
 def _edges(
     handle: str, operation: str, step: int | None, contents: str = ""
 ) -> tuple[Plan, tuple[float, ...]]:
@@ -431,7 +431,7 @@ def _plan(topology: Topology, rank: int, operation: str) -> tuple[Plan, tuple[fl
     receives: list[Transfer] = []
     weights: list[float] = []
     for axis in range(len(topology.shape)):
-        left, right = topology.neighbours(rank, axis, 1)
+        left, right = topology.neighbors(rank, axis, 1)
         to_left, to_right = 2 * axis, 2 * axis + 1  # channels: what comes from the left went right
         sends += [Transfer(left, to_left), Transfer(right, to_right)]
         receives += [Transfer(left, to_right), Transfer(right, to_left)]

@@ -1,4 +1,4 @@
-"""Moving trees of tensors between neighbours: shift, exchange, permute, and their start_ forms."""
+"""Moving trees of tensors between neighbors: shift, exchange, permute, and their start_ forms."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from ..autograd.communicate import communicate, start_communicate
-from ..common import cached_unless_compiling, outside_graphs
 from ..engine.messages import Spec
 from ..engine.plan import Axis, Plan, Transfer, plan_exchange, plan_permute, plan_shift
 from ..errors import ArgumentError
+from ..utils.compiler import cached_unless_compiling, disable_compile
 from .pending import Pending
 from .trees import TENSOR, Structure, flatten, unflatten
 
@@ -40,11 +40,11 @@ Shapes = Literal["same", "discover"]
 
 
 class Received(tuple[L, R], Generic[L, R]):
-    """What came from both neighbours: ``from_left, from_right = exchange.exchange(...)``.
+    """What came from both neighbors: ``from_left, from_right = exchange.exchange(...)``.
 
     Args:
-        from_left: What the left neighbour sent to its right; None if nothing travels that way.
-        from_right: What the right neighbour sent to its left.
+        from_left: What the left neighbor sent to its right; None if nothing travels that way.
+        from_right: What the right neighbor sent to its left.
     """
 
     # A generic NamedTuple needs Python 3.11.
@@ -60,12 +60,12 @@ class Received(tuple[L, R], Generic[L, R]):
 
     @property
     def from_left(self) -> L:
-        """What the left neighbour sent to its right."""
+        """What the left neighbor sent to its right."""
         return self[0]
 
     @property
     def from_right(self) -> R:
-        """What the right neighbour sent to its left."""
+        """What the right neighbor sent to its left."""
         return self[1]
 
     def __repr__(self) -> str:
@@ -96,7 +96,7 @@ def shift(
 
     Args:
         tree: Tensor, or tuple, list, dict, NamedTuple or dataclass of tensors, of any strides.
-        offset: Distance in ranks along the axis; 1 sends to the right neighbour, -1 to the left.
+        offset: Distance in ranks along the axis; 1 sends to the right neighbor, -1 to the left.
         axis: The mesh axis; may be left out where there is only one.
         fill: Value of the result where it would come from beyond an open end.
         like: Tree with the shapes and data types that arrive, where they differ from ``tree``.
@@ -132,7 +132,7 @@ def exchange(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Received[R, L]:
-    """Send one tree to each neighbour and receive one from each.
+    """Send one tree to each neighbor and receive one from each.
 
     Every rank must call it. Gradient: flows back to the ranks that sent the trees.
 
@@ -149,7 +149,7 @@ def exchange(
 
     Returns:
         ``(from_left, from_right)``, zeros beyond an open end. What comes from the left has the
-        shapes of my ``to_right``, and the other way round. With two ranks both neighbours are the
+        shapes of my ``to_right``, and the other way round. With two ranks both neighbors are the
         same rank: what it sends ``to_left`` is my ``from_right``.
 
     Raises:
@@ -308,7 +308,7 @@ def send_trees(
     return flat.build(arrived)
 
 
-@outside_graphs
+@disable_compile
 def start_trees(
     self: Exchange,
     plan: Plan,

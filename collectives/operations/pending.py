@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from ..common import calling_line, inside_backward, outside_graphs
 from ..errors import ExchangeError
+from ..utils.call_site import find_call_site
+from ..utils.compiler import disable_compile
+from ..utils.torch_internals import inside_backward, tensor_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -43,14 +45,16 @@ class Pending(Generic[T]):
         build: Callable[[Sequence[Tensor]], T],
     ) -> None:
         self._communicator = communicator
-        self._label = f"{operation} started at {calling_line()}"
+        self._label = f"{operation} started at {find_call_site()}"
         self._wait: Callable[[], Sequence[Tensor]] | None = wait
         self._build = build
         self._places = {x.untyped_storage().data_ptr() for x in out or ()}
         self._out = list(out or ())
         communicator.receiving |= self._places
         # Inference tensors have no version counter.
-        self._versions = [(x, x._version) for x in (*sent, *self._out) if not x.is_inference()]
+        self._versions = [
+            (x, tensor_version(x)) for x in (*sent, *self._out) if not x.is_inference()
+        ]
         # A checkpoint that computes its block again stops as soon as it has what it needs.
         self._may_be_dropped = inside_backward()
         self._result: list[T] = []
@@ -62,7 +66,7 @@ class Pending(Generic[T]):
         changed._build = lambda arrived: build(inner(arrived))
         return changed
 
-    @outside_graphs
+    @disable_compile
     def wait(self) -> T:
         """Return what arrived; the same object each time.
 
@@ -71,7 +75,7 @@ class Pending(Generic[T]):
         """
         wait, self._wait = self._wait, None
         if wait is not None:
-            modified = any(x._version != version for x, version in self._versions)
+            modified = any(tensor_version(x) != version for x, version in self._versions)
             modified |= self._places != {x.untyped_storage().data_ptr() for x in self._out}
             self._communicator.receiving -= self._places
             arrived = wait()

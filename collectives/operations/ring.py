@@ -15,14 +15,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor
-from torch.autograd import forward_ad
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from ..autograd.arguments import checked
-from ..common import inside_backward, outside_graphs, transforms_active
 from ..engine.messages import differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
+from ..utils.compiler import disable_compile
+from ..utils.torch_internals import (
+    forward_ad_active,
+    inside_backward,
+    tensor_version,
+    transforms_active,
+)
 from .p2p import Shapes, start_trees
 from .trees import Structure, flatten, unflatten
 
@@ -36,7 +41,7 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
-@outside_graphs
+@disable_compile
 def ring_pass(
     self: Exchange,
     tree: T,
@@ -87,7 +92,7 @@ def ring_pass(
     return ((source, block) for source, block in blocks if source is not None)
 
 
-@outside_graphs
+@disable_compile
 def ring_fold(
     self: Exchange,
     fn: Callable[..., R | None],
@@ -136,7 +141,7 @@ def ring_fold(
     return cast("R", _Rounds(loop, fn).run(args, tree))
 
 
-@outside_graphs
+@disable_compile
 def ring_scan(
     self: Exchange,
     fn: Callable[..., C],
@@ -216,7 +221,7 @@ class _Loop(NamedTuple):
         communicator.get_ready()
         return [checked(communicator, self.operation, x) for x in leaves], structure
 
-    @outside_graphs
+    @disable_compile
     def blocks(self, tree: T, *, grad: bool) -> Generator[tuple[int | None, T], None, None]:
         """Yield ``(source, block)`` after each number of hops, with the next block on its way."""
         last, abandoned = len(self.route.ranks) - 1, False
@@ -316,7 +321,7 @@ class _Rounds:
         # A checkpoint repeats the random numbers of devices on which it is given tensors.
         marker, grad = torch.empty(0, device=self.communicator.device), torch.is_grad_enabled()
         # Inside a transform of torch it is an ordinary loop, which the transform differentiates.
-        recorded = grad and not transforms_active() and forward_ad._current_level < 0
+        recorded = grad and not transforms_active() and not forward_ad_active()
         for hop, (source, block) in enumerate(self.loop.blocks(own, grad=grad)):
             if source is not None:
                 self.visiting[hop] = block
@@ -360,9 +365,9 @@ class _Rounds:
         carry, args = given[: self.width], given[self.width :]
         trees = [unflatten(structure, iter(carry)) for structure in self.carry]
         tensors = [x for x in (*block, *given) if isinstance(x, Tensor) and not x.is_inference()]
-        before = self.communicator.number, [x._version for x in tensors]
+        before = self.communicator.number, [tensor_version(x) for x in tensors]
         value = self.fn(source, *trees, unflatten(self.block, iter(block)), *args)
-        number, versions = self.communicator.number, [x._version for x in tensors]
+        number, versions = self.communicator.number, [tensor_version(x) for x in tensors]
         if number != before[0]:
             raise ArgumentError(
                 f"{operation}: fn must not exchange {self.here}: it is called again in backward;"
@@ -444,7 +449,7 @@ class _Behind(torch.autograd.Function):
         return token.detach(), *outputs
 
     @staticmethod
-    @outside_graphs
+    @disable_compile
     def backward(ctx: Any, _: Tensor | None, *grads: Tensor | None) -> tuple[Any, ...]:
         rounds: _Rounds = ctx.rounds
         refuse_create_graph(rounds.loop.operation, rounds.loop.exchange)

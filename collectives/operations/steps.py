@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar, cast, overload
 import torch
 
 from ..autograd.communicate import communicate
-from ..common import check_timeout, outside_graphs
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ExchangeError
+from ..utils.compiler import disable_compile
+from ..utils.settings import check_timeout
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -116,7 +117,7 @@ class _EvenSteps(Iterable[T | None]):
         self._loader, self._exchange, self._when, self._timeout = loader, exchange, when, timeout
         self._taken = 0
 
-    @outside_graphs
+    @disable_compile
     def __iter__(self) -> Iterator[T | None]:
         """Yield the batches, and tell the communicator the number of the step.
 
@@ -188,7 +189,7 @@ class _EvenSteps(Iterable[T | None]):
             self._exchange.abort(text)
         return ArgumentError(text)
 
-    @outside_graphs
+    @disable_compile
     def _minimum(self, about: str, numbers: tuple[int, ...]) -> list[int]:
         """Return the least of all ranks' numbers, one by one.
 

@@ -29,7 +29,6 @@ import torch
 from torch import distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
-from ..common import TimeIsUpError, bounded, check_settings
 from ..engine.flight_recorder import in_words
 from ..engine.handshake import greet
 from ..errors import ArgumentError, CollectivesError, ContextError
@@ -40,6 +39,8 @@ from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from ..topology import Ring
 from ..transport.process_group import meet_at_end
+from ..utils.settings import check_settings
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
 
 _PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # where no launcher is
 _PATIENCE = 6.0  # seconds for the resolver, whose own first try takes 5, and for connecting
@@ -144,8 +145,8 @@ _CHECKS = check_launcher, check_values, check_address, check_interface, check_li
 def _resolve(name: str) -> list[str]:
     """Return the addresses of a host; [] if the resolver knows none or does not answer."""
     ask = partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)
-    with suppress(OSError, UnicodeError, TimeIsUpError):
-        return [str(address[0]) for *_, address in bounded(ask, _PATIENCE)]
+    with suppress(OSError, UnicodeError, CallTimeoutError):
+        return [str(address[0]) for *_, address in call_with_timeout(ask, _PATIENCE)]
     return []
 
 
@@ -343,10 +344,12 @@ def examine(seconds: float = 30.0, then: Callable[[Exchange], None] | None = Non
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     job = Job(launch, seconds, file, then)
     try:
-        bounded(job.run, 6 * seconds if then is None else 1e9)  # each exchange has its own limit
+        call_with_timeout(
+            job.run, 6 * seconds if then is None else 1e9
+        )  # each exchange has its own limit
     except KeyboardInterrupt:
         pass
-    except (CollectivesError, RuntimeError, TimeIsUpError) as error:
+    except (CollectivesError, RuntimeError, CallTimeoutError) as error:
         job.reports[job.rank] = job.mine._replace(error=str(error))
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     if (job.rank == 0 and (then is None or job.findings())) or job.reports[job.rank].error:

@@ -1,4 +1,4 @@
-"""Who is whose neighbour? Frozen, hashable values made of integers; nothing here knows torch.
+"""Who is whose neighbor? Frozen, hashable values made of integers; nothing here knows torch.
 
 ``mesh``      Ring and Mesh: ranks on a grid, with named axes
 ``graph``     Graph: any directed edges between ranks, with or without weights

@@ -27,7 +27,7 @@ ROUNDING = 1e-9  # how far from 1 a sum of weights may be
 
 @dataclass(frozen=True, slots=True)
 class Topology(ABC):
-    """A number of ranks and who is whose neighbour.
+    """A number of ranks and who is whose neighbor.
 
     The repr can be pasted and is the same on every rank: ranks compare it to find out whether they
     were given the same topology.
@@ -40,7 +40,7 @@ class Topology(ABC):
 
     @abstractmethod
     def to_graph(self) -> Graph:
-        """Return the edges between neighbours, with weights."""
+        """Return the edges between neighbors, with weights."""
 
     def axis_index(self, axis: str | int | None, operation: str = "axis_index") -> int:
         """Return the position of an axis in ``axes`` and ``shape``.
@@ -115,7 +115,7 @@ class Topology(ABC):
         return network
 
     def plot(self, ax: Axes | None = None) -> Axes:
-        """Draw ranks and the arrows between neighbours; matplotlib must be installed.
+        """Draw ranks and the arrows between neighbors; matplotlib must be installed.
 
         A mesh of two axes is a grid: the first axis goes down, the second to the right, and grey
         numbers are the ranks that follow beyond the border. Everything else is a circle, and a

@@ -1,6 +1,6 @@
 """Ring and Mesh: ranks on a grid.
 
-Ranks are numbered in row-major order: the last axis is the fastest. Neighbours on an axis are
+Ranks are numbered in row-major order: the last axis is the fastest. Neighbors on an axis are
 ``stride`` ranks apart, where the stride is the product of the extents of the axes behind it.
 """
 
@@ -38,7 +38,7 @@ class Cartesian(Topology):
         size: Number of ranks, the product of ``shape``.
         shape: Number of ranks along each axis.
         axes: Name of each axis.
-        periodic_axes: For each axis, whether its last rank is a neighbour of its first.
+        periodic_axes: For each axis, whether its last rank is a neighbor of its first.
     """
 
     shape: tuple[int, ...]
@@ -54,11 +54,11 @@ class Cartesian(Topology):
             raise TopologyError(f"{operation}: axis must be one of {self.axes}, got {axis!r}")
         return integer(operation, "axis", axis, 0, len(self.axes) - 1)
 
-    def neighbours(self, rank: SupportsIndex, axis_index: int, offset: SupportsIndex) -> Shift:
+    def neighbors(self, rank: SupportsIndex, axis_index: int, offset: SupportsIndex) -> Shift:
         """Return from whom and to whom a shift by ``offset`` along one axis goes.
 
         Args:
-            rank: Whose neighbours.
+            rank: Whose neighbors.
             axis_index: As :meth:`axis_index` returns it.
             offset: Signed, in ranks along the axis. What lies beyond the end of an axis is
                 wrapped if the axis is periodic, and ``None`` if not.
@@ -69,7 +69,7 @@ class Cartesian(Topology):
         Source: MPI_Cart_shift.
         """
         here = self._check_rank(rank)
-        axis = self.axis_index(axis_index, "neighbours")
+        axis = self.axis_index(axis_index, "neighbors")
         distance = integer(type(self).__name__, "offset", offset)
         return Shift(self._move(here, axis, -distance), self._move(here, axis, distance))
 
@@ -100,9 +100,9 @@ class Cartesian(Topology):
         return tuple(range(first, first + extent * stride, stride))
 
     def edge_weight(self, axis: str | int | None = None) -> float:
-        """Return what a rank takes from each neighbour on ``axis`` in one step of averaging.
+        """Return what a rank takes from each neighbor on ``axis`` in one step of averaging.
 
-        It is the same on all axes of more than one rank, and what a rank with all its neighbours
+        It is the same on all axes of more than one rank, and what a rank with all its neighbors
         keeps of its own value. At an open end a rank keeps more.
         """
         if self.shape[self.axis_index(axis, "edge_weight")] == 1:
@@ -110,7 +110,7 @@ class Cartesian(Topology):
         return 1 / (2 * sum(extent > 1 for extent in self.shape) + 1)
 
     def to_graph(self) -> Graph:
-        """Return the edges between neighbours, with weights, axis by axis and to the left first.
+        """Return the edges between neighbors, with weights, axis by axis and to the left first.
 
         On a periodic axis of one rank, each rank has edges of weight 0 to itself.
         """
@@ -141,9 +141,9 @@ class Ring(Cartesian):
     """Ranks in a row: one axis, named ``"ring"``. Left is rank - 1, right is rank + 1.
 
     Args:
-        size: Number of ranks. A ring of 1 is its own neighbour; on a ring of 2, left and right are
+        size: Number of ranks. A ring of 1 is its own neighbor; on a ring of 2, left and right are
             the same rank.
-        periodic: Whether the last rank is a neighbour of the first; if not, there is ``None``
+        periodic: Whether the last rank is a neighbor of the first; if not, there is ``None``
             beyond both ends.
 
     Raises:
@@ -166,7 +166,7 @@ class Ring(Cartesian):
 
     @property
     def periodic(self) -> bool:
-        """Whether the last rank is a neighbour of the first."""
+        """Whether the last rank is a neighbor of the first."""
         return self.periodic_axes[0]
 
     def left(self, rank: SupportsIndex) -> int | None:
@@ -178,8 +178,8 @@ class Ring(Cartesian):
         return self.shift(rank).destination
 
     def shift(self, rank: SupportsIndex, offset: SupportsIndex = 1) -> Shift:
-        """Return from whom and to whom a shift by ``offset`` goes, as :meth:`neighbours` does."""
-        return self.neighbours(rank, 0, offset)
+        """Return from whom and to whom a shift by ``offset`` goes, as :meth:`neighbors` does."""
+        return self.neighbors(rank, 0, offset)
 
     def __repr__(self) -> str:
         return f"Ring({self.size})" if self.periodic else f"Ring({self.size}, periodic=False)"
@@ -191,7 +191,7 @@ class Mesh(Cartesian):
     Args:
         shape: Number of ranks along each axis; at least one axis.
         axes: Name of each axis; by default ``"axis0"``, ``"axis1"``, ...
-        periodic: Whether the last rank of an axis is a neighbour of its first: one bool for all
+        periodic: Whether the last rank of an axis is a neighbor of its first: one bool for all
             axes, one for each, or a mapping from names to bools (axes that it lacks are open).
 
     Raises:
@@ -276,7 +276,7 @@ class Mesh(Cartesian):
             ) from error
         if ranks != sorted(set(ranks)):  # the order in which a process group numbers them
             raise TopologyError(
-                "Mesh.from_device_mesh: ranks must ascend in row-major order, or neighbours would"
+                "Mesh.from_device_mesh: ranks must ascend in row-major order, or neighbors would"
                 f" be wrong, got {ranks} for the shape {shape}; make the device mesh without a"
                 " transpose, as init_device_mesh does"
             )
@@ -287,9 +287,9 @@ class Mesh(Cartesian):
     ) -> Shift:
         """Return from whom and to whom a shift by ``offset`` along ``axis`` goes.
 
-        As :meth:`neighbours`, but the axis may be a name, or ``None`` where there is only one.
+        As :meth:`neighbors`, but the axis may be a name, or ``None`` where there is only one.
         """
-        return self.neighbours(rank, self.axis_index(axis, "shift"), offset)
+        return self.neighbors(rank, self.axis_index(axis, "shift"), offset)
 
     def __repr__(self) -> str:
         options = ""

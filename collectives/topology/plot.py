@@ -40,14 +40,14 @@ def plot(topology: Topology, ax: Axes | None = None) -> Axes:
     mesh = topology if isinstance(topology, Cartesian) and len(topology.shape) == 2 else None
     if mesh:
         places = [(float(x), -float(y)) for y, x in map(mesh.coords, range(size))]
-    else:  # on a circle, neighbours 1 apart
+    else:  # on a circle, neighbors 1 apart
         radius = 0.5 / math.sin(math.pi / size) if size > 1 else 0.0
         turns = [2 * math.pi * rank / size for rank in range(size)]
         places = [(radius * math.sin(turn), radius * math.cos(turn)) for turn in turns]
     xs, ys = zip(*places, strict=True)
     width, height = (max(xs) - min(xs) + 1.6) * len(graphs), max(ys) - min(ys) + 1.6
     if ax is None:
-        inches = min(0.8, 12 / max(width, height))  # between neighbours
+        inches = min(0.8, 12 / max(width, height))  # between neighbors
         figsize = (max(3.2, width * inches), height * inches + 0.5)
         ax = pyplot.subplots(figsize=figsize, layout="constrained")[1]
     room = ax.get_window_extent()

@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not listed
 
-from ..common import TimeIsUpError, bounded
 from ..errors import ContextError
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from . import RESERVED_TAG, Message, Work
 from .same_host import SameHost, move_messages, open_groups, waiting_connections
 
@@ -156,7 +156,9 @@ class _GlooWork:
         if not waiting_connections():
             return self._work.wait(timeout)
         seconds = timeout.total_seconds() + 1  # gloo's own wait ends before that
-        return bounded(lambda: self._work.wait(timeout), seconds, lambda: move_messages(0))
+        return call_with_timeout(
+            lambda: self._work.wait(timeout), seconds, lambda: move_messages(0)
+        )
 
 
 class _StreamWork:
@@ -372,8 +374,8 @@ def meet_at_end(group: ProcessGroup, timeout: float) -> None:
                 work.wait(limit)
 
     try:
-        bounded(hear_of_all, timeout)
-    except TimeIsUpError as error:
+        call_with_timeout(hear_of_all, timeout)
+    except CallTimeoutError as error:
         raise RuntimeError(f"not all ranks came within {timeout:g} s") from error
     except RuntimeError:
         _abort(group, cpu)  # others may wait for this rank alone

@@ -27,7 +27,8 @@ from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from ..common import bounded, same_host_enabled
+from ..utils.settings import same_host_enabled
+from ..utils.timeouts import call_with_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -339,7 +340,7 @@ def connect(store: Store, rank: int, peers: Collection[int], timeout: float) -> 
 
     Raises:
         RuntimeError: A rank does not come in time, or the store is gone.
-        TimeIsUpError: The store does not answer.
+        CallTimeoutError: The store does not answer.
     """
     with ExitStack() as stack:
         meeting = _Meeting(store, rank, sorted({rank, *peers}), time.monotonic() + timeout)
@@ -380,7 +381,7 @@ class _Meeting:
             self._store.wait(keys, timedelta(seconds=left))
             return self._store.multi_get(keys)
 
-        answers = [json.loads(said) for said in bounded(tell, left + 1)]
+        answers = [json.loads(said) for said in call_with_timeout(tell, left + 1)]
         if not all(answers):
             raise ConnectionRefusedError
         return [said[0] for said in answers]

@@ -114,7 +114,7 @@ class Player:
         return [torch.full(self.shape, value, dtype=dtype) for value in values]
 
     def both_ways(self, over: Exchange | None = None, dtype: torch.dtype = torch.float32) -> None:
-        """Exchange with both neighbours, and tell of values that they did not send."""
+        """Exchange with both neighbors, and tell of values that they did not send."""
         left, right = self.payload(dtype)
         got = (over or self.exchange).exchange(to_left=left, to_right=right)
         rank, size = self.exchange.rank, self.exchange.size

@@ -128,7 +128,7 @@ NO_FAULT = (
 
 
 def mismatch(*says: str) -> Expected:
-    """Return what every rank must see, those that are no neighbour of rank 2 too."""
+    """Return what every rank must see, those that are no neighbor of rank 2 too."""
     return Expected((errors.ExchangeMismatch,), within=STALL + 1, says=("rank 2", *says))
 
 
@@ -137,8 +137,8 @@ class Reversed(Ring):
 
     __slots__ = ()
 
-    def neighbours(self, *where: int) -> tuple[int | None, int | None]:  # type: ignore[override]
-        source, destination = super().neighbours(*where)
+    def neighbors(self, *where: int) -> tuple[int | None, int | None]:  # type: ignore[override]
+        source, destination = super().neighbors(*where)
         return destination, source
 
     def __repr__(self) -> str:
@@ -186,7 +186,7 @@ MISMATCHES = (
     Fault("no_grad on one rank", loop(torch.no_grad()(forward), usually=forward),
           mismatch("grad: ", "no grad")),
     Fault("ring reversed on one rank", loop(over(Reversed)), mismatch("Ring(4)", "Reversed(4)")),
-    Fault("other topology, same neighbours", loop(over(Mesh((4,), periodic=True))),
+    Fault("other topology, same neighbors", loop(over(Mesh((4,), periodic=True))),
           mismatch("topology: ", "Ring(4)", "Mesh((4,)")),
 )  # fmt: skip
 

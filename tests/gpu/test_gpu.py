@@ -20,7 +20,7 @@ from collectives import Exchange, Ring
 from collectives.nn import ring_attention
 from collectives.transport import Message
 from collectives.transport.process_group import ProcessGroupTransport
-from tests.operations import OPERATIONS, example, reference, weights
+from tests.support.operations import OPERATIONS, example, reference, weights
 
 NO_GPU = not torch.cuda.is_available()
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(NO_GPU, reason="needs an NVIDIA GPU")]

@@ -328,7 +328,7 @@ def batches() -> DataLoader[tuple[Tensor, ...]]:
 
 
 class Nets(nn.Module):
-    """Two layers; what the second makes is of use to the neighbour only."""
+    """Two layers; what the second makes is of use to the neighbor only."""
 
     def __init__(self) -> None:
         super().__init__()

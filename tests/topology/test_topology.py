@@ -86,7 +86,7 @@ def test_a_shift_moves_one_coordinate_and_every_send_meets_its_receive(
     offset = data.draw(st.integers(-2 * extent - 1, 2 * extent + 1))
 
     for rank in range(grid.size):
-        source, destination = grid.neighbours(rank, axis, offset)
+        source, destination = grid.neighbors(rank, axis, offset)
         coords = list(grid.coords(rank))
         coords[axis] += offset
         if grid.periodic_axes[axis]:
@@ -94,10 +94,10 @@ def test_a_shift_moves_one_coordinate_and_every_send_meets_its_receive(
         inside = 0 <= coords[axis] < extent
         assert destination == (grid.rank_of(coords) if inside else None)
         if destination is not None:
-            assert grid.neighbours(destination, axis, offset).source == rank
-            assert grid.neighbours(destination, axis, -offset).destination == rank
+            assert grid.neighbors(destination, axis, offset).source == rank
+            assert grid.neighbors(destination, axis, -offset).destination == rank
         if source is not None:
-            assert grid.neighbours(source, axis, offset).destination == rank
+            assert grid.neighbors(source, axis, offset).destination == rank
 
 
 @law
@@ -195,15 +195,15 @@ def test_without_weights_a_rank_takes_as_much_from_each_edge_as_it_keeps(graph: 
 
 @law
 @given(grids)
-def test_the_graph_of_a_grid_has_an_edge_to_every_neighbour(grid: Cartesian) -> None:
-    neighbours = [
+def test_the_graph_of_a_grid_has_an_edge_to_every_neighbor(grid: Cartesian) -> None:
+    neighbors = [
         (rank, peer)
         for rank in range(grid.size)
         for axis in range(len(grid.shape))
-        for peer in grid.neighbours(rank, axis, 1)
+        for peer in grid.neighbors(rank, axis, 1)
         if peer is not None
     ]
-    assert sorted(grid.to_graph().edges) == sorted(neighbours)
+    assert sorted(grid.to_graph().edges) == sorted(neighbors)
     assert grid.is_doubly_stochastic()
 
 
@@ -393,7 +393,7 @@ REFUSED: list[tuple[Callable[[], object], str]] = [
     (lambda: SIX.coords(7), "got 7; a rank is the position in the topology, not the global rank"),
     (lambda: SIX.along("x", 6), "Mesh: rank must be an int in 0..5, got 6"),
     (lambda: SIX.shift(0, "x", 0.5), "Mesh: offset must be an int, got 0.5"),
-    (lambda: SIX.neighbours(0, 2, 1), "neighbours: axis must be an int in 0..1, got 2"),
+    (lambda: SIX.neighbors(0, 2, 1), "neighbors: axis must be an int in 0..1, got 2"),
     (lambda: SIX.axis_index("z", "halo_exchange"), "halo_exchange: axis must be one of ('y', 'x')"),
     (lambda: SIX.shift(0, None), "shift: axis must be one of ('y', 'x'), got None"),
     (lambda: SIX.along(-1, 0), "along: axis must be an int in 0..1, got -1"),

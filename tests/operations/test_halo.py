@@ -266,7 +266,7 @@ def too_small(adapter: Adapter, sizes: Sequence[int]) -> str:
 
     def step() -> None:
         exchange.halo_exchange(x, {0: "ring"}, 3)
-        exchange.shift(x[:1])  # tells ranks that are no neighbours of the small shard
+        exchange.shift(x[:1])  # tells ranks that are no neighbors of the small shard
 
     with pytest.raises(CollectivesError) as caught:
         step()

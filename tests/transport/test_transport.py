@@ -60,8 +60,8 @@ def _rank(
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize("kind", ["gloo", "batched", "same host", "mixed hosts"])
-def test_both_neighbours(kind: str, size: int) -> None:
-    """On two ranks both neighbours are the same rank, and only tag or order tells them apart."""
+def test_both_neighbors(kind: str, size: int) -> None:
+    """On two ranks both neighbors are the same rank, and only tag or order tells them apart."""
 
     def program(transport: ProcessGroupTransport) -> None:
         rank = transport.rank

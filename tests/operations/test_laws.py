@@ -11,8 +11,7 @@ from benchmarks.scale import FLAT, traffic
 from collectives import Adapter, Exchange, Ring
 from collectives.testing import Simulation
 from collectives.transport.process_group import StagedTransport
-
-from .operations import OPERATIONS, Operation, example, reference, weights
+from tests.support.operations import OPERATIONS, Operation, example, reference, weights
 
 SIZES = (1, 2, 3, 5)
 

@@ -33,7 +33,7 @@ def joined(hosts: Hosts, rank: int, deadline: float) -> Iterator[Exchange]:
 
 
 def pass_around(exchange: Exchange, steps: int) -> float:
-    """Exchange with both neighbours, check what comes, and return the seconds of the longest."""
+    """Exchange with both neighbors, check what comes, and return the seconds of the longest."""
     rank, size, longest = exchange.rank, exchange.size, 0.0
     for step in range(steps):
         mine = torch.full((100_000,), float(10 * step + rank))

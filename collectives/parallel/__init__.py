@@ -1,0 +1,1 @@
+"""Context and domain parallelism for existing models, and the sampler that feeds them."""

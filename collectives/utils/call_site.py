@@ -1,0 +1,31 @@
+"""Locates the line of user code that called the library."""
+
+from __future__ import annotations
+
+import sys
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+
+class CallSite(NamedTuple):
+    """A line of the user's code. It is looked up when it is printed, which takes long."""
+
+    code: CodeType | None
+    offset: int
+
+    def __str__(self) -> str:
+        if self.code is None:
+            return "?"
+        lines = (n for start, end, n in self.code.co_lines() if start <= self.offset < end)
+        return f"{self.code.co_filename}:{next(lines, None) or self.code.co_firstlineno}"
+
+
+_OURS = ("collectives.", "torch.")
+
+
+def find_call_site(frame: FrameType | None = None) -> CallSite:
+    """Return where the code stands that called this library; of another thread, by its frame."""
+    found: FrameType | None = frame or sys._getframe(1)
+    while found is not None and found.f_globals.get("__name__", "").startswith(_OURS):
+        found = found.f_back
+    return CallSite(found.f_code, found.f_lasti) if found is not None else CallSite(None, 0)
