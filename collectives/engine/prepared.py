@@ -142,7 +142,7 @@ class PreparedCall:
         """Name of the exchange for profilers: ``collectives::shift[offset=1,axis=ring] kv``."""
         name, _, arguments = self.plan.operation.replace("'", "").partition("(")
         arguments = arguments.removesuffix(")").replace(", ", ",")
-        operation = f"{name}[{arguments}]"[:200] if arguments else name
+        operation = f"{name}[{arguments}]" if arguments else name
         phase = "" if self.phase == "forward" else self.phase
         return " ".join(
             filter(None, (f"collectives::{operation}", self.exchange.identity.name, phase))

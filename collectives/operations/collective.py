@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from ..engine.plan import Axis
     from ..exchange import Exchange
     from .p2p import Shapes
-    from .trees import Structure
+    from .trees import TreeSpec
 
 T = TypeVar("T")
 Op = Literal["sum", "mean", "max"]
@@ -492,7 +492,7 @@ class Line:
 
     # ---- arguments -------------------------------------------------------------------------------
 
-    def flatten(self, tree: object, *dims: int) -> tuple[Leaves, Structure]:
+    def flatten(self, tree: object, *dims: int) -> tuple[Leaves, TreeSpec]:
         """Return the tensors of a tree, which must have the dims, and how it is built."""
         leaves: list[Tensor] = []
         structure = flatten(tree, leaves, self.operation)

@@ -189,12 +189,14 @@ def neighbor_allreduce(
     leaves: list[Tensor] = []
     structure = flatten(tree, leaves, plan.operation)
     _check_averaged(self, plan.operation, leaves)
-    arrived = _send_to_all(self, plan, leaves, None, None, "same", timeout)
+    arrived = _send_to_all(self, plan, tree, None, None, "same", timeout)
+    received: list[Tensor] = []
+    flatten(arrived, received, plan.operation)
     sums = []
     for index, leaf in enumerate(leaves):
         total = leaf * known[0]
-        for weight, theirs in zip(known[1:], arrived, strict=True):
-            total = torch.add(total, theirs[index], alpha=weight)
+        for weight, theirs in zip(known[1:], received[index :: len(leaves)], strict=True):
+            total = torch.add(total, theirs, alpha=weight)
         sums.append(total)
     return cast("T", unflatten(structure, iter(sums)))
 

@@ -18,15 +18,15 @@ from typing import (
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
 from ..autograd.communicate import communicate, start_communicate
 from ..engine.messages import Spec
 from ..engine.plan import Axis, Plan, Transfer, plan_exchange, plan_permute, plan_shift
 from ..errors import ArgumentError
 from ..utils.compiler import cached_unless_compiling, disable_compile
+from ..utils.torch_internals import pytree
 from .pending import Pending
-from .trees import TENSOR, Structure, flatten, unflatten
+from .trees import TreeSpec, flatten, unflatten
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -335,7 +335,7 @@ class _Flat(NamedTuple):
     tensors: list[Tensor]
     expected: list[Spec] | None
     out: list[Tensor] | None
-    structures: list[Structure]
+    structures: list[TreeSpec]
 
     def build(self, arrived: Sequence[Tensor]) -> list[Any]:
         """Return the trees that arrived."""
@@ -364,7 +364,7 @@ def _flatten_all(
         )
         expected = [Spec(x.shape, x.dtype) for x in arriving]
     if receives is None:
-        receives = _transfers(plan.receives, tuple(sent))
+        receives = _transfers(plan.receives, tuple([(str(s), s.size) for s in sent]))
     whole = Plan(plan.operation, sends, receives)
     if shapes != "same":
         if cast("str", shapes) != "discover":
@@ -396,24 +396,21 @@ def _flatten_each(
     transfers: tuple[Transfer, ...],
     trees: Sequence[object],
     leaves: list[Tensor],
-) -> tuple[tuple[Transfer, ...], list[Structure]]:
+) -> tuple[tuple[Transfer, ...], list[TreeSpec]]:
     structures = [flatten(tree, leaves, operation) for tree in trees]
-    return _transfers(transfers, tuple(structures)), structures
+    return _transfers(transfers, tuple([(str(s), s.size) for s in structures])), structures
 
 
 @cached_unless_compiling
 def _transfers(
-    transfers: tuple[Transfer, ...], structures: tuple[Structure, ...]
+    transfers: tuple[Transfer, ...], structures: tuple[tuple[str, int], ...]
 ) -> tuple[Transfer, ...]:
     """Return a transfer for each tensor of the trees, where there was one for each tree."""
-    if all(structure is TENSOR for structure in structures):
-        return transfers
-    trees = [str(structure) for structure in structures]
     return tuple(
         [
             Transfer(transfer.peer, transfer.channel, leaf, tree)
-            for transfer, structure, tree in zip(transfers, structures, trees, strict=True)
-            for leaf in range(structure.size)
+            for transfer, (tree, size) in zip(transfers, structures, strict=True)
+            for leaf in range(size)
         ]
     )
 

@@ -29,7 +29,7 @@ from ..utils.torch_internals import (
     transforms_active,
 )
 from .p2p import Shapes, start_trees
-from .trees import Structure, flatten, unflatten
+from .trees import TreeSpec, flatten, unflatten
 
 if TYPE_CHECKING:
     from ..engine.order import Section
@@ -213,7 +213,7 @@ class _Loop(NamedTuple):
     shapes: Shapes
     timeout: float | None
 
-    def flatten(self, tree: object) -> tuple[list[Tensor], Structure]:
+    def flatten(self, tree: object) -> tuple[list[Tensor], TreeSpec]:
         """Return the tensors of a tree that can be sent, and how it is built."""
         leaves: list[Tensor] = []
         structure = flatten(tree, leaves, self.operation)
@@ -306,9 +306,9 @@ class _Rounds:
         self.sums: dict[int, list[Tensor]] = {}  # by hop, of what fn returned: it must be the same
         self.returning: Iterator[tuple[int | None, list[Tensor]]] = iter(())  # blocks in backward
         self.last = len(loop.route.ranks) - 1
-        self.carry: list[Structure] = []  # none in a fold
+        self.carry: list[TreeSpec] = []  # none in a fold
         self.width = 0  # number of tensors of the carry
-        self.result: Structure | None = None
+        self.result: TreeSpec | None = None
 
     def run(self, args: Sequence[object], tree: object, *carry: object) -> object:
         """Return the sum of all rounds or, of a scan, the last carry."""
@@ -383,7 +383,7 @@ class _Rounds:
         outputs: list[Tensor] = []
         built = flatten(value, outputs, f"{operation}: what fn returns {self.here}")
         self.result = self.result or built
-        if built != self.result:
+        if str(built) != str(self.result):
             wanted = "a carry like the one that it got" if self.carry else "the same tree each time"
             raise ArgumentError(
                 f"{operation}: fn must return {wanted} {self.here}: expected"

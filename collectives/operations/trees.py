@@ -1,118 +1,128 @@
-"""Trees of tensors: taken apart before they are sent, and built again from what arrives.
+"""Flattening pytrees of tensors in an order that is the same on every rank.
 
-A tree is a tensor, None, or a tuple, list, dict, NamedTuple or dataclass of trees. Dicts travel in
-the order of their keys, so that ranks which filled theirs in another order exchange what stands
-under one name.
+Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
+exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
+subclasses, treats ``None`` as an empty subtree, and visits dictionaries in sorted key order, so
+that ranks may insert their keys in different orders.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict, defaultdict, namedtuple
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from enum import Enum
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from ..errors import ArgumentError
+from ..utils.torch_internals import pytree
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+_MAX_DEPTH = 100
+_Builder = Callable[[list[Any]], Any]
 
 
-class Structure(NamedTuple):
-    """How a tree is built.
+class TreeSpec(NamedTuple):
+    """The structure of a pytree. Two pytrees match if ``str()`` of their specs is equal.
 
     Args:
-        kind: Its class; Tensor for a tensor, None for nothing.
-        names: Keys or fields in the order in which they travel; () for a tuple or list.
-        children: What stands there.
-        order: Keys as the caller has them, which the result has too.
-        factory: Of a defaultdict.
+        description: The container types, keys and static data, independent of key order.
+        size: The number of tensors.
+        build: Creates the root container from its children. ``None`` for a tensor or ``None``.
+        children: The position and spec of each child, in the order in which they are sent.
     """
 
-    kind: type | None
-    names: tuple[Hashable, ...] = ()
-    children: tuple[Structure, ...] = ()
-    order: tuple[Hashable, ...] = ()
-    factory: Callable[[], object] | None = None
-
-    @property
-    def size(self) -> int:
-        """Number of tensors."""
-        return 1 if self.kind is Tensor else sum([child.size for child in self.children])
+    description: str
+    size: int
+    build: _Builder | None = None
+    children: tuple[tuple[int, TreeSpec], ...] = ()
 
     def __str__(self) -> str:
-        """Return it in words, alike on all ranks; "" for a tensor."""
-        return "" if self.kind is Tensor else self._words()[:200]
-
-    def _words(self) -> str:
-        if self.kind is None or self.kind is Tensor:
-            return "None" if self.kind is None else "*"
-        children = [child._words() for child in self.children]
-        if self.names:
-            children = [f"{n}={c}" for n, c in zip(self.names, children, strict=True)]
-        return f"{self.kind.__name__}({', '.join(children)})"
+        """Return the description, or an empty string for a single tensor."""
+        return "" if self.build is None and self.size else self.description
 
 
-TENSOR, _NOTHING = Structure(Tensor), Structure(None)
-
-
-def flatten(tree: object, leaves: list[Tensor], operation: str, path: str = "tree") -> Structure:
-    """Append the tensors of a tree to ``leaves``; return how it is built.
+def flatten(
+    tree: object, leaves: list[Tensor], operation: str, path: tuple[str, ...] = ()
+) -> TreeSpec:
+    """Append the tensors of a pytree to ``leaves`` and return its spec.
 
     Raises:
-        ArgumentError: Names what is no tree, and where it stands.
+        ArgumentError: If a leaf is neither a tensor nor ``None``. The message gives its path.
     """
     if isinstance(tree, Tensor):
         leaves.append(tree)
-        return TENSOR
+        return TreeSpec("*", 1)
     if tree is None:
-        return _NOTHING
-    if len(path) > 1000:
-        raise ArgumentError(f"{operation}: the tree contains itself: {path[:40]}...")
-    if isinstance(tree, tuple | list):
-        kind = type(tree)
-        children = [flatten(x, leaves, operation, f"{path}[{i}]") for i, x in enumerate(tree)]
-        return Structure(kind, (), tuple(children))
-    if isinstance(tree, Mapping):
-        order = tuple(tree)
-        names = tuple(sorted(order, key=repr))
-        children = [flatten(tree[n], leaves, operation, f"{path}[{n!r}]") for n in names]
-        factory = tree.default_factory if isinstance(tree, defaultdict) else None
-        return Structure(type(tree), names, tuple(children), order, factory)
-    if is_dataclass(tree) and not isinstance(tree, type):
-        if not all(field.init for field in fields(tree)):
-            raise ArgumentError(
-                f"{operation}: {type(tree).__name__} at {path} has fields with init=False, so it"
-                " cannot be built again; exchange its tensors"
-            )
-        names = tuple([field.name for field in fields(tree)])
-        children = [flatten(getattr(tree, n), leaves, operation, f"{path}.{n}") for n in names]
-        return Structure(type(tree), names, tuple(children))
+        return TreeSpec("None", 0)
+    if len(path) > _MAX_DEPTH:
+        raise ArgumentError(f"{operation}: the tree contains itself at tree{''.join(path[:8])}...")
+    values, keys, static, build = _flatten_node(tree, operation, path)
+    order = sorted(range(len(keys)), key=lambda i: keys[i]) if keys else range(len(values))
+    children, entries = [], []
+    for i in order:
+        child = flatten(values[i], leaves, operation, (*path, f"[{keys[i] if keys else i}]"))
+        children.append((i, child))
+        entries.append(f"{keys[i]}: {child.description}" if keys else child.description)
+    description = f"{type(tree).__name__}{static}({', '.join(entries)})"
+    return TreeSpec(description, sum([child.size for _, child in children]), build, tuple(children))
+
+
+def unflatten(spec: TreeSpec, leaves: Iterator[Tensor]) -> Any:
+    """Build a pytree from the next ``spec.size`` tensors of ``leaves``."""
+    if spec.build is None:
+        return next(leaves) if spec.size else None
+    values = {i: unflatten(child, leaves) for i, child in spec.children}
+    return spec.build([values[i] for i in range(len(values))])
+
+
+def _flatten_node(
+    node: Any, operation: str, path: tuple[str, ...]
+) -> tuple[list[Any], list[str], str, _Builder]:
+    """Return a container's children, their keys (if any), its static data, and its builder."""
+    kind = type(node)
+    is_namedtuple = isinstance(node, tuple) and hasattr(kind, "_make")
+    if is_namedtuple or kind in pytree.SUPPORTED_NODES:
+        registered = pytree.SUPPORTED_NODES[namedtuple if is_namedtuple else kind]
+        values, context = registered.flatten_fn(node)
+        keys, static = [], ""
+        if kind in (dict, OrderedDict, defaultdict):
+            keys = [repr(key) for key in node]
+        elif context is not None:
+            static = f"<{_describe(kind._fields if is_namedtuple else context)}>"
+        return list(values), keys, static, lambda new: registered.unflatten_fn(new, context)
+    if isinstance(node, Mapping):
+        names = list(node)
+        values, keys = list(node.values()), [repr(name) for name in names]
+        return values, keys, "", lambda new: kind(dict(zip(names, new, strict=True)))
+    if isinstance(node, tuple | list):
+        return list(node), [], "", kind
+    if is_dataclass(kind) and all(field.init for field in fields(node)):
+        names = [field.name for field in fields(node)]
+        values, keys = [getattr(node, name) for name in names], [repr(name) for name in names]
+        return values, keys, "", lambda new: kind(**dict(zip(names, new, strict=True)))
     raise ArgumentError(
-        f"{operation}: expected a tensor, or a tuple, list, dict, NamedTuple or dataclass of"
-        f" tensors, got {type(tree).__name__} at {path}; make it a tensor, or leave it out"
+        f"{operation}: expected a tensor, or a tuple, list, dict or dataclass (without init=False"
+        f" fields) of tensors, got {kind.__name__} at tree{''.join(path)}; convert it to a tensor,"
+        " remove it, or register its class as a pytree node"
     )
 
 
-def unflatten(structure: Structure, leaves: Iterator[Tensor]) -> Any:
-    """Build a tree from its tensors."""
-    names, children, order, factory = structure[1:]
-    kind: Any = structure.kind
-    if kind is None:
-        return None
-    if kind is Tensor:
-        return next(leaves)
-    values = [unflatten(child, leaves) for child in children]
-    if issubclass(kind, list):
-        return values if kind is list else kind(values)
-    if issubclass(kind, tuple):
-        return kind(*values) if hasattr(kind, "_fields") else kind(values)
-    named: dict[Any, Any] = dict(zip(names, values, strict=True))
-    if not order:
-        return kind(**named)
-    if kind is dict:
-        return {name: named[name] for name in order}
-    pairs = [(name, named[name]) for name in order]
-    return kind(factory, pairs) if issubclass(kind, defaultdict) else kind(pairs)
+def _describe(context: Any) -> str:
+    """Describe the static data of a registered class for comparison between ranks.
+
+    Opaque objects are described by their type only, because their ``repr`` may contain a memory
+    address or a device index that legitimately differs between ranks.
+    """
+    if context is None or isinstance(context, str | bytes | int | float | Enum | torch.dtype):
+        return repr(context)
+    if isinstance(context, tuple | list):
+        return f"({', '.join([_describe(item) for item in context])})"
+    if isinstance(context, Mapping | set | frozenset):
+        items = context.items() if isinstance(context, Mapping) else context
+        return f"{{{', '.join(sorted([_describe(item) for item in items]))}}}"
+    if is_dataclass(type(context)):
+        return _describe([getattr(context, field.name) for field in fields(context)])
+    return str(getattr(context, "__name__", type(context).__name__))

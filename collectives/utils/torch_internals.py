@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 from torch.autograd import forward_ad
+from torch.utils import _pytree
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,6 +45,9 @@ transforms_active: Callable[[], bool] = torch._C._are_functorch_transforms_activ
 
 
 # ---- pytrees -------------------------------------------------------------------------------------
+
+# PyTorch has no public pytree module. Libraries register their container classes with this one.
+pytree = _pytree
 
 
 # ---- attention kernels ---------------------------------------------------------------------------

@@ -76,7 +76,7 @@ WRONG = [
     # trees and tensors
     argument(r"int at tree\['a'\]\[1\]", lambda e: e.shift({"a": [X, 3]})),
     argument("ndarray at tree", lambda e: e.shift(X.numpy())),
-    argument("HasMore at tree has fields with init=False", lambda e: e.shift(HasMore(X))),
+    argument("init=False .* got HasMore at tree", lambda e: e.shift(HasMore(X))),
     argument("the tree contains itself", lambda e: e.shift(in_itself())),
     argument("a meta tensor has no data", lambda e: e.shift(X.to("meta"))),
     argument("a fake tensor has no data", fake),

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 import gc
 import sys
 import threading
-from collections import OrderedDict, defaultdict
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Graph, Mesh, Pending, Received, Ring
+from collectives import Adapter, Exchange, Graph, Mesh, Pending, Ring
 from collectives.engine.communicator import Communicator, Request
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeError, PendingDropped
 from collectives.testing import Simulation, check_adjoint, simulate
@@ -31,45 +29,6 @@ def line(size: int) -> Ring:
 
 def full(value: float, *shape: int) -> Tensor:
     return torch.full(shape, float(value))
-
-
-# ---- trees ---------------------------------------------------------------------------------------
-
-
-class Pair(NamedTuple):
-    first: object
-    second: object
-
-
-@dataclasses.dataclass
-class Block:
-    data: object
-    mask: object = None
-
-
-def trees(x: float) -> list[object]:
-    one, two = full(x), full(x + 0.5, 2)
-    return [
-        [one, {"b": {"z": None, "y": two}, "a": (one,)}],
-        OrderedDict(b=one, a=two),
-        {1: one, "a": two, (1, 2): None},
-        defaultdict[str, object](list, {"a": one}),
-        Pair(one, [two, torch.tensor([True])]),
-        Block({"k": [one, Block(None, two)]}),
-        Received(one, (two,)),
-        torch.Size([]),
-        None,
-    ]
-
-
-@EVERY_SIZE
-def test_a_tree_arrives_as_it_was_built(size: int) -> None:
-    def program(adapter: Adapter) -> str:
-        exchange = Exchange(Ring, adapter)
-        with torch.no_grad():
-            return repr([exchange.shift(tree) for tree in trees(exchange.rank)])
-
-    assert simulate(size, program) == [repr(trees((rank - 1) % size)) for rank in range(size)]
 
 
 # ---- who gets what -------------------------------------------------------------------------------

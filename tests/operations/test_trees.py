@@ -1,0 +1,128 @@
+"""Tests for exchanging pytrees and for detecting pytrees that differ between ranks."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import OrderedDict, UserDict, defaultdict, deque
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+from torch import Tensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Received, Ring
+from collectives.errors import ExchangeMismatch
+from collectives.operations.trees import flatten
+from collectives.testing import simulate
+from collectives.utils.torch_internals import pytree
+
+
+class Pair(NamedTuple):
+    first: object
+    second: object
+
+
+@dataclasses.dataclass
+class Block:
+    data: object
+    mask: object = None
+
+
+class Quantity:
+    """A registered class whose unit is static data."""
+
+    def __init__(self, value: object, unit: object) -> None:
+        self.value, self.unit = value, unit
+
+    def __repr__(self) -> str:
+        return f"Quantity({self.value}, {self.unit})"
+
+
+pytree.register_pytree_node(
+    Quantity, lambda q: ([q.value], q.unit), lambda values, unit: Quantity(*values, unit=unit)
+)
+
+
+def common_trees(a: Tensor, b: Tensor) -> list[object]:
+    return [
+        [a, {"b": {"z": None, "y": b}, "a": (a,)}],
+        OrderedDict(b=a, a=b),
+        Pair(a, [b]),
+        Block({"k": [a, Block(None, b)]}),
+        Quantity({"b": a, "a": Block(b)}, ("m", 2)),
+        Received(a, (b,)),
+        None,
+    ]
+
+
+def all_trees(rank: int) -> list[object]:
+    a, b = torch.tensor(rank), torch.full((2,), rank + 0.5)
+    return [
+        *common_trees(a, b),
+        {1: a, "a": b, (1, 2): None},
+        defaultdict[str, object](list, {"a": a}),
+        UserDict(b=a, a=b),
+        deque([a, b]),
+        b.sort(),
+        (),
+    ]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_structure_is_preserved(size: int) -> None:
+    @torch.no_grad()
+    def program(adapter: Adapter) -> str:
+        exchange = Exchange(Ring, adapter)
+        return repr([exchange.shift(tree) for tree in all_trees(exchange.rank)])
+
+    assert simulate(size, program) == [repr(all_trees((r - 1) % size)) for r in range(size)]
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict, UserDict])
+def test_key_order_and_opaque_static_data_may_differ_between_ranks(kind: Any) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        items = [("a", torch.tensor(1)), ("b", torch.tensor(2))][:: -1 if exchange.rank else 1]
+        received: Any = exchange.shift(Quantity(kind(items), object()))
+        assert list(received.value.items()) == items
+
+    simulate(2, program)
+
+
+@pytest.mark.ranks(2)
+def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    a, b = torch.tensor(exchange.rank), torch.full((2,), exchange.rank)
+
+    def shift(a: Tensor, b: Tensor) -> list[Tensor]:
+        leaves: list[Tensor] = []
+        flatten(exchange.shift(common_trees(a, b)), leaves, "test")
+        return leaves
+
+    expected = shift(a, b)
+    run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift
+    torch.testing.assert_close(run(a, b), expected)
+
+
+X = torch.ones(1)
+LAYERS = {f"encoder.layers.{i}.weight": X for i in range(8)}
+MISMATCHES = {
+    "last key of many": ({**LAYERS, "image": X}, {**LAYERS, "text": X}),
+    "key type": ({1: X}, {"1": X}),
+    "last shape of many": ([X] * 20, [*[X] * 19, X[None]]),
+    "position of None": ([*[X] * 99, None, X], [*[X] * 99, X, None]),
+    "static data": (Quantity(X, {"unit": "m"}), Quantity(X, {"unit": "km"})),
+}
+
+
+@pytest.mark.parametrize("operation", ["shift", "all_reduce", "neighbor_allreduce"])
+@pytest.mark.parametrize("case", MISMATCHES)
+@pytest.mark.parametrize("size", [2, 3])
+def test_different_structures_raise_a_mismatch(size: int, case: str, operation: str) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        getattr(exchange, operation)(MISMATCHES[case][exchange.rank == 1])
+
+    with pytest.raises(ExchangeMismatch):
+        simulate(size, program)
