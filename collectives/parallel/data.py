@@ -1,0 +1,110 @@
+"""Data loading for ranks that split each sample between them."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeVar
+
+import torch
+from torch.utils.data import Dataset, DistributedSampler
+
+from ..engine.plan import find_axis
+from ..errors import ArgumentError, ExchangeMismatch
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from ..engine.plan import Axis
+    from ..exchange import Exchange
+
+T = TypeVar("T")
+
+
+def distributed_sampler(
+    dataset: Dataset[T] | Sequence[T],
+    exchange: Exchange,
+    *,
+    replicate: Axis | Sequence[Axis] = None,
+    shuffle: bool = True,
+    seed: int = 0,
+    drop_last: bool = False,
+) -> DistributedSampler[T]:
+    """Return a ``DistributedSampler`` that gives the same samples to the ranks along an axis.
+
+    In context and domain parallelism, the ranks that split a sample must all load it. The
+    remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
+    sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
+
+    Args:
+        dataset: A map-style dataset.
+        exchange: An Exchange over all ranks that load the dataset. Its process group must exist,
+            so in Lightning call this function in ``train_dataloader``, not in ``__init__``.
+        replicate: The mesh axis or axes along which samples are replicated. It may be omitted if
+            the topology has only one axis.
+        shuffle: Whether to shuffle the samples.
+        seed: The seed for shuffling, which must be the same on all ranks.
+        drop_last: If the samples do not divide evenly among the data-parallel replicas, drop the
+            remainder. By default, some samples are repeated instead.
+
+    Raises:
+        ArgumentError: The dataset is not map-style.
+        TopologyError: The topology has no such axis.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Mesh((2, 2), axes=("dp", "cp")), adapter)
+        ...     return list(distributed_sampler(range(4), exchange, replicate="cp", shuffle=False))
+        >>> simulate(4, program)
+        [[0, 2], [0, 2], [1, 3], [1, 3]]
+    """
+    if not hasattr(dataset, "__len__"):
+        raise ArgumentError(
+            f"distributed_sampler: expected a map-style dataset, got {type(dataset).__name__}"
+            f" {exchange.communicator.here}; shard an iterable dataset by the data-parallel"
+            " coordinate in exchange.topology.coords(exchange.rank)"
+        )
+    mesh, _ = find_axis(exchange.topology, 0, "distributed_sampler")
+    replicated = {mesh.axis_index(axis, "distributed_sampler") for axis in _as_axes(replicate)}
+    replica, num_replicas = 0, 1
+    for axis, coordinate in enumerate(mesh.coords(exchange.rank)):
+        if axis not in replicated:
+            replica = replica * mesh.shape[axis] + coordinate
+            num_replicas *= mesh.shape[axis]
+    return DistributedSampler(dataset, num_replicas, replica, shuffle, seed, drop_last)  # type: ignore[arg-type]
+
+
+def is_replicated(
+    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis]
+) -> bool:
+    """Return whether all ranks along ``axes`` hold bitwise identical tensors.
+
+    Every rank must call this function. Checksums are computed on the host, so each tensor on an
+    accelerator costs one device-to-host synchronization.
+    """
+    checksum = zlib.crc32(repr([(x.shape, x.dtype) for x in tensors]).encode())
+    for tensor in tensors:
+        flat = tensor.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
+        checksum = zlib.crc32(flat.view(torch.uint8).numpy().data, checksum)
+    checksums = torch.tensor([checksum], device="cpu")
+    with torch.no_grad():
+        for axis in _as_axes(axes):
+            checksums = exchange.all_gather(checksums, axis=axis, shapes="same")
+    return bool((checksums == checksum).all())
+
+
+def check_same_sample(
+    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis], operation: str
+) -> None:
+    """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
+    if not is_replicated(tensors, exchange, axes):
+        raise ExchangeMismatch(
+            f"{operation}: the ranks that split a sample hold different samples"
+            f" {exchange.communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"
+            f" replicate={axes!r}) to every DataLoader, and seed random augmentations identically"
+            " on these ranks"
+        )
+
+
+def _as_axes(axes: Axis | Sequence[Axis]) -> Sequence[Axis]:
+    return axes if isinstance(axes, Sequence) and not isinstance(axes, str) else [axes]
