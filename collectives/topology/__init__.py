@@ -1,12 +1,10 @@
-"""Who is whose neighbor? Frozen, hashable values made of integers; nothing here knows torch.
+"""Topologies: immutable, hashable descriptions of which ranks are neighbors.
 
-``mesh``      Ring and Mesh: ranks on a grid, with named axes
-``graph``     Graph: any directed edges between ranks, with or without weights
-``schedule``  Schedule: another graph at every step
-``base``      what they share: Topology, and the checks of arguments
+``Ring`` and ``Mesh`` arrange ranks on a grid, ``Graph`` connects them by arbitrary directed edges,
+and ``Schedule`` provides a different graph at each step. None of them depends on torch.
 
-A rank is the position *in the topology*, never a global rank. Right is rank + 1: along any axis, a
-positive offset leads to the higher coordinate.
+A rank is a position in the topology, which may differ from the global rank. The right neighbor is
+rank + 1, and a positive offset along an axis increases the coordinate.
 
     >>> Ring(4).right(3), Ring(4).left(0), Ring(4, periodic=False).right(3)
     (0, 3, None)

@@ -1,4 +1,4 @@
-"""What all topologies share, and the checks of what callers pass."""
+"""The base class of all topologies, and argument validation."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 import numpy as np
 
 from ..errors import TopologyError
+from .plot import plot_edges
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -22,32 +23,32 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ROUNDING = 1e-9  # how far from 1 a sum of weights may be
+ROUNDING = 1e-9  # The tolerance for weights that must sum to 1.
 
 
 @dataclass(frozen=True, slots=True)
 class Topology(ABC):
-    """A number of ranks and who is whose neighbor.
+    """A set of ranks and their neighbor relations.
 
-    The repr can be pasted and is the same on every rank: ranks compare it to find out whether they
-    were given the same topology.
+    The ``repr`` is a valid Python expression. Ranks compare it to verify that they use the same
+    topology.
 
     Args:
-        size: Number of ranks; they are ``0..size - 1``.
+        size: The number of ranks, which are numbered from 0 to ``size - 1``.
     """
 
     size: int
 
     @abstractmethod
     def to_graph(self) -> Graph:
-        """Return the edges between neighbors, with weights."""
+        """Return the topology as a graph with an edge from each rank to each of its neighbors."""
 
     def axis_index(self, axis: str | int | None, operation: str = "axis_index") -> int:
         """Return the position of an axis in ``axes`` and ``shape``.
 
         Args:
             axis: Name or index; ``None`` means the only axis.
-            operation: What the text of the error starts with.
+            operation: The operation to name in error messages.
 
         Raises:
             TopologyError: There is no such axis. Only a Ring or a Mesh has axes.
@@ -59,9 +60,9 @@ class Topology(ABC):
         )
 
     def mixing_matrix(self) -> NDArray[np.float64]:
-        """Return the matrix W of one step of averaging, x_i <- sum_j W[i, j] x_j.
+        """Return the matrix ``W`` of one averaging step, ``x[i] = sum_j W[i, j] * x[j]``.
 
-        Its shape is (size, size); row i says what rank i takes from every rank.
+        Its shape is ``(size, size)``.
         """
         graph = self.to_graph()
         weights, self_weights = graph.all_weights()
@@ -71,37 +72,41 @@ class Topology(ABC):
         return matrix
 
     def is_doubly_stochastic(self) -> bool:
-        """Return whether averaging keeps the mean: rows and columns sum to 1, nothing below 0."""
+        """Return whether the mixing matrix is nonnegative and its rows and columns sum to 1.
+
+        Averaging with such a matrix preserves the mean over ranks.
+        """
         matrix = self.mixing_matrix()
         return _sums_to_one(matrix, 0) and _sums_to_one(matrix, 1) and bool(matrix.min() >= 0)
 
     def spectral_gap(self) -> float:
-        """Return 1 minus the second largest modulus among the mixing matrix' eigenvalues.
+        """Return 1 minus the second largest eigenvalue magnitude of the mixing matrix.
 
-        In the long run, each step of averaging (each period of a Schedule) multiplies the distance
-        from the average by 1 - gap. A gap of 0 means that some ranks never hear of each other.
+        Asymptotically, each averaging step (each period of a ``Schedule``) multiplies the distance
+        from consensus by ``1 - gap``. With a gap of 0, as in a disconnected graph, the ranks do not
+        converge.
 
         Raises:
-            TopologyError: The weights of the ranks do not sum to 1.
+            TopologyError: Neither the rows nor the columns of the mixing matrix sum to 1.
         """
         matrix = self.mixing_matrix()
         if not (_sums_to_one(matrix, 0) or _sums_to_one(matrix, 1)):
             raise TopologyError(
                 "spectral_gap: the weights of each rank, its own included, must sum to 1, got"
-                f" {matrix.sum(axis=1)}; leave self_weights= out, or use graph.metropolis()"
+                f" {matrix.sum(axis=1)}; omit self_weights= or use graph.metropolis()"
             )
         if self.size == 1:
             return 1.0
         symmetric = bool((matrix == matrix.T).all())
         values = np.linalg.eigvalsh(matrix) if symmetric else np.linalg.eigvals(matrix)
-        # Rounded, so that a gap of 0 is exactly 0; adding 0.0 turns -0.0 into 0.0.
+        # Rounding makes a zero gap exact, and adding 0.0 turns -0.0 into 0.0.
         return round(1 - float(np.sort(np.abs(values))[-2]), 12) + 0.0
 
     def to_networkx(self) -> MultiDiGraph:
-        """Return the edges as a networkx MultiDiGraph; networkx must be installed.
+        """Convert the topology to a ``networkx.MultiDiGraph``. Requires networkx.
 
-        The key of an edge is its number and its attribute ``weight`` its weight; the attribute
-        ``self_weight`` of a node is what that rank keeps of its own value.
+        Each edge has its index as its key and a ``weight`` attribute. Each node has a
+        ``self_weight`` attribute.
         """
         import networkx
 
@@ -110,43 +115,49 @@ class Topology(ABC):
         network = networkx.MultiDiGraph()
         for rank, own in enumerate(self_weights):
             network.add_node(rank, self_weight=own)
-        for number, (edge, weight) in enumerate(zip(graph.edges, weights, strict=True)):
-            network.add_edge(*edge, key=number, weight=weight)
+        for index, (edge, weight) in enumerate(zip(graph.edges, weights, strict=True)):
+            network.add_edge(*edge, key=index, weight=weight)
         return network
 
     def plot(self, ax: Axes | None = None) -> Axes:
-        """Draw ranks and the arrows between neighbors; matplotlib must be installed.
+        """Draw the ranks and the edges between them. Requires matplotlib.
 
-        A mesh of two axes is a grid: the first axis goes down, the second to the right, and grey
-        numbers are the ranks that follow beyond the border. Everything else is a circle, and a
-        Schedule one for each step. ``pyplot.savefig("ring.png")`` saves the picture.
+        A 2-D mesh is drawn as a grid whose first axis points down, with wraparound neighbors
+        labeled in gray. Other topologies are drawn on a circle, one per step for a ``Schedule``.
 
         Args:
-            ax: Where to draw; ``None``: in a new figure.
+            ax: The axes to draw on. By default, a new figure is created.
 
         Raises:
             ContextError: matplotlib is not installed.
         """
-        from .plot import plot
+        title = repr(self) if len(repr(self)) < 40 else type(self).__name__
+        panels = [set(graph.edges) for graph in self._graphs_to_plot()]
+        return plot_edges(title, self.size, panels, self._grid_columns(), ax)
 
-        return plot(self, ax)
+    def _graphs_to_plot(self) -> list[Graph]:
+        return [self.to_graph()]
+
+    def _grid_columns(self) -> int | None:
+        """Return the number of columns in a plot, or ``None`` for a circular layout."""
+        return None
 
     def _check_rank(self, rank: SupportsIndex) -> int:
         remedy = "; a rank is the position in the topology, not the global rank"
-        return integer(type(self).__name__, "rank", rank, 0, self.size - 1, remedy)
+        return check_int(type(self).__name__, "rank", rank, 0, self.size - 1, remedy)
 
 
-def integer(
+def check_int(
     operation: str,
-    what: str,
+    name: str,
     value: SupportsIndex,
     low: float = -inf,
     high: float = inf,
     remedy: str = "",
 ) -> int:
-    """Return ``value`` as a plain int; refuse what is no int or outside of ``low..high``.
+    """Return ``value`` as an int, or raise if it is not an integer in ``[low, high]``.
 
-    Integers of numpy are fine. A bool is refused: ``Ring(True)`` is always a mistake.
+    NumPy integers are accepted. Booleans are rejected because ``Ring(True)`` is always a mistake.
     """
     try:
         number = None if isinstance(value, bool) else operator.index(value)
@@ -154,18 +165,18 @@ def integer(
         number = None
     if number is None or not low <= number <= high:
         limits = f" in {low}..{high}" if high < inf else f" >= {low}" if low > -inf else ""
-        raise TopologyError(f"{operation}: {what} must be an int{limits}, got {value!r}{remedy}")
+        raise TopologyError(f"{operation}: {name} must be an int{limits}, got {value!r}{remedy}")
     return number
 
 
-def sequence(operation: str, what: str, values: Iterable[T]) -> tuple[T, ...]:
-    """Return ``values`` as a tuple; refuse strings and what has no order, such as a set."""
+def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
+    """Return ``values`` as a tuple, or raise if it is a string, a set, a mapping or a scalar."""
     if not isinstance(values, str | Set | Mapping):
         try:
             return tuple(values)
-        except TypeError:  # not iterable
+        except TypeError:  # The value is not iterable.
             pass
-    raise TopologyError(f"{operation}: {what} must be a tuple or a list, got {values!r}")
+    raise TopologyError(f"{operation}: {name} must be a tuple or a list, got {values!r}")
 
 
 def _sums_to_one(matrix: NDArray[np.float64], axis: int) -> bool:

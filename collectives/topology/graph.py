@@ -1,4 +1,4 @@
-"""Graph: ranks joined by any directed edges, with or without weights."""
+"""Topologies with arbitrary directed, optionally weighted edges."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
 from ..errors import TopologyError
-from .base import ROUNDING, Topology, integer, sequence
+from .base import ROUNDING, Topology, check_int, check_sequence
 
 if TYPE_CHECKING:
     import networkx
@@ -22,26 +22,23 @@ Weights = tuple[float, ...]
 
 @dataclass(frozen=True, slots=True, init=False, repr=False)
 class Graph(Topology):
-    """Ranks joined by directed edges.
+    """A topology defined by a list of directed edges.
 
-    The order of the edges is part of the graph: the k-th edge from one rank to another is the same
-    edge on both. So all ranks must give the edges in the same order.
+    Edges are identified by their position in the list, so all ranks must use the same order.
 
-    In one step of averaging, a rank takes ``self_weights[rank]`` times its own value plus, for each
-    edge that arrives, the weight of the edge times the value of its source. A graph without weights
-    takes as much from each edge as it keeps of its own value.
+    In one averaging step, a rank computes ``self_weights[rank]`` times its own value plus the
+    weighted sum of the values on its incoming edges. An unweighted graph averages them uniformly.
 
     Args:
-        size: Number of ranks.
-        edges: Pairs ``(source, destination)``. An edge may occur twice, and a rank may have an
-            edge to itself.
-        weights: One for each edge, or ``None``.
-        self_weights: With ``weights``: what each rank keeps of its own value; by default what its
-            edges leave of 1.
+        size: The number of ranks.
+        edges: ``(source, destination)`` pairs. Parallel edges and self-loops are allowed.
+        weights: One weight per edge, or ``None`` for an unweighted graph.
+        self_weights: The weight of each rank's own value. Requires ``weights``. Defaults to 1 minus
+            the sum of the rank's incoming weights.
 
     Raises:
-        TopologyError: An edge is not a pair of ranks; there is not one finite weight for each edge
-            (or rank); the weights leave less than nothing for a rank's own value.
+        TopologyError: An edge is not a pair of ranks, the number of weights is wrong, a weight is
+            not finite, or a default self-weight would be negative.
 
     Example:
         >>> graph = Graph(3, [(0, 1), (0, 2)])
@@ -58,7 +55,7 @@ class Graph(Topology):
     edges: Edges
     weights: Weights | None
     self_weights: Weights | None
-    _short_repr: str = field(compare=False)  # such as "Graph.star(4)"; "": there is none
+    _short_repr: str = field(compare=False)  # For example "Graph.star(4)"; empty if unnamed.
 
     def __init__(
         self,
@@ -67,33 +64,33 @@ class Graph(Topology):
         weights: Sequence[SupportsFloat] | None = None,
         self_weights: Sequence[SupportsFloat] | None = None,
     ) -> None:
-        size = integer("Graph", "size", size, low=1)
+        size = check_int("Graph", "size", size, low=1)
         pairs = tuple(
-            _check_edge(number, edge, size)
-            for number, edge in enumerate(sequence("Graph", "edges", edges))
+            _check_edge(index, edge, size)
+            for index, edge in enumerate(check_sequence("Graph", "edges", edges))
         )
         if weights is None and self_weights is not None:
             raise TopologyError(
-                f"Graph: self_weights= need weights=, got {self_weights!r} alone; give both"
+                f"Graph: self_weights= requires weights=, got only {self_weights!r}; pass both"
             )
         if weights is not None:
             weights = _check_weights("weights", weights, len(pairs))
         if self_weights is not None:
             self_weights = _check_weights("self_weights", self_weights, size)
-        self._set(size, pairs, weights, self_weights)
+        self._init_fields(size, pairs, weights, self_weights)
 
-    def _set(
+    def _init_fields(
         self,
         size: int,
         edges: Iterable[tuple[int, int]],
         weights: Iterable[float] | None = None,
         self_weights: Iterable[float] | None = None,
     ) -> Graph:
-        """Set the fields of a graph that has just been made; nothing is checked."""
+        """Initialize the fields without validating them."""
         edges = tuple(edges)
         if weights is not None:
             weights = tuple(weights)
-            self_weights = tuple(self_weights or _left_by_edges(size, edges, weights))
+            self_weights = tuple(self_weights or _default_self_weights(size, edges, weights))
         fields = {"size": size, "edges": edges, "weights": weights, "self_weights": self_weights}
         for name, value in {**fields, "_short_repr": ""}.items():
             object.__setattr__(self, name, value)
@@ -103,25 +100,25 @@ class Graph(Topology):
         object.__setattr__(self, "_short_repr", short_repr)
         return self
 
-    # ---- well-known graphs -----------------------------------------------------------------------
+    # ---- standard graphs -------------------------------------------------------------------------
 
     @staticmethod
     def exponential(size: SupportsIndex) -> Graph:
-        """Return the graph with edges from each rank to rank + 1, + 2, + 4, ...; equal weights.
+        """Return a uniformly weighted graph that connects each rank to rank + 1, + 2, + 4, ...
 
         Its spectral gap is ``2 / (1 + ceil(log2(size)))`` for even sizes.
 
         Source: Ying et al., "Exponential Graph is Provably Efficient", 2021.
         """
-        size = integer("Graph.exponential", "size", size, low=1)
+        size = check_int("Graph.exponential", "size", size, low=1)
         edges = [(rank, (rank + hop) % size) for hop in powers_of_two(size) for rank in range(size)]
         return make_graph(size, edges).weighted()._named(f"Graph.exponential({size})")
 
     @staticmethod
     def star(size: SupportsIndex, centre: SupportsIndex = 0) -> Graph:
-        """Return the graph that joins all ranks to one, both ways; Metropolis weights."""
-        size = integer("Graph.star", "size", size, low=1)
-        centre = integer("Graph.star", "centre", centre, 0, size - 1)
+        """Return a graph that connects every rank to and from ``centre``, with Metropolis weights."""
+        size = check_int("Graph.star", "size", size, low=1)
+        centre = check_int("Graph.star", "centre", centre, 0, size - 1)
         others = [rank for rank in range(size) if rank != centre]
         edges = [edge for rank in others for edge in ((centre, rank), (rank, centre))]
         option = f", centre={centre}" if centre else ""
@@ -129,15 +126,15 @@ class Graph(Topology):
 
     @staticmethod
     def complete(size: SupportsIndex) -> Graph:
-        """Return the graph with edges between all ranks: one step gives each of them the mean."""
-        size = integer("Graph.complete", "size", size, low=1)
+        """Return a fully connected graph, on which one averaging step computes the exact mean."""
+        size = check_int("Graph.complete", "size", size, low=1)
         edges = [(rank, (rank + hop) % size) for hop in range(1, size) for rank in range(size)]
         return make_graph(size, edges).weighted()._named(f"Graph.complete({size})")
 
     @staticmethod
     def hypercube(size: SupportsIndex) -> Graph:
-        """Return the graph of ranks whose numbers differ in one bit; equal weights."""
-        size = integer("Graph.hypercube", "size", size, low=1)
+        """Return a uniformly weighted graph that connects ranks that differ in exactly one bit."""
+        size = check_int("Graph.hypercube", "size", size, low=1)
         if size & (size - 1):
             raise TopologyError(
                 f"Graph.hypercube: size must be a power of two, got {size}; Graph.exponential takes"
@@ -148,13 +145,13 @@ class Graph(Topology):
 
     @staticmethod
     def grid(shape: Sequence[SupportsIndex]) -> Graph:
-        """Return the grid of that shape with open ends, in row-major order; Metropolis weights.
+        """Return a non-periodic grid in row-major order, with Metropolis weights.
 
-        A :class:`Mesh` is a grid too, with axes that have names and may be periodic.
+        Use :class:`Mesh` for a grid with named or periodic axes.
         """
         extents = tuple(
-            integer("Graph.grid", f"extent {index}", extent, low=1)
-            for index, extent in enumerate(sequence("Graph.grid", "shape", shape))
+            check_int("Graph.grid", f"extent {index}", extent, low=1)
+            for index, extent in enumerate(check_sequence("Graph.grid", "shape", shape))
         )
         size, edges = math.prod(extents), []
         for axis, extent in enumerate(extents):
@@ -166,12 +163,12 @@ class Graph(Topology):
 
     @staticmethod
     def along(mesh: Cartesian, axis: str | int | None, make: Callable[[int], Topology]) -> Graph:
-        """Return the graph that has the same edges on every line of ranks along an axis.
+        """Return a graph that repeats one topology within each group of ranks along a mesh axis.
 
         Args:
-            mesh: A Mesh or Ring.
-            axis: Name or index.
-            make: Returns the graph of one line for its number of ranks, such as ``Graph.complete``.
+            mesh: A ``Mesh`` or ``Ring``.
+            axis: The name or index of the axis.
+            make: A function from the size of the axis to a topology, such as ``Graph.complete``.
 
         Example:
             >>> hosts = Mesh((2, 2), axes=("host", "device"))
@@ -197,32 +194,32 @@ class Graph(Topology):
 
     @staticmethod
     def from_networkx(network: networkx.Graph, *, weight: str | None = None) -> Graph:
-        """Return a networkx graph of any kind, whose nodes are the ranks 0, 1, ...
+        """Convert a networkx graph whose nodes are the integers 0 to ``size - 1``.
 
         Args:
-            network: An edge of an undirected graph becomes two, one each way. Edges are sorted, so
-                the order in which they were added does not matter.
-            weight: Name of the attribute that is the weight of an edge; ``None``: no weights.
+            network: The graph. Each undirected edge becomes two directed edges. Edges are sorted,
+                so their insertion order does not matter.
+            weight: The edge attribute that holds the weight, or ``None`` for an unweighted graph.
 
         Raises:
-            TopologyError: The nodes are no ranks, or an edge has no such attribute.
+            TopologyError: A node is not a valid rank, or an edge lacks the weight attribute.
         """
         try:
             nodes, directed = list(network.nodes), network.is_directed()
-            edges = list(network.edges(data=weight))  # triples; the third is None without a weight
+            edges = list(network.edges(data=weight))  # (source, destination, weight or None)
         except (AttributeError, TypeError) as error:
             raise TopologyError(
                 f"Graph.from_networkx: expected a networkx graph, got {network!r}; for pairs of"
-                " ranks there is Graph(size, edges)"
+                " ranks, use Graph(size, edges)"
             ) from error
-        remedy = "; number them with networkx.convert_node_labels_to_integers"
+        remedy = "; relabel the nodes with networkx.convert_node_labels_to_integers"
         for node in nodes:
-            integer("Graph.from_networkx", "every node", node, 0, len(nodes) - 1, remedy)
+            check_int("Graph.from_networkx", "every node", node, 0, len(nodes) - 1, remedy)
         for source, destination, value in edges:
             if weight is not None and value is None:
                 raise TopologyError(
                     f"Graph.from_networkx: every edge must have a {weight!r}, got none on"
-                    f" {source}->{destination}; set it, or leave weight= out"
+                    f" {source}->{destination}; set it, or omit weight="
                 )
         if not directed:
             edges += [(d, s, value) for s, d, value in edges if s != d]
@@ -233,19 +230,19 @@ class Graph(Topology):
     # ---- edges and weights -----------------------------------------------------------------------
 
     def sources(self, rank: SupportsIndex) -> tuple[int, ...]:
-        """Return the ranks whose edges arrive at ``rank``, in the order of the edges."""
-        here = self._check_rank(rank)
-        return tuple(source for source, destination in self.edges if destination == here)
+        """Return the source of each incoming edge of ``rank``, in edge order."""
+        rank = self._check_rank(rank)
+        return tuple(source for source, destination in self.edges if destination == rank)
 
     def destinations(self, rank: SupportsIndex) -> tuple[int, ...]:
-        """Return the ranks to which edges lead from ``rank``, in the order of the edges."""
-        here = self._check_rank(rank)
-        return tuple(destination for source, destination in self.edges if source == here)
+        """Return the destination of each outgoing edge of ``rank``, in edge order."""
+        rank = self._check_rank(rank)
+        return tuple(destination for source, destination in self.edges if source == rank)
 
     def reverse(self) -> Graph:
-        """Return the graph with every edge turned round; edges keep their numbers and weights.
+        """Return the graph with every edge reversed, preserving edge order and weights.
 
-        So the mixing matrix of a graph with weights is transposed.
+        For a weighted graph, this transposes the mixing matrix.
         """
         edges = [(destination, source) for source, destination in self.edges]
         return make_graph(self.size, edges, self.weights, self.self_weights)
@@ -255,9 +252,9 @@ class Graph(Topology):
         return self
 
     def all_weights(self) -> tuple[Weights, Weights]:
-        """Return the weight of each edge, and what each rank keeps of its own value.
+        """Return the edge weights and the self-weights.
 
-        If the graph was made without weights, they are equal for all that a rank takes and keeps.
+        In an unweighted graph, a rank gives ``1 / (in_degree + 1)`` to itself and to each source.
         """
         if self.weights is not None and self.self_weights is not None:
             return self.weights, self.self_weights
@@ -266,18 +263,18 @@ class Graph(Topology):
         return tuple(shares[destination] for _, destination in self.edges), shares
 
     def weighted(self) -> Graph:
-        """Return the graph with the weights of :meth:`all_weights` written out."""
+        """Return an equivalent graph with the explicit weights from :meth:`all_weights`."""
         if self.weights is not None:
             return self
         return make_graph(self.size, self.edges, *self.all_weights())
 
     def metropolis(self) -> Graph:
-        """Return the graph with Metropolis weights: 1 / (1 + the larger degree of both ends).
+        """Return the graph with Metropolis weights, ``1 / (1 + max(degree[i], degree[j]))``.
 
-        Averaging with them keeps the mean.
+        Averaging with these weights preserves the mean over ranks.
 
         Raises:
-            TopologyError: An edge has no counterpart the other way.
+            TopologyError: An edge has no reverse edge.
 
         Source: Xiao and Boyd, "Fast linear iterations for distributed averaging", 2004.
         """
@@ -286,16 +283,16 @@ class Graph(Topology):
             back = counts[destination, source]
             if back != count:
                 raise TopologyError(
-                    f"Graph.metropolis: every edge must have a counterpart, got {count} times"
-                    f" {source}->{destination} and {back} times {destination}->{source}; add the"
-                    " missing edges, or give weights="
+                    f"Graph.metropolis: every edge must have a reverse edge, got {count} of"
+                    f" {source}->{destination} and {back} of {destination}->{source}; add the"
+                    " missing edges, or pass weights="
                 )
         degrees = Counter(destination for _, destination in self.edges)
         weights = [1 / (1 + max(degrees[s], degrees[d])) for s, d in self.edges]
         return make_graph(self.size, self.edges, weights)
 
     def __hash__(self) -> int:
-        # Callers look graphs up in caches, and a graph may have thousands of edges.
+        # Graphs are cache keys and may have thousands of edges, so only a prefix is hashed.
         return hash((self.size, len(self.edges), self.edges[:8]))
 
     def __repr__(self) -> str:
@@ -311,8 +308,8 @@ def make_graph(
     weights: Iterable[float] | None = None,
     self_weights: Iterable[float] | None = None,
 ) -> Graph:
-    """Return ``Graph(...)`` without its checks, which take most of the time."""
-    return Graph.__new__(Graph)._set(size, edges, weights, self_weights)
+    """Build a ``Graph`` from trusted arguments, skipping the comparatively slow validation."""
+    return Graph.__new__(Graph)._init_fields(size, edges, weights, self_weights)
 
 
 def powers_of_two(size: int) -> list[int]:
@@ -320,37 +317,37 @@ def powers_of_two(size: int) -> list[int]:
     return [2**k for k in range((size - 1).bit_length())]
 
 
-def _check_edge(number: int, edge: Sequence[SupportsIndex], size: int) -> tuple[int, int]:
-    what = f"edge {number}"
-    ends = sequence("Graph", what, edge)
+def _check_edge(index: int, edge: Sequence[SupportsIndex], size: int) -> tuple[int, int]:
+    name = f"edge {index}"
+    ends = check_sequence("Graph", name, edge)
     if len(ends) != 2:
-        raise TopologyError(f"Graph: {what} must be (source, destination), got {ends!r}")
+        raise TopologyError(f"Graph: {name} must be (source, destination), got {ends!r}")
     source, destination = (
-        integer("Graph", f"each end of {what}", end, 0, size - 1) for end in ends
+        check_int("Graph", f"each end of {name}", end, 0, size - 1) for end in ends
     )
     return source, destination
 
 
-def _check_weights(what: str, values: Sequence[SupportsFloat], count: int) -> Weights:
-    given = sequence("Graph", what, values)
+def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> Weights:
+    given = check_sequence("Graph", name, values)
     try:
         weights = tuple(float(value) for value in given)
     except (TypeError, ValueError):
-        weights = (math.nan,)  # refused below
+        weights = (math.nan,)  # The check below rejects NaN.
     if len(weights) != count or not all(map(math.isfinite, weights)):
-        raise TopologyError(f"Graph: {what} must be {count} finite numbers, got {values!r}")
+        raise TopologyError(f"Graph: {name} must be {count} finite numbers, got {values!r}")
     return weights
 
 
-def _left_by_edges(size: int, edges: Edges, weights: Weights) -> Weights:
-    """Return what the weights of the edges that arrive at each rank leave of 1."""
-    taken: list[list[float]] = [[] for _ in range(size)]
+def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
+    """Return 1 minus the sum of the incoming weights of each rank."""
+    incoming: list[list[float]] = [[] for _ in range(size)]
     for (_, destination), weight in zip(edges, weights, strict=True):
-        taken[destination].append(weight)
-    totals = [math.fsum(weights) for weights in taken]
+        incoming[destination].append(weight)
+    totals = [math.fsum(weights) for weights in incoming]
     if max(totals) > 1 + ROUNDING:
         raise TopologyError(
             f"Graph: the weights of the edges to a rank must sum to at most 1, got {max(totals)} at"
-            f" rank {totals.index(max(totals))}; make them smaller, or give self_weights="
+            f" rank {totals.index(max(totals))}; make them smaller, or pass self_weights="
         )
     return tuple(max(0.0, 1 - total) for total in totals)

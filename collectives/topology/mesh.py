@@ -1,7 +1,6 @@
-"""Ring and Mesh: ranks on a grid.
+"""Cartesian topologies: ``Ring`` and ``Mesh``.
 
-Ranks are numbered in row-major order: the last axis is the fastest. Neighbors on an axis are
-``stride`` ranks apart, where the stride is the product of the extents of the axes behind it.
+Ranks are numbered in row-major order, like the elements of a contiguous tensor.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, SupportsIndex
 
 from ..errors import TopologyError
-from .base import Topology, integer, sequence
+from .base import Topology, check_int, check_sequence
 from .graph import make_graph
 
 if TYPE_CHECKING:
@@ -24,7 +23,7 @@ Periodic = bool | Sequence[bool] | Mapping[str, bool]
 
 
 class Shift(NamedTuple):
-    """From whom a rank receives in a shift, and to whom it sends; ``None`` beyond an open end."""
+    """The peers of a rank in a shift. A peer beyond a non-periodic boundary is ``None``."""
 
     source: int | None
     destination: int | None
@@ -32,7 +31,7 @@ class Shift(NamedTuple):
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Cartesian(Topology):
-    """What Ring and Mesh share; make one of those.
+    """The base class of :class:`Ring` and :class:`Mesh`.
 
     Args:
         size: Number of ranks, the product of ``shape``.
@@ -52,67 +51,69 @@ class Cartesian(Topology):
             if axis in self.axes:
                 return self.axes.index(axis)
             raise TopologyError(f"{operation}: axis must be one of {self.axes}, got {axis!r}")
-        return integer(operation, "axis", axis, 0, len(self.axes) - 1)
+        return check_int(operation, "axis", axis, 0, len(self.axes) - 1)
 
     def neighbors(self, rank: SupportsIndex, axis_index: int, offset: SupportsIndex) -> Shift:
-        """Return from whom and to whom a shift by ``offset`` along one axis goes.
+        """Return the source and destination of a shift by ``offset`` along one axis.
 
         Args:
-            rank: Whose neighbors.
-            axis_index: As :meth:`axis_index` returns it.
-            offset: Signed, in ranks along the axis. What lies beyond the end of an axis is
-                wrapped if the axis is periodic, and ``None`` if not.
+            rank: The rank whose peers are returned.
+            axis_index: The index of the axis, as returned by :meth:`axis_index`.
+            offset: The signed distance in ranks. A periodic axis wraps around; on other axes, a
+                peer beyond the boundary is ``None``.
 
         Raises:
-            TopologyError: No such rank or axis, or an offset that is no int.
+            TopologyError: The rank or axis does not exist, or ``offset`` is not an integer.
 
         Source: MPI_Cart_shift.
         """
-        here = self._check_rank(rank)
+        rank = self._check_rank(rank)
         axis = self.axis_index(axis_index, "neighbors")
-        distance = integer(type(self).__name__, "offset", offset)
-        return Shift(self._move(here, axis, -distance), self._move(here, axis, distance))
+        distance = check_int(type(self).__name__, "offset", offset)
+        return Shift(self._move(rank, axis, -distance), self._move(rank, axis, distance))
 
     def coords(self, rank: SupportsIndex) -> tuple[int, ...]:
         """Return the coordinate of ``rank`` on each axis."""
-        here = self._check_rank(rank)
-        return tuple(here // self._stride(axis) % extent for axis, extent in enumerate(self.shape))
+        rank = self._check_rank(rank)
+        return tuple(rank // self._stride(axis) % extent for axis, extent in enumerate(self.shape))
 
     def rank_of(self, coords: Sequence[SupportsIndex]) -> int:
-        """Return the rank at ``coords``, one for each axis; they do not wrap."""
-        given = sequence("rank_of", "coords", coords)
+        """Return the rank at the given coordinates, which must be in range on every axis."""
+        given = check_sequence("rank_of", "coords", coords)
         if len(given) != len(self.shape):
             raise TopologyError(
                 f"rank_of: coords must be {len(self.shape)} ints, one for each axis, got {given!r}"
             )
         return sum(
-            integer("rank_of", f"coordinate on axis {self.axes[axis]!r}", coordinate, 0, extent - 1)
+            check_int(
+                "rank_of", f"coordinate on axis {self.axes[axis]!r}", coordinate, 0, extent - 1
+            )
             * self._stride(axis)
             for axis, (coordinate, extent) in enumerate(zip(given, self.shape, strict=True))
         )
 
     def along(self, axis: str | int | None, rank: SupportsIndex) -> tuple[int, ...]:
-        """Return the ranks of the line through ``rank`` along ``axis``, by their coordinate."""
+        """Return, in order, all ranks whose coordinates match ``rank``'s except along ``axis``."""
         index = self.axis_index(axis, "along")
-        here = self._check_rank(rank)
+        rank = self._check_rank(rank)
         extent, stride = self.shape[index], self._stride(index)
-        first = here - here // stride % extent * stride
+        first = rank - rank // stride % extent * stride
         return tuple(range(first, first + extent * stride, stride))
 
     def edge_weight(self, axis: str | int | None = None) -> float:
-        """Return what a rank takes from each neighbor on ``axis`` in one step of averaging.
+        """Return the averaging weight of each neighbor along ``axis``.
 
-        It is the same on all axes of more than one rank, and what a rank with all its neighbors
-        keeps of its own value. At an open end a rank keeps more.
+        An interior rank weights itself and all its neighbors equally. A rank at a non-periodic
+        boundary adds the weight of its missing neighbors to its own. Size-1 axes have weight 0.
         """
         if self.shape[self.axis_index(axis, "edge_weight")] == 1:
             return 0.0
         return 1 / (2 * sum(extent > 1 for extent in self.shape) + 1)
 
     def to_graph(self) -> Graph:
-        """Return the edges between neighbors, with weights, axis by axis and to the left first.
+        """Return the weighted neighbor graph, ordered by axis with leftward edges first.
 
-        On a periodic axis of one rank, each rank has edges of weight 0 to itself.
+        A periodic axis of size 1 contributes self-loops of weight 0.
         """
         edges: list[tuple[int, int]] = []
         weights: list[float] = []
@@ -124,30 +125,34 @@ class Cartesian(Topology):
                 weights += [self.edge_weight(axis)] * len(inside)
         return make_graph(self.size, edges, weights)
 
+    def _grid_columns(self) -> int | None:
+        return self.shape[1] if len(self.shape) == 2 else None
+
     def _move(self, rank: int, axis: int, distance: int) -> int | None:
-        """Return the rank ``distance`` further along ``axis``, ``None`` beyond an open end."""
+        """Return the rank ``distance`` steps along ``axis``, or ``None`` beyond a boundary."""
         extent, stride = self.shape[axis], self._stride(axis)
-        here = rank // stride % extent
-        there = here + distance
+        start = rank // stride % extent
+        end = start + distance
         if self.periodic_axes[axis]:
-            there %= extent
-        return rank + (there - here) * stride if 0 <= there < extent else None
+            end %= extent
+        return rank + (end - start) * stride if 0 <= end < extent else None
 
     def _stride(self, axis: int) -> int:
         return math.prod(self.shape[axis + 1 :])
 
 
 class Ring(Cartesian):
-    """Ranks in a row: one axis, named ``"ring"``. Left is rank - 1, right is rank + 1.
+    """A one-dimensional topology whose only axis is named ``"ring"``.
+
+    The left neighbor is rank - 1 and the right neighbor is rank + 1.
 
     Args:
-        size: Number of ranks. A ring of 1 is its own neighbor; on a ring of 2, left and right are
-            the same rank.
-        periodic: Whether the last rank is a neighbor of the first; if not, there is ``None``
-            beyond both ends.
+        size: The number of ranks. In a ring of size 1, the rank is its own neighbor. In a ring of
+            size 2, both neighbors are the same rank.
+        periodic: Whether the last and first ranks are neighbors.
 
     Raises:
-        TopologyError: ``size`` is no positive int, or ``periodic`` no bool.
+        TopologyError: ``size`` is not a positive integer, or ``periodic`` is not a bool.
 
     Example:
         >>> Ring(4).left(0), Ring(4).right(0), Ring(4).shift(0, offset=2)
@@ -159,7 +164,7 @@ class Ring(Cartesian):
     __slots__ = ()
 
     def __init__(self, size: SupportsIndex, *, periodic: bool = True) -> None:
-        size = integer("Ring", "size", size, low=1)
+        size = check_int("Ring", "size", size, low=1)
         if not isinstance(periodic, bool):
             raise TopologyError(f"Ring: periodic must be True or False, got {periodic!r}")
         super().__init__(size, shape=(size,), axes=("ring",), periodic_axes=(periodic,))
@@ -170,15 +175,15 @@ class Ring(Cartesian):
         return self.periodic_axes[0]
 
     def left(self, rank: SupportsIndex) -> int | None:
-        """Return rank - 1; ``None`` left of an open ring."""
+        """Return the left neighbor, or ``None`` for the first rank of a non-periodic ring."""
         return self.shift(rank).source
 
     def right(self, rank: SupportsIndex) -> int | None:
-        """Return rank + 1; ``None`` right of an open ring."""
+        """Return the right neighbor, or ``None`` for the last rank of a non-periodic ring."""
         return self.shift(rank).destination
 
     def shift(self, rank: SupportsIndex, offset: SupportsIndex = 1) -> Shift:
-        """Return from whom and to whom a shift by ``offset`` goes, as :meth:`neighbors` does."""
+        """Return the source and destination of a shift by ``offset``. See :meth:`neighbors`."""
         return self.neighbors(rank, 0, offset)
 
     def __repr__(self) -> str:
@@ -186,16 +191,16 @@ class Ring(Cartesian):
 
 
 class Mesh(Cartesian):
-    """Ranks on a grid with named axes, numbered in row-major order: the last axis is the fastest.
+    """An N-dimensional grid of ranks with named axes, numbered in row-major order.
 
     Args:
-        shape: Number of ranks along each axis; at least one axis.
-        axes: Name of each axis; by default ``"axis0"``, ``"axis1"``, ...
-        periodic: Whether the last rank of an axis is a neighbor of its first: one bool for all
-            axes, one for each, or a mapping from names to bools (axes that it lacks are open).
+        shape: The number of ranks along each axis.
+        axes: The axis names. Defaults to ``"axis0"``, ``"axis1"``, and so on.
+        periodic: Whether an axis wraps around. Pass one bool for all axes, one bool per axis, or a
+            mapping from axis names to bools, in which missing axes are non-periodic.
 
     Raises:
-        TopologyError: An extent is no positive int, or ``axes`` or ``periodic`` do not fit.
+        TopologyError: ``shape`` is invalid, or ``axes`` or ``periodic`` does not match it.
 
     Example:
         >>> mesh = Mesh((2, 3), axes=("y", "x"), periodic={"y": True})
@@ -219,11 +224,11 @@ class Mesh(Cartesian):
         periodic: Periodic = False,
     ) -> None:
         extents = tuple(
-            integer("Mesh", f"extent of axis {index}", extent, low=1)
-            for index, extent in enumerate(sequence("Mesh", "shape", shape))
+            check_int("Mesh", f"extent of axis {index}", extent, low=1)
+            for index, extent in enumerate(check_sequence("Mesh", "shape", shape))
         )
         if not extents:
-            raise TopologyError("Mesh: shape must have at least one axis, got (); one rank is (1,)")
+            raise TopologyError("Mesh: shape must have at least one axis, got (); pass (1,)")
         names = _default_names(len(extents)) if axes is None else _check_names(axes, len(extents))
         super().__init__(math.prod(extents), extents, names, _check_periodic(periodic, names))
 
@@ -235,10 +240,9 @@ class Mesh(Cartesian):
         axes: Sequence[str] | None = None,
         periodic: Periodic = False,
     ) -> Mesh:
-        """Return the mesh of ``size`` ranks whose ``ndim`` extents are as equal as possible.
+        """Return a mesh of ``size`` ranks whose ``ndim`` axes are as equal in size as possible.
 
-        That is, with the smallest difference between the first extent, which is the largest, and
-        the last.
+        The shape is non-increasing and minimizes the difference between its first and last entry.
 
         Example:
             >>> Mesh.balanced(12, 2), Mesh.balanced(64, 3), Mesh.balanced(7, 2)
@@ -246,25 +250,25 @@ class Mesh(Cartesian):
 
         Source: MPI_Dims_create.
         """
-        size = integer("Mesh.balanced", "size", size, low=1)
-        ndim = integer("Mesh.balanced", "ndim", ndim, low=1)
-        shapes = _factorisations(size, ndim, largest=size)
+        size = check_int("Mesh.balanced", "size", size, low=1)
+        ndim = check_int("Mesh.balanced", "ndim", ndim, low=1)
+        shapes = _factorizations(size, ndim, largest=size)
         shape = min(shapes, key=lambda shape: (shape[0] - shape[-1], shape))
         return Mesh(shape, axes=axes, periodic=periodic)
 
     @staticmethod
     def from_device_mesh(device_mesh: DeviceMesh, *, periodic: Periodic = False) -> Mesh:
-        """Return the mesh with the shape and the axis names of torch's ``device_mesh``.
+        """Return a mesh with the shape and axis names of a ``DeviceMesh``.
 
-        Ranks are positions here: the first rank of a sub-mesh of the global ranks 4, 5, 6, 7 is 0.
-        Use the mesh with a process group of exactly those ranks.
+        Ranks are renumbered from 0, so use the result with a process group that contains exactly
+        the ranks of ``device_mesh``.
 
         Args:
-            device_mesh: In row-major order, as ``init_device_mesh`` makes it.
-            periodic: As for the class.
+            device_mesh: A mesh whose ranks ascend in row-major order, as from ``init_device_mesh``.
+            periodic: See :class:`Mesh`.
 
         Raises:
-            TopologyError: No DeviceMesh, or one in another order, such as a transposed one.
+            TopologyError: The argument is not a ``DeviceMesh``, or its ranks do not ascend.
         """
         try:
             ranks, shape = device_mesh.mesh.flatten().tolist(), tuple(device_mesh.mesh.shape)
@@ -272,22 +276,21 @@ class Mesh(Cartesian):
         except AttributeError as error:
             raise TopologyError(
                 "Mesh.from_device_mesh: device_mesh must be a torch DeviceMesh, got"
-                f" {device_mesh!r}; for a shape there is Mesh(shape)"
+                f" {device_mesh!r}; to build a mesh from a shape, use Mesh(shape)"
             ) from error
-        if ranks != sorted(set(ranks)):  # the order in which a process group numbers them
+        if ranks != sorted(set(ranks)):  # Process groups sort their ranks by default.
             raise TopologyError(
-                "Mesh.from_device_mesh: ranks must ascend in row-major order, or neighbors would"
-                f" be wrong, got {ranks} for the shape {shape}; make the device mesh without a"
-                " transpose, as init_device_mesh does"
+                "Mesh.from_device_mesh: ranks must ascend in row-major order, got"
+                f" {ranks} for shape {shape}; create the mesh with init_device_mesh"
             )
         return Mesh(shape, axes=names, periodic=periodic)
 
     def shift(
         self, rank: SupportsIndex, axis: str | int | None, offset: SupportsIndex = 1
     ) -> Shift:
-        """Return from whom and to whom a shift by ``offset`` along ``axis`` goes.
+        """Return the source and destination of a shift by ``offset`` along ``axis``.
 
-        As :meth:`neighbors`, but the axis may be a name, or ``None`` where there is only one.
+        ``axis`` is a name, an index, or ``None`` for a 1-D mesh. See :meth:`neighbors`.
         """
         return self.neighbors(rank, self.axis_index(axis, "shift"), offset)
 
@@ -305,8 +308,8 @@ def _default_names(ndim: int) -> tuple[str, ...]:
 
 
 def _check_names(axes: Sequence[str], ndim: int) -> tuple[str, ...]:
-    given: tuple[object, ...] = sequence("Mesh", "axes", axes)
-    # str.__str__ makes a plain str of an enum's member or numpy's string, whose repr differs.
+    given: tuple[object, ...] = check_sequence("Mesh", "axes", axes)
+    # Convert enum members and NumPy strings to plain str so that the repr is canonical.
     names = tuple(str.__str__(name) for name in given if isinstance(name, str) and name)
     if not len(given) == len(set(names)) == ndim:
         raise TopologyError(
@@ -329,7 +332,7 @@ def _check_periodic(periodic: Periodic, names: tuple[str, ...]) -> tuple[bool, .
     return tuple(flags)
 
 
-def _factorisations(size: int, ndim: int, largest: int) -> Iterator[tuple[int, ...]]:
+def _factorizations(size: int, ndim: int, largest: int) -> Iterator[tuple[int, ...]]:
     """Yield the non-increasing ways to write ``size`` as ``ndim`` factors up to ``largest``."""
     if ndim == 1:
         if size <= largest:
@@ -338,5 +341,5 @@ def _factorisations(size: int, ndim: int, largest: int) -> Iterator[tuple[int, .
     for first in range(1, min(size, largest) + 1):
         # The other factors are no larger, so the first one must be large enough.
         if size % first == 0 and first**ndim >= size:
-            for rest in _factorisations(size // first, ndim - 1, first):
+            for rest in _factorizations(size // first, ndim - 1, first):
                 yield (first, *rest)

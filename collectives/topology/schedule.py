@@ -1,4 +1,4 @@
-"""Schedule: another graph at every step, for gossip that sends few messages."""
+"""Time-varying topologies, which let gossip averaging send fewer messages per step."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn, SupportsIndex
 import numpy as np
 
 from ..errors import TopologyError
-from .base import Topology, integer, sequence
+from .base import Topology, check_int, check_sequence
 from .graph import Graph, make_graph, powers_of_two
 
 if TYPE_CHECKING:
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Schedule(Topology):
-    """Ranks whose edges change with the step: ``schedule[step]`` is a :class:`Graph`.
+    """A time-varying topology: ``schedule[step]`` is a :class:`Graph`.
 
-    Make one with :meth:`cycle`, :meth:`one_peer_exponential`, :meth:`random_matching` or
+    Create one with :meth:`cycle`, :meth:`one_peer_exponential`, :meth:`random_matching` or
     :meth:`axis_by_axis`.
 
     Example:
@@ -34,20 +34,20 @@ class Schedule(Topology):
         ([0.25, 0.25, 0.25, 0.25], 1.0)
     """
 
-    graphs: tuple[Graph, ...]  # the graphs of one period; none where pairs are random
-    seed: int | None  # of the random pairs
+    graphs: tuple[Graph, ...]  # The graphs of one period; empty for a random matching.
+    seed: int | None  # The seed of a random matching.
     _short_repr: str = field(default="", compare=False)
 
-    __iter__ = None  # it has no end, and Python would count up for ever
+    __iter__ = None  # Otherwise, iteration would call __getitem__ forever.
 
     @staticmethod
     def cycle(topologies: Sequence[Topology]) -> Schedule:
-        """Return the schedule that goes through some topologies again and again.
+        """Return a schedule that cycles through the given topologies.
 
         Args:
-            topologies: Graphs, meshes or rings of one size, at least one.
+            topologies: One or more graphs, meshes or rings of the same size.
         """
-        given: tuple[object, ...] = sequence("Schedule.cycle", "topologies", topologies)
+        given: tuple[object, ...] = check_sequence("Schedule.cycle", "topologies", topologies)
         graphs = [
             topology.to_graph()
             for topology in given
@@ -60,7 +60,7 @@ class Schedule(Topology):
         sizes = sorted({graph.size for graph in graphs})
         if len(sizes) > 1:
             raise TopologyError(
-                f"Schedule.cycle: all topologies must have one size, got sizes {sizes}"
+                f"Schedule.cycle: all topologies must have the same size, got sizes {sizes}"
             )
         return Schedule(sizes[0], tuple(graphs), None)
 
@@ -68,12 +68,12 @@ class Schedule(Topology):
     def one_peer_exponential(size: SupportsIndex) -> Schedule:
         """Return the schedule in which each rank sends to rank + 1, then + 2, then + 4, ...
 
-        Each rank takes half of what arrives. Where ``size`` is a power of two, log2(size) steps
-        give all ranks exactly the mean.
+        Each rank averages its value with the one it receives. If ``size`` is a power of two, all
+        ranks hold the exact mean after ``log2(size)`` steps.
 
         Source: Assran et al., "Stochastic Gradient Push", 2019; Ying et al., 2021.
         """
-        size = integer("Schedule.one_peer_exponential", "size", size, low=1)
+        size = check_int("Schedule.one_peer_exponential", "size", size, low=1)
         half = [0.5] * size
         graphs = [
             make_graph(size, [(rank, (rank + hop) % size) for rank in range(size)], half, half)
@@ -84,27 +84,27 @@ class Schedule(Topology):
 
     @staticmethod
     def random_matching(size: SupportsIndex, seed: SupportsIndex) -> Schedule:
-        """Return the schedule that pairs ranks at random; each pair averages.
+        """Return a schedule in which random pairs of ranks average their values at each step.
 
-        The pairs follow from seed and step alone, alike on every machine. Where ``size`` is odd,
-        one rank has no peer.
+        The pairs depend only on the seed and the step, so all ranks compute the same ones. If
+        ``size`` is odd, one rank is unpaired.
 
         Source: Boyd et al., "Randomized Gossip Algorithms", 2006, with all pairs at once.
         """
-        size = integer("Schedule.random_matching", "size", size, low=1)
-        seed = integer("Schedule.random_matching", "seed", seed)
+        size = check_int("Schedule.random_matching", "size", size, low=1)
+        seed = check_int("Schedule.random_matching", "seed", seed)
         return Schedule(size, (), seed, f"Schedule.random_matching({size}, seed={seed})")
 
     @staticmethod
     def axis_by_axis(mesh: Cartesian, make: Callable[[int], Topology] = Graph.complete) -> Schedule:
-        """Return the schedule that averages along the last axis of a mesh, then the one before, ...
+        """Return a schedule that averages along one mesh axis per step, starting with the last.
 
-        With ``Graph.complete`` all ranks have the mean after one step for each axis: first within
-        hosts, then between them.
+        With ``Graph.complete``, all ranks hold the exact mean after one step per axis. On a
+        ``(host, device)`` mesh, this averages within hosts and then across hosts.
 
         Args:
-            mesh: A Mesh or Ring.
-            make: As for :meth:`Graph.along`.
+            mesh: A ``Mesh`` or ``Ring``.
+            make: See :meth:`Graph.along`.
 
         Example:
             >>> hosts = Mesh((2, 4), axes=("host", "device"))
@@ -118,47 +118,48 @@ class Schedule(Topology):
 
     @property
     def period(self) -> int | None:
-        """The number of steps after which it begins again, or ``None`` if it never does."""
+        """The number of steps after which the schedule repeats, or ``None`` if it is random."""
         return len(self.graphs) or None
 
     def __getitem__(self, step: SupportsIndex) -> Graph:
         """Return the graph of a step, counted from 0."""
-        step = integer("Schedule", "step", step, low=0)
+        step = check_int("Schedule", "step", step, low=0)
         if self.graphs:
             return self.graphs[step % len(self.graphs)]
 
-        def draw(rank: int) -> bytes:  # Python's own random numbers may differ between versions
+        def sort_key(rank: int) -> bytes:  # Unlike `random`, this is stable across versions.
             return sha256(f"{self.seed} {step} {rank}".encode()).digest()
 
-        order = sorted(range(self.size), key=draw)
+        order = sorted(range(self.size), key=sort_key)
         pairs = zip(order[::2], order[1::2], strict=False)
         edges = [edge for a, b in pairs for edge in ((a, b), (b, a))]
         return make_graph(self.size, edges, [0.5] * len(edges))
 
     def reverse(self) -> Schedule:
-        """Return the schedule of the reversed graphs, step by step."""
+        """Return the schedule with the edges of every step reversed."""
         if not self.graphs:
-            return self  # pairs go both ways
+            return self  # A matching is symmetric.
         return Schedule(self.size, tuple(graph.reverse() for graph in self.graphs), None)
 
     def mixing_matrix(self) -> NDArray[np.float64]:
-        """Return what all steps of one period do together, the first one first.
+        """Return the product of the mixing matrices over one period.
 
         Raises:
-            TopologyError: It never begins again.
+            TopologyError: The schedule is not periodic.
         """
         if not self.graphs:
-            raise TopologyError(
-                f"{self!r} never begins again: it has no mixing matrix; take that of schedule[step]"
-            )
+            raise TopologyError(f"{self!r} is not periodic; use schedule[step].mixing_matrix()")
         matrix = np.eye(self.size)
         for graph in self.graphs:
             matrix = graph.mixing_matrix() @ matrix
         return matrix
 
     def to_graph(self) -> NoReturn:
-        """Raise a TopologyError: there is a graph for each step."""
-        raise TopologyError(f"{self!r} has a graph for each step: take schedule[step]")
+        """Raise a ``TopologyError``, because a schedule has a different graph at each step."""
+        raise TopologyError(f"{self!r} has a different graph at each step; use schedule[step]")
+
+    def _graphs_to_plot(self) -> list[Graph]:
+        return [self[step] for step in range(self.period or 3)]
 
     def __repr__(self) -> str:
         return self._short_repr or f"Schedule.cycle({list(self.graphs)!r})"

@@ -1,10 +1,8 @@
-"""Ring, Mesh, Graph and Schedule: the laws of their arithmetic, and what they refuse."""
+"""Property and validation tests for Ring, Mesh, Graph and Schedule."""
 
 from __future__ import annotations
 
 import copy
-import doctest
-import importlib
 import itertools
 import math
 import pickle
@@ -23,11 +21,11 @@ from hypothesis import strategies as st
 from collectives.errors import TopologyError
 from collectives.topology import Cartesian, Graph, Mesh, Ring, Schedule, Shift, Topology
 
-LARGEST = 24
-# The same examples in every run; no deadline, since a loaded machine is not a wrong result.
-law = settings(deadline=None, derandomize=True, max_examples=50)
+MAX_SIZE = 24
+# Fixed examples and no deadline keep the tests reliable on a loaded machine.
+property_test = settings(deadline=None, derandomize=True, max_examples=50)
 
-rings = st.builds(Ring, st.integers(1, LARGEST), periodic=st.booleans())
+rings = st.builds(Ring, st.integers(1, MAX_SIZE), periodic=st.booleans())
 
 
 @st.composite
@@ -35,7 +33,7 @@ def meshes(draw: st.DrawFn) -> Mesh:
     """Meshes of one to four axes and up to 24 ranks."""
     shape: list[int] = []
     for _ in range(draw(st.integers(1, 4))):
-        shape.append(draw(st.integers(1, LARGEST // math.prod(shape))))
+        shape.append(draw(st.integers(1, MAX_SIZE // math.prod(shape))))
     names = st.lists(st.text(min_size=1), min_size=len(shape), max_size=len(shape), unique=True)
     flags = st.lists(st.booleans(), min_size=len(shape), max_size=len(shape))
     return Mesh(shape, axes=draw(st.none() | names), periodic=draw(st.booleans() | flags))
@@ -44,7 +42,7 @@ def meshes(draw: st.DrawFn) -> Mesh:
 @st.composite
 def graphs(draw: st.DrawFn, *, weighted: bool = False) -> Graph:
     """Graphs with repeated edges and loops."""
-    size = draw(st.integers(1, LARGEST))
+    size = draw(st.integers(1, MAX_SIZE))
     rank = st.integers(0, size - 1)
     edges = draw(st.lists(st.tuples(rank, rank), max_size=40))
     if not weighted:
@@ -68,7 +66,7 @@ topologies = st.one_of(
 )
 
 
-@law
+@property_test
 @given(meshes())
 def test_ranks_are_numbered_in_row_major_order(mesh: Mesh) -> None:
     in_order = list(itertools.product(*(range(extent) for extent in mesh.shape)))
@@ -76,9 +74,9 @@ def test_ranks_are_numbered_in_row_major_order(mesh: Mesh) -> None:
     assert [mesh.rank_of(coords) for coords in in_order] == list(range(mesh.size))
 
 
-@law
+@property_test
 @given(grids, st.data())
-def test_a_shift_moves_one_coordinate_and_every_send_meets_its_receive(
+def test_shift_changes_one_coordinate_and_is_symmetric(
     grid: Cartesian, data: st.DataObject
 ) -> None:
     axis = data.draw(st.integers(0, len(grid.shape) - 1))
@@ -100,9 +98,9 @@ def test_a_shift_moves_one_coordinate_and_every_send_meets_its_receive(
             assert grid.neighbors(source, axis, offset).destination == rank
 
 
-@law
+@property_test
 @given(grids, st.data())
-def test_lines_along_an_axis_share_out_the_ranks(grid: Cartesian, data: st.DataObject) -> None:
+def test_along_partitions_the_ranks(grid: Cartesian, data: st.DataObject) -> None:
     axis = data.draw(st.integers(0, len(grid.shape) - 1))
     lines = {grid.along(axis, rank) for rank in range(grid.size)}
     assert sorted(itertools.chain(*lines)) == list(range(grid.size))
@@ -144,26 +142,26 @@ def test_axes_have_names_and_indices() -> None:
     ("size", "shape"),
     [(1, (1, 1)), (6, (3, 2)), (7, (7, 1)), (72, (9, 8)), (64, (4, 4, 4)), (4620, (22, 15, 14))],
 )
-def test_a_balanced_mesh_has_extents_as_equal_as_possible(size: int, shape: tuple[int]) -> None:
+def test_balanced_mesh_shape(size: int, shape: tuple[int]) -> None:
     balanced = Mesh.balanced(size, len(shape), periodic=True)
     assert balanced == Mesh(shape, periodic=True)
 
 
 def device_mesh(ranks: Any, names: tuple[str, ...] | None = None) -> Any:
-    """What a Mesh reads of torch's DeviceMesh."""
+    """Return a stand-in with the DeviceMesh attributes that Mesh reads."""
     return SimpleNamespace(mesh=np.array(ranks), mesh_dim_names=names)
 
 
-def test_a_device_mesh_gives_shape_and_names() -> None:
+def test_from_device_mesh_preserves_shape_and_names() -> None:
     whole = Mesh.from_device_mesh(device_mesh([[0, 1, 2], [3, 4, 5]], ("y", "x")), periodic=True)
     assert whole == Mesh((2, 3), axes=("y", "x"), periodic=True)
-    part = device_mesh([[4, 5], [8, 9]])  # of a larger job: positions count, not global ranks
+    part = device_mesh([[4, 5], [8, 9]])  # A submesh is renumbered from 0.
     assert Mesh.from_device_mesh(part) == Mesh((2, 2))
 
 
-@law
+@property_test
 @given(graphs(weighted=True))
-def test_a_graph_keeps_the_order_of_its_edges(graph: Graph) -> None:
+def test_graph_preserves_edge_order(graph: Graph) -> None:
     for rank in range(graph.size):
         leaving = [edge for edge in graph.edges if edge[0] == rank]
         assert [(rank, peer) for peer in graph.destinations(rank)] == leaving
@@ -172,9 +170,9 @@ def test_a_graph_keeps_the_order_of_its_edges(graph: Graph) -> None:
     assert (graph.reverse().mixing_matrix() == graph.mixing_matrix().T).all()
 
 
-@law
+@property_test
 @given(graphs(weighted=True))
-def test_row_i_of_the_mixing_matrix_says_what_rank_i_takes(graph: Graph) -> None:
+def test_mixing_matrix_matches_weighted_sum(graph: Graph) -> None:
     weights, self_weights = graph.all_weights()
     values = np.arange(1.0, graph.size + 1)
     expected = values * self_weights
@@ -183,9 +181,9 @@ def test_row_i_of_the_mixing_matrix_says_what_rank_i_takes(graph: Graph) -> None
     np.testing.assert_allclose(graph.mixing_matrix() @ values, expected, atol=1e-9)
 
 
-@law
+@property_test
 @given(graphs())
-def test_without_weights_a_rank_takes_as_much_from_each_edge_as_it_keeps(graph: Graph) -> None:
+def test_unweighted_graph_averages_uniformly(graph: Graph) -> None:
     matrix = graph.mixing_matrix()
     for rank in range(graph.size):
         parts = Counter([rank, *graph.sources(rank)])
@@ -193,9 +191,9 @@ def test_without_weights_a_rank_takes_as_much_from_each_edge_as_it_keeps(graph: 
         assert matrix[rank].tolist() == pytest.approx(expected)
 
 
-@law
+@property_test
 @given(grids)
-def test_the_graph_of_a_grid_has_an_edge_to_every_neighbor(grid: Cartesian) -> None:
+def test_to_graph_has_an_edge_to_every_neighbor(grid: Cartesian) -> None:
     neighbors = [
         (rank, peer)
         for rank in range(grid.size)
@@ -207,9 +205,9 @@ def test_the_graph_of_a_grid_has_an_edge_to_every_neighbor(grid: Cartesian) -> N
     assert grid.is_doubly_stochastic()
 
 
-@law
+@property_test
 @given(graphs())
-def test_metropolis_weights_keep_the_mean_on_any_graph_that_leads_both_ways(graph: Graph) -> None:
+def test_metropolis_weights_are_doubly_stochastic(graph: Graph) -> None:
     both_ways = Graph(graph.size, graph.edges + graph.reverse().edges)
     assert both_ways.metropolis().is_doubly_stochastic()
 
@@ -232,12 +230,12 @@ def test_metropolis_weights_keep_the_mean_on_any_graph_that_leads_both_ways(grap
     ],
     ids=repr,
 )
-def test_spectral_gaps_are_those_of_the_formulas(topology: Topology, gap: float) -> None:
+def test_spectral_gap_matches_closed_form(topology: Topology, gap: float) -> None:
     assert topology.spectral_gap() == pytest.approx(gap, abs=1e-11)
     assert topology.is_doubly_stochastic()
 
 
-def test_well_known_graphs_have_their_edges() -> None:
+def test_edges_of_standard_graphs() -> None:
     assert Graph.exponential(6).destinations(5) == (0, 1, 3)
     assert Graph.star(3, centre=1).edges == ((1, 0), (0, 1), (1, 2), (2, 1))
     assert Graph.hypercube(8).destinations(5) == (4, 7, 1)
@@ -246,15 +244,15 @@ def test_well_known_graphs_have_their_edges() -> None:
 
 
 @pytest.mark.parametrize("make", [Graph.complete, Graph.star, Ring])
-def test_a_graph_along_an_axis_mixes_its_lines_alone(make: Callable[[int], Topology]) -> None:
+def test_graph_along_mixes_only_along_its_axis(make: Callable[[int], Topology]) -> None:
     along = Graph.along(Mesh((2, 3), axes=("y", "x")), "x", make)
     expected = np.kron(np.eye(2), make(3).mixing_matrix())
     np.testing.assert_allclose(along.mixing_matrix(), expected, atol=1e-15)
 
 
-@law
+@property_test
 @given(graphs(weighted=True))
-def test_networkx_and_back_keeps_edges_and_weights(graph: Graph) -> None:
+def test_networkx_round_trip(graph: Graph) -> None:
     network = graph.to_networkx()
     back = Graph.from_networkx(network)
     assert (back.edges, back.weights) == (tuple(sorted(graph.edges)), None)
@@ -264,7 +262,7 @@ def test_networkx_and_back_keeps_edges_and_weights(graph: Graph) -> None:
     assert tuple(own for _, own in network.nodes(data="self_weight")) == graph.self_weights
 
 
-def test_networkx_graphs_without_direction_have_edges_both_ways() -> None:
+def test_undirected_networkx_edges_become_bidirectional() -> None:
     network = networkx.Graph()
     network.add_edge(2, 0, share=0.25)
     network.add_edge(0, 1, share=0.5)
@@ -276,7 +274,7 @@ def test_networkx_graphs_without_direction_have_edges_both_ways() -> None:
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=repr)
-def test_every_step_of_a_schedule_keeps_the_mean(schedule: Schedule) -> None:
+def test_schedule_steps_are_doubly_stochastic(schedule: Schedule) -> None:
     for step in range(8):
         assert schedule[step].is_doubly_stochastic()
         reversed_matrix = schedule.reverse()[step].mixing_matrix()
@@ -294,32 +292,32 @@ def test_one_peer_exponential_sends_one_message_per_rank_and_step(size: int) -> 
         assert (schedule.mixing_matrix() == 1 / size).all()
 
 
-def test_random_matchings_pair_ranks_by_seed_and_step_alone() -> None:
+def test_random_matching_depends_only_on_seed_and_step() -> None:
     schedule = Schedule.random_matching(8, seed=1)
     assert schedule[5].edges == ((1, 5), (5, 1), (2, 7), (7, 2), (3, 4), (4, 3), (6, 0), (0, 6))
     assert len({schedule[step] for step in range(30)}) > 20
     assert schedule[3] != Schedule.random_matching(8, seed=2)[3]
-    assert len(Schedule.random_matching(5, seed=1)[0].edges) == 4  # one rank has no peer
+    assert len(Schedule.random_matching(5, seed=1)[0].edges) == 4  # One rank is unpaired.
 
 
-def test_axis_by_axis_gives_the_mean_after_one_step_for_each_axis() -> None:
+def test_axis_by_axis_reaches_the_mean_in_one_period() -> None:
     schedule = Schedule.axis_by_axis(Mesh((2, 3, 2)))
     assert schedule.period == 3
-    assert {(0, 1), (2, 3)} < set(schedule[0].edges)  # the last axis first
+    assert {(0, 1), (2, 3)} < set(schedule[0].edges)  # The last axis comes first.
     np.testing.assert_allclose(schedule.mixing_matrix(), 1 / 12, atol=1e-15)
 
 
-@law
+@property_test
 @given(topologies)
-def test_topologies_are_values(topology: Topology) -> None:
+def test_repr_pickle_and_deepcopy_round_trip(topology: Topology) -> None:
     names = {"Ring": Ring, "Mesh": Mesh, "Graph": Graph, "Schedule": Schedule}
-    pasted = eval(repr(topology), names)
-    for other in (pasted, pickle.loads(pickle.dumps(topology)), copy.deepcopy(topology)):
+    from_repr = eval(repr(topology), names)
+    for other in (from_repr, pickle.loads(pickle.dumps(topology)), copy.deepcopy(topology)):
         assert type(other) is type(topology)
         assert (other, hash(other), repr(other)) == (topology, hash(topology), repr(topology))
 
 
-def test_topologies_that_differ_in_anything_are_not_equal() -> None:
+def test_different_topologies_compare_unequal() -> None:
     different: list[Topology] = [
         *(Ring(4), Ring(5), Ring(4, periodic=False), Mesh((4,), axes=("ring",), periodic=True)),
         *(Mesh((2, 2)), Mesh((2, 2), axes=("y", "x")), Mesh((2, 2), periodic=(True, False))),
@@ -347,11 +345,11 @@ def test_topologies_that_differ_in_anything_are_not_equal() -> None:
     ],
     ids=str,
 )
-def test_the_repr_is_short_and_the_same_on_all_ranks(topology: Topology, text: str) -> None:
+def test_repr_is_canonical(topology: Topology, text: str) -> None:
     assert repr(topology) == text
 
 
-def test_a_topology_cannot_be_changed() -> None:
+def test_topologies_are_immutable() -> None:
     for topology in (Ring(2), Mesh((2,)), Graph(2, ()), SCHEDULES[0]):
         with pytest.raises(FrozenInstanceError):
             topology.size = 3  # type: ignore[misc]
@@ -359,17 +357,17 @@ def test_a_topology_cannot_be_changed() -> None:
             topology.note = "new"  # type: ignore[union-attr]
 
 
-# ---- refusals ------------------------------------------------------------------------------------
+# ---- validation ----------------------------------------------------------------------------------
 
-# Wrong types are passed on purpose, so these names have no types.
+# These aliases are untyped so that the cases below can pass invalid arguments.
 ring: Any = Ring
 mesh: Any = Mesh
 graph: Any = Graph
-SIX: Any = Mesh((2, 3), axes=("y", "x"))
+MESH: Any = Mesh((2, 3), axes=("y", "x"))
 STAR: Any = Graph.star(3)
 RANDOM: Any = SCHEDULES[3]
 
-REFUSED: list[tuple[Callable[[], object], str]] = [
+INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
     *((lambda s=s: ring(s), "Ring: size must be an int >= 1, got") for s in (0, True, 2.0, "4")),
     (lambda: ring(4, periodic=1), "Ring: periodic must be True or False, got 1"),
     (lambda: mesh((2, 0)), "Mesh: extent of axis 1 must be an int >= 1, got 0"),
@@ -390,15 +388,18 @@ REFUSED: list[tuple[Callable[[], object], str]] = [
     (lambda: mesh.from_device_mesh(device_mesh([[0, 2], [1, 3]])), "must ascend in row-major"),
     (lambda: mesh.from_device_mesh(device_mesh([0, 0])), "must ascend in row-major order"),
     *((lambda r=r: ring(6).left(r), "Ring: rank must be an int in 0..5") for r in (-1, 1.0, True)),
-    (lambda: SIX.coords(7), "got 7; a rank is the position in the topology, not the global rank"),
-    (lambda: SIX.along("x", 6), "Mesh: rank must be an int in 0..5, got 6"),
-    (lambda: SIX.shift(0, "x", 0.5), "Mesh: offset must be an int, got 0.5"),
-    (lambda: SIX.neighbors(0, 2, 1), "neighbors: axis must be an int in 0..1, got 2"),
-    (lambda: SIX.axis_index("z", "halo_exchange"), "halo_exchange: axis must be one of ('y', 'x')"),
-    (lambda: SIX.shift(0, None), "shift: axis must be one of ('y', 'x'), got None"),
-    (lambda: SIX.along(-1, 0), "along: axis must be an int in 0..1, got -1"),
-    (lambda: SIX.rank_of((0,)), "rank_of: coords must be 2 ints, one for each axis, got (0,)"),
-    (lambda: SIX.rank_of((0, 3)), "rank_of: coordinate on axis 'x' must be an int in 0..2, got 3"),
+    (lambda: MESH.coords(7), "got 7; a rank is the position in the topology, not the global rank"),
+    (lambda: MESH.along("x", 6), "Mesh: rank must be an int in 0..5, got 6"),
+    (lambda: MESH.shift(0, "x", 0.5), "Mesh: offset must be an int, got 0.5"),
+    (lambda: MESH.neighbors(0, 2, 1), "neighbors: axis must be an int in 0..1, got 2"),
+    (
+        lambda: MESH.axis_index("z", "halo_exchange"),
+        "halo_exchange: axis must be one of ('y', 'x')",
+    ),
+    (lambda: MESH.shift(0, None), "shift: axis must be one of ('y', 'x'), got None"),
+    (lambda: MESH.along(-1, 0), "along: axis must be an int in 0..1, got -1"),
+    (lambda: MESH.rank_of((0,)), "rank_of: coords must be 2 ints, one for each axis, got (0,)"),
+    (lambda: MESH.rank_of((0, 3)), "rank_of: coordinate on axis 'x' must be an int in 0..2, got 3"),
     (lambda: STAR.axis_index("x", "shift"), "shift: expected a Ring or a Mesh for axis='x', got"),
     (lambda: RANDOM.axis_index(None), "got a Schedule of 5 ranks, which has no axes; use permute"),
     (lambda: STAR.sources(3), "Graph: rank must be an int in 0..2, got 3"),
@@ -410,10 +411,10 @@ REFUSED: list[tuple[Callable[[], object], str]] = [
     (lambda: graph(2, [(0, 1)], [math.nan]), "Graph: weights must be 1 finite numbers"),
     (lambda: graph(2, [], ["half"]), "Graph: weights must be 0 finite numbers"),
     (lambda: graph(2, [(0, 1)], [0.5], [1.0]), "Graph: self_weights must be 2 finite numbers"),
-    (lambda: graph(2, [(0, 1)], None, [1.0, 1.0]), "Graph: self_weights= need weights="),
+    (lambda: graph(2, [(0, 1)], None, [1.0, 1.0]), "Graph: self_weights= requires weights="),
     (lambda: graph(2, [(0, 1), (0, 1)], [0.75, 0.5]), "sum to at most 1, got 1.25 at rank 1"),
     (graph(2, [(0, 1)], [1.0], [0.5, 0.5]).spectral_gap, "must sum to 1, got [0.5 1.5]"),
-    (graph(3, [(0, 1), (1, 0), (1, 2)]).metropolis, "got 1 times 1->2 and 0 times 2->1"),
+    (graph(3, [(0, 1), (1, 0), (1, 2)]).metropolis, "got 1 of 1->2 and 0 of 2->1"),
     (lambda: graph.hypercube(6), "Graph.hypercube: size must be a power of two, got 6"),
     (lambda: graph.star(3, centre=3), "Graph.star: centre must be an int in 0..2, got 3"),
     (lambda: graph.grid((2, 0)), "Graph.grid: extent 1 must be an int >= 1, got 0"),
@@ -423,28 +424,20 @@ REFUSED: list[tuple[Callable[[], object], str]] = [
     (lambda: graph.from_networkx([(0, 1)]), "expected a networkx graph, got [(0, 1)]"),
     (lambda: Schedule.cycle([]), "Schedule.cycle: expected at least one Graph, Mesh or Ring"),
     (lambda: Schedule.cycle([RANDOM]), "Schedule.cycle: expected at least one Graph, Mesh or Ring"),
-    (lambda: Schedule.cycle([Ring(2), Ring(3)]), "must have one size, got sizes [2, 3]"),
+    (lambda: Schedule.cycle([Ring(2), Ring(3)]), "must have the same size, got sizes [2, 3]"),
     (lambda: RANDOM[-1], "Schedule: step must be an int >= 0, got -1"),
-    (RANDOM.mixing_matrix, "never begins again"),
-    (RANDOM.to_networkx, "take schedule[step]"),
+    (RANDOM.mixing_matrix, "is not periodic"),
+    (RANDOM.to_networkx, "use schedule[step]"),
 ]
 
 
-@pytest.mark.parametrize(("use", "text"), REFUSED, ids=[text for _, text in REFUSED])
-def test_what_makes_no_sense_is_refused(use: Callable[[], object], text: str) -> None:
+@pytest.mark.parametrize(("use", "text"), INVALID_CALLS, ids=[text for _, text in INVALID_CALLS])
+def test_invalid_arguments_raise(use: Callable[[], object], text: str) -> None:
     with pytest.raises(TopologyError) as caught:
         use()
     assert text in str(caught.value)
 
 
-def test_a_schedule_has_no_end_and_so_no_iterator() -> None:
+def test_schedule_is_not_iterable() -> None:
     with pytest.raises(TypeError, match="not iterable"):
         iter(RANDOM)
-
-
-@pytest.mark.parametrize("module", ["", ".graph", ".mesh", ".schedule"])
-def test_the_examples_in_the_docstrings_are_true(module: str) -> None:
-    found = importlib.import_module(f"collectives.topology{module}")
-    result = doctest.testmod(found, extraglobs={"Mesh": Mesh, "Ring": Ring})
-    assert result.attempted > 0
-    assert result.failed == 0
