@@ -1,4 +1,4 @@
-"""Use the installed wheel, never the source tree; say what is in it that should not be."""
+"""Check the contents of the built wheel, and run an exchange from the installed copy."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ def check_use() -> None:
     expect(not loaded, f"{sorted(loaded)} was imported")
 
 
-def expect(condition: bool, otherwise: str) -> None:
+def expect(condition: bool, message: str) -> None:
     if not condition:
-        sys.exit(f"wheel: {otherwise}")
+        sys.exit(f"wheel: {message}")
 
 
 if __name__ == "__main__":

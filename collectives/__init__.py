@@ -1,18 +1,19 @@
-"""Neighbor exchange for PyTorch: ranks hand tensors to their neighbors, and gradients come back.
+"""Differentiable neighbor exchange for PyTorch.
 
-The library in seven levels; each imports only what stands below it::
+The package is layered, and each layer imports only from the layers below it::
 
-    testing  nn  compat  tools     on top: simulate(), ready-made layers, other names, commands
-    exchange                       class Exchange: what users hold; lists its operations
-    operations                     what can I call? plain functions, one module a family
-    autograd                       the one differentiable exchange, eager and compiled
-    engine                         from a plan to messages that have arrived; who is stuck, and why
-    topology  transport  runtime   who is whose neighbor; how bytes move; which rank am I
-    errors  common                 what can go wrong; settings and small things
+    parallel                       context and domain parallelism for existing models
+    testing  nn  compat  tools     simulator, layers and losses, drop-in APIs, command line
+    exchange                       the user-facing Exchange class
+    operations                     the methods of Exchange, one module per family
+    autograd                       differentiable communication, eager and compiled
+    engine                         plan execution, message matching, failure detection
+    topology  transport  runtime   neighbor relations, data movement, rank and device discovery
+    utils  errors                  shared helpers and exception types
 
-The life of ``exchange.shift(x)``: ``operations/p2p.py`` makes a plan (who sends what to whom),
-``autograd/communicate.py`` makes it differentiable, ``engine/communicator.py`` posts its messages
-and waits for them, ``transport/`` moves the bytes. Backward is the same with the plan reversed.
+For ``exchange.shift(x)``, ``operations/p2p.py`` builds a plan of sends and receives,
+``autograd/communicate.py`` records it for autograd, ``engine/communicator.py`` posts the messages
+and waits for them, and ``transport/`` moves the bytes. The backward pass runs the reversed plan.
 """
 
 from . import errors as errors
@@ -26,3 +27,5 @@ from .topology import Graph as Graph
 from .topology import Mesh as Mesh
 from .topology import Ring as Ring
 from .topology import Schedule as Schedule
+
+__version__ = "0.1.0"

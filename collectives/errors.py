@@ -1,65 +1,65 @@
-"""Every error that this library raises of its own accord.
+"""The exceptions that this library raises.
 
 ::
 
     CollectivesError
-    ├── TopologyError (ValueError)      an axis, a rank or a size that the topology does not have
-    ├── ContextError (RuntimeError)     the runtime is not up yet, or says something else than torch
-    ├── ArgumentError (ValueError)      a tree, a tensor or an option that cannot be exchanged
-    └── ExchangeError (RuntimeError)    an exchange that was started and did not succeed
-        ├── ExchangeMismatch            the ranks did not call the same exchange
-        ├── PeerLost                    a neighbor is gone
-        ├── ExchangeTimeout (TimeoutError)  nothing came within the deadline
-        ├── DeadExchange                the backward of an exchange did not run on this rank
-        ├── PendingDropped              a Pending was thrown away without wait()
-        └── ExchangeClosed              close() was called before
+    ├── TopologyError (ValueError)
+    ├── ContextError (RuntimeError)
+    ├── ArgumentError (ValueError)
+    └── ExchangeError (RuntimeError)
+        ├── ExchangeMismatch
+        ├── PeerLost
+        ├── ExchangeTimeout (TimeoutError)
+        ├── DeadExchange
+        ├── PendingDropped
+        └── ExchangeClosed
 
-The first three are raised before anything is posted. Texts say, in this order: the operation,
-what was expected, what came, the rank and size, and what to do.
+The first three report invalid usage, and ``ExchangeError`` reports failed communication. A message
+names the operation, the expected and actual values, the rank, and a remedy.
 """
 
 from __future__ import annotations
 
 
 class CollectivesError(Exception):
-    """Base of all errors of this library."""
+    """The base class of all exceptions that this library raises."""
 
 
 class TopologyError(CollectivesError, ValueError):
-    """A topology was asked for something that it does not have."""
+    """A topology is invalid, or does not have the requested rank or axis."""
 
 
 class ContextError(CollectivesError, RuntimeError):
-    """The runtime is not up, is gone, or disagrees with ``torch.distributed``."""
+    """The runtime is uninitialized, shut down, or inconsistent with ``torch.distributed``."""
 
 
 class ArgumentError(CollectivesError, ValueError):
-    """A tree, tensor or option that cannot be exchanged."""
+    """A tensor, pytree, module or option is invalid for the operation."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):
-    """An exchange was started and did not succeed."""
+    """The base class of communication failures."""
 
 
-class ExchangeMismatch(ExchangeError):  # noqa: N818 - named for what happened, as its siblings
-    """The ranks are in different exchanges."""
+class ExchangeMismatch(ExchangeError):  # noqa: N818
+    """The ranks made calls that do not match, for example in order, shape or dtype."""
 
 
 class PeerLost(ExchangeError):  # noqa: N818
-    """A neighbor closed its connection: its process ended or left the group."""
+    """A peer exited, raised an exception or left the process group."""
 
 
 class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818
-    """Nothing came within the deadline of the exchange."""
+    """An exchange did not complete within its timeout."""
 
 
 class DeadExchange(ExchangeError):  # noqa: N818
-    """The backward of an exchange did not run on this rank, while others of its chain did."""
+    """The backward pass skipped an exchange on this rank, usually because ``join`` is missing."""
 
 
 class PendingDropped(ExchangeError):  # noqa: N818
-    """A started exchange was thrown away without ``wait()``."""
+    """An asynchronous exchange was discarded without a call to ``wait()``."""
 
 
 class ExchangeClosed(ExchangeError):  # noqa: N818
-    """The exchange was closed."""
+    """An ``Exchange`` was used after ``close()``."""
