@@ -9,7 +9,7 @@ import pytest
 import torch.distributed as dist
 from hypothesis import settings
 
-pytest_plugins = ["collectives.testing.plugin", "pytester"]
+pytest_plugins = ["collectives.testing.plugin", "pytester", "tests.support.accelerator"]
 
 settings.register_profile("steady", deadline=None, derandomize=True)
 settings.load_profile("steady")

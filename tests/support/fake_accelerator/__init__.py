@@ -1,0 +1,5 @@
+"""A stand-in for GPUs and NCCL: the torch device "fakegpu" and the c10d backend "fakeccl".
+
+Tests use it through ``tests.support.accelerator``. docs/gpu.md lists what it can and cannot show.
+Its rules describe CUDA and NCCL, so they must never be relaxed to make a test pass.
+"""
