@@ -116,7 +116,7 @@ def join(loss: Tensor, group: ProcessGroup | None = None) -> Tensor:
     joined = exchange.join(loss)
     if joined.requires_grad or not torch.is_grad_enabled():
         return joined
-    first = exchange.communicator.order.first
+    first = exchange.communicator.order.root_token
     return cast("Tensor", _WithoutGradient.apply(joined, first))  # type: ignore[no-untyped-call]
 
 

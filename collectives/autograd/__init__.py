@@ -1,8 +1,9 @@
-"""Gradients of exchanges: ``communicate`` is the one way from any operation to the wire.
+"""Makes exchanges differentiable.
 
-``communicate``  the differentiable exchange in eager mode
-``compile``      the same as one operator, for ``torch.compile``
-``transforms``   the same inside ``torch.func``
-``join``         makes a loss depend on all exchanges
-``arguments``    checks what can be sent, and fills in missing gradients
+``communicate``  runs an exchange in eager mode, and is the entry point for all operations.
+``compile``      provides the custom operators for ``torch.compile``.
+``transforms``   supports ``torch.func``.
+``token``        orders the autograd nodes that communicate.
+``join``         makes a loss depend on all exchanges.
+``arguments``    validates tensors and options.
 """

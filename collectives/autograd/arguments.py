@@ -1,4 +1,4 @@
-"""One exchange as autograd sees it: a linear map between the tensors of all ranks."""
+"""Validates the arguments of an exchange, and prepares gradients and tangents for sending."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
-from torch._C import _functorch
 
 from ..engine.messages import Spec, differentiable
 from ..engine.prepared import Options, prepare_call
 from ..errors import ArgumentError
 from ..utils.settings import check_timeout
+from ..utils.torch_internals import transforms_active
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -32,10 +32,10 @@ def make_call(
     out: Sequence[Tensor] | None,
     timeout: float | None,
 ) -> tuple[PreparedCall, Options, list[Tensor]]:
-    """Return a forward exchange, how it runs, and its tensors as they can be sent.
+    """Validate a forward exchange, and return its prepared call, options and plain tensors.
 
     Raises:
-        ArgumentError: A tensor, ``fill`` or ``out`` that cannot be exchanged.
+        ArgumentError: If a tensor, ``fill``, ``out`` or ``timeout`` is invalid.
     """
     if timeout is not None:
         check_timeout(timeout)
@@ -49,31 +49,46 @@ def make_call(
     return call, Options(0, fill, out, timeout or 0), tensors
 
 
-def fill_missing(
-    exchange: ExchangeLike, plan: Plan, specs: Sequence[Spec], values: Sequence[Tensor | None]
-) -> list[Tensor]:
-    """Return the gradients or tangents of differentiable tensors, zeros where there are none."""
-    communicator = exchange.communicator
-    filled = []
-    for spec, value in zip(specs, values, strict=True):
-        if not differentiable(spec.dtype):
-            continue
-        if value is None:
-            filled.append(torch.zeros(spec.shape, dtype=spec.dtype, device=communicator.device))
-            continue
-        if _functorch.is_legacy_batchedtensor(value):
-            raise ArgumentError(
-                f"{plan.operation}: cannot run under vmap {communicator.here}; leave"
-                " vectorize=True and is_grads_batched=True out"
-            )
-        filled.append(value)
-    return filled
+def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Select the gradients or tangents that belong to floating-point and complex tensors."""
+    return [x for spec, x in zip(specs, values, strict=True) if differentiable(spec.dtype)]
 
 
-def none_for_integers(specs: Sequence[Spec], arrived: Sequence[Tensor]) -> list[Tensor | None]:
-    """Return one gradient or tangent for each tensor: None for integers."""
-    remaining = iter(arrived)
+def none_for_integers(
+    specs: Sequence[Spec], values: Sequence[Tensor | None]
+) -> list[Tensor | None]:
+    """Invert :func:`drop_integers` by inserting ``None`` for each non-differentiable tensor."""
+    remaining = iter(values)
     return [next(remaining) if differentiable(spec.dtype) else None for spec in specs]
+
+
+def zeros_for_absent(
+    device: torch.device, specs: Sequence[Spec], values: Sequence[Tensor | None]
+) -> list[Tensor]:
+    """Replace each absent gradient or tangent with zeros."""
+    return [
+        torch.zeros(spec.shape, dtype=spec.dtype, device=device) if x is None else x
+        for spec, x in zip(specs, values, strict=True)
+    ]
+
+
+def check_not_vectorized(
+    communicator: Communicator, plan: Plan, values: Sequence[Tensor | None]
+) -> None:
+    """Reject gradients or tangents batched by ``torch.autograd``, which bypasses vmap rules."""
+    if not all(x is None or _has_storage(x) for x in values) and not transforms_active():
+        raise ArgumentError(
+            f"{plan.operation}: vectorize=True and is_grads_batched=True are not supported"
+            f" {communicator.here}; omit the option, or use torch.func.jacrev"
+        )
+
+
+def _has_storage(x: Tensor) -> bool:
+    try:
+        x.data_ptr()
+    except RuntimeError:
+        return x.layout is not torch.strided  # Sparse tensors keep their data in other tensors.
+    return True
 
 
 def send_tangents(
@@ -81,37 +96,41 @@ def send_tangents(
     tangents: Sequence[Tensor | None],
     run: Callable[[PreparedCall, Sequence[Tensor]], Sequence[Tensor]],
 ) -> list[Tensor | None]:
-    """Send the tangents of the inputs along the same plan; return those of the outputs."""
-    filled = fill_missing(call.exchange, call.plan, call.sent, tangents)
+    """Send the tangents of the inputs along the same plan, and return those of the outputs."""
+    communicator, tangents = call.exchange.communicator, drop_integers(call.sent, tangents)
+    check_not_vectorized(communicator, call.plan, tangents)
+    filled = zeros_for_absent(communicator.device, call.tangent.sent, tangents)
     return none_for_integers(call.expected, run(call.tangent, filled))
 
 
 _PLAIN_CLASSES = frozenset({Tensor, torch.nn.Parameter})
-_ORDINARY = frozenset({torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64})
+_COMMON_DTYPES = frozenset(
+    {torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64}
+)
 _QUANTIZED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)
 
 
 def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
-    """Return a tensor that can be sent as it is.
+    """Validate a tensor for sending, and return it as a plain ``Tensor``.
 
     Raises:
-        ArgumentError: It has no memory of its own on the device of the exchange.
+        ArgumentError: If it is not a dense tensor with data on a supported device.
     """
     device, plain = communicator.device, type(x) in _PLAIN_CLASSES
     if (
         plain
         and x.device == device
         and x.layout is torch.strided
-        and x.dtype in _ORDINARY
+        and x.dtype in _COMMON_DTYPES
         and not x.is_nested
-        and not _functorch.is_functorch_wrapped_tensor(x)
+        and _has_storage(x)
     ):
         return x
     here, problem = communicator.here, ""
     if not plain and hasattr(x, "fake_mode"):
         problem = "a fake tensor has no data to send; exchange outside of FakeTensorMode"
     elif not plain and hasattr(x, "to_local"):
-        problem = "a DTensor is a view of many ranks' data; exchange x.to_local()"
+        problem = "a DTensor spans several ranks; exchange its local shard, x.to_local()"
     elif x.is_nested:
         problem = "a nested tensor has no single shape; exchange x.values() and x.offsets()"
     elif x.layout is not torch.strided:
@@ -124,17 +143,16 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
         problem = "a quantized tensor loses its scale; exchange x.int_repr() and the scale"
     if problem:
         raise ArgumentError(f"{operation}: {problem} {here}")
-    # A subclass travels as what it wraps. What was carried out of a torch.func transform that has
-    # ended still has its wrapper, which has no memory.
-    return _functorch.unwrap_if_dead(x.as_subclass(Tensor))
+    # Creating an alias also unwraps a tensor that has escaped from a finished torch.func transform.
+    return x.as_subclass(Tensor)
 
 
 def check_fill(communicator: Communicator, plan: Plan, specs: Sequence[Spec], fill: object) -> None:
-    """Raise an ArgumentError if a tensor that arrives cannot hold ``fill``."""
+    """Raise an ArgumentError if the dtype of a received tensor cannot represent ``fill``."""
     if not isinstance(fill, bool | int | float | complex):
         raise ArgumentError(
             f"{plan.operation}: fill must be a number, got {type(fill).__name__}"
-            f" {communicator.here}; fill with a tensor afterwards, where there is no source"
+            f" {communicator.here}; to fill with a tensor, replace the result after the exchange"
         )
     for dtype in {spec.dtype for spec in specs}:
         if not _can_hold(dtype, fill):
@@ -162,7 +180,7 @@ def _check_out(
     out: Sequence[Tensor],
     tensors: Sequence[Tensor],
 ) -> None:
-    """Refuse buffers of another kind than what arrives, or that share memory."""
+    """Reject ``out`` buffers that do not match the received tensors or that share memory."""
     used = {x.untyped_storage().data_ptr() for x in tensors} | communicator.receiving
     for buffer, spec in zip(out, specs, strict=True):
         memory = buffer.untyped_storage().data_ptr()
@@ -175,13 +193,13 @@ def _check_out(
                 f" on {buffer.device} with requires_grad={buffer.requires_grad}"
             )
         elif any(stride == 0 and n > 1 for stride, n in zip(buffer.stride(), buffer.shape)):  # noqa: B905
-            problem = "is expanded: many elements are one memory; use .clone()"
+            problem = "is expanded, so its elements overlap in memory; use .clone()"
         elif buffer.is_conj() or buffer.is_neg():
             problem = "is a view that conjugates or negates what it reads; use .clone()"
         elif memory in used and buffer.numel():
             problem = (
                 "shares memory with a tensor that is sent, with another buffer, or with one of an"
-                " exchange that has not been waited for; give each a memory of its own"
+                " exchange that has not been waited for; allocate a separate buffer"
             )
         if problem:
             raise ArgumentError(f"{plan.operation}: out= {problem} {communicator.here}")

@@ -1,7 +1,7 @@
-"""The one way from any operation to the wire: a plan, differentiably.
+"""Runs a plan differentiably. Every operation communicates through this module.
 
-The gradient of an exchange is the same exchange along the reversed plan, so every gradient goes
-back to the rank that sent the tensor.
+The backward of an exchange runs the reversed plan, which returns each gradient to the rank that
+sent the tensor. An absent gradient stays ``None``, as it would in a single process.
 """
 
 from __future__ import annotations
@@ -11,20 +11,26 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..engine.messages import differentiable
-from ..engine.prepared import Options
-from ..errors import ExchangeError
-from ..utils.torch_internals import forward_ad_active, transforms_active
+from ..engine.prepared import Options, prepare_call
+from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
 from . import compile as compiled
 from . import transforms
-from .arguments import fill_missing, make_call, none_for_integers, send_tangents
+from .arguments import (
+    check_not_vectorized,
+    drop_integers,
+    make_call,
+    none_for_integers,
+    send_tangents,
+    zeros_for_absent,
+)
+from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from ..engine.communicator import Request
     from ..engine.flight_recorder import Entry
     from ..engine.messages import Spec
-    from ..engine.order import Section
     from ..engine.plan import Plan
     from ..engine.prepared import ExchangeLike, PreparedCall
 
@@ -39,23 +45,22 @@ def communicate(
     out: Sequence[Tensor] | None = None,
     timeout: float | None = None,
 ) -> Sequence[Tensor]:
-    """Send one tensor for each send of the plan; return one for each receive.
-
-    Gradient: the reversed plan.
+    """Send one tensor per send of the plan, and return one tensor per receive.
 
     Args:
-        exchange: The Exchange.
-        plan: Who sends what to whom.
-        tensors: On the device of the Exchange, of any strides.
-        expected: Shape and data type of each tensor that arrives; None: those of ``tensors``.
-        fill: Value of results that nobody sends.
+        exchange: The Exchange to communicate over.
+        plan: The transfers of this rank. Gradients follow the reversed plan.
+        tensors: The tensors to send. They need not be contiguous.
+        expected: The shape and dtype of each received tensor. Defaults to those of ``tensors``.
+        fill: The value of results that have no source rank.
         out: Buffers to receive into.
-        timeout: Seconds, instead of the Exchange's.
+        timeout: The timeout in seconds. Defaults to that of the Exchange.
 
     Raises:
-        ExchangeError: It was started and did not succeed.
+        ArgumentError: If an argument is invalid. Nothing has been sent in that case.
+        ExchangeError: If communication fails.
     """
-    if torch.compiler.is_compiling():  # also true in torch.export, which is refused there
+    if torch.compiler.is_compiling():
         return compiled.communicate(exchange, plan, tensors, expected, fill, timeout)
     communicator = exchange.communicator
     call, options, tensors = make_call(
@@ -65,7 +70,7 @@ def communicate(
         return transforms.communicate(call, options, tensors)
     if not _needs_autograd(call):
         return communicator.run(call, tensors, options)[1]
-    return _differentiable(call, options, tensors)
+    return _run_recorded(call, options, tensors)
 
 
 def start_communicate(
@@ -78,11 +83,10 @@ def start_communicate(
     out: Sequence[Tensor] | None = None,
     timeout: float | None = None,
 ) -> Callable[[], Sequence[Tensor]]:
-    """Post what :func:`communicate` sends; the function returned waits for what arrives.
+    """Start :func:`communicate` asynchronously, and return a function that waits for the results.
 
-    Two autograd nodes, so that backward overlaps too: the backward of the second posts the
-    gradients, that of the first waits for them. What was computed in between forward is computed
-    in between backward.
+    Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
+    computation between them overlaps with communication in both passes.
     """
     communicator = exchange.communicator
     call, options, tensors = make_call(
@@ -95,189 +99,153 @@ def start_communicate(
         return lambda: arrived
     if not _needs_autograd(call):
         return communicator.start(call, tensors, options).wait
-    link = _Link(call, options)
-    places = _apply(_Start, link, *tensors)
+    state = _ExchangeState(call, options)
+    inputs, _ = prepare_inputs(communicator, tensors)
+    buffers = _Start.apply(state, *inputs)  # type: ignore[no-untyped-call]
+    # Only the wait is on the token chain, because a backward pass may run before it.
+    return lambda: apply_ordered(_Wait, communicator, state, *buffers)
 
-    def finish() -> Sequence[Tensor]:
-        # Take the token here and not at the start: a backward may run in between.
-        order = link.communicator.order  # the exchange may have been closed
-        token, link.section = order.take_token()
-        token, *results = _apply(_Wait, link, token, *places)
-        order.store_token(link.section, token)
-        return results
 
-    return finish
+def start_gradient_exchange(
+    exchange: ExchangeLike,
+    plan: Plan,
+    gradients: Sequence[Tensor | None],
+    sent: Sequence[Spec],
+    expected: Sequence[Spec],
+    *,
+    timeout: float | None = None,
+) -> Callable[[], Sequence[Tensor | None]]:
+    """Start sending gradients from a hand-written backward, and return a function that waits.
+
+    ``sent`` and ``expected`` describe the sends and receives of the plan. A gradient that is
+    ``None``, or that has no source rank, arrives as ``None``. The caller must always wait.
+    """
+    call = prepare_call(exchange, plan, tuple(sent), expected, grad=False, phase="backward")
+    gradients = zeros_for_absent(exchange.communicator.device, sent, gradients)
+    return exchange.communicator.start(call, gradients, Options(timeout=timeout or 0)).wait
 
 
 def _needs_autograd(call: PreparedCall) -> bool:
     return call.differentiable and (call.grad or forward_ad_active())
 
 
-class _Link:
-    """What the autograd nodes of one exchange share."""
+def _run_recorded(
+    call: PreparedCall,
+    options: Options,
+    tensors: Sequence[Tensor | None],
+    gradient_of: Tensor | None = None,
+) -> Sequence[Tensor]:
+    """Run an exchange and record it in the autograd graph."""
+    state = _ExchangeState(call, options)
+    return apply_ordered(_Communicate, state.communicator, state, *tensors, gradient_of=gradient_of)
+
+
+class _ExchangeState:
+    """The communication of one exchange in both passes, shared by its autograd nodes."""
+
+    entry: Entry
+    _request: Request
+    _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
 
     def __init__(self, call: PreparedCall, options: Options) -> None:
-        self.call, self.options = call, options
-        self.exchange = call.exchange  # kept alive until backward has run
-        self.communicator = self.exchange.communicator
-        self.entry: Entry | None = None
-        self.wait: Callable[[], Sequence[Tensor]] | None = None  # set by start_ operations
-        self.section: Section | None = None
-        self.needed = False  # whether an input needs a gradient
-        self.gradients: Callable[[], Sequence[Tensor]] | None = None  # those under way
+        self.call, self._options = call, options
+        self._exchange = call.exchange  # The call holds only a weak reference.
+        self.communicator = self._exchange.communicator
 
-    @property
-    def number(self) -> int:
-        """Of the exchange in its group."""
-        assert self.entry is not None
-        return self.entry.number
+    def run(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Run the forward exchange and return the received tensors."""
+        self.entry, results = self.communicator.run(self.call, tensors, self._options)
+        return self._as_outputs(results)
 
-    def note(self, tensors: Sequence[Tensor]) -> None:
-        """Add the exchange to the section whose backward it is part of."""
-        self.needed = any(map(needs_gradient, tensors))
-        if self.section is not None and self.entry is not None:
-            self.section.add(self.entry, needed=self.needed)
+    def start(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Start the forward exchange and return its receive buffers."""
+        self._request = self.communicator.start(self.call, tensors, self._options)
+        self.entry = self._request.entry
+        return self._as_outputs(self._request.results)
 
-    def send_gradients(self, gradients: Sequence[Tensor | None]) -> Callable[[], Sequence[Tensor]]:
-        """Post the gradients of what arrived; return what waits for those of the inputs."""
-        back, options = self.call.gradient, Options(self.number, timeout=self.options.timeout)
-        filled = fill_missing(self.exchange, self.call.plan, self.call.expected, gradients)
-        if torch.is_grad_enabled():  # create_graph: the gradient is differentiated in its turn
-            arrived = _differentiable(back, options, filled)
-            return lambda: arrived
-        return self.communicator.start(back, filled, options).wait
+    def wait(self) -> None:
+        """Wait until the receive buffers are filled."""
+        self._request.wait()
 
+    def start_backward(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
+        """Start sending the gradients of the received tensors back to their source ranks."""
+        call = self.call.gradient
+        options = Options(self.entry.number, timeout=self._options.timeout)
+        gradients = drop_integers(self.call.expected, grad_outputs)
+        check_not_vectorized(self.communicator, call.plan, gradients)
+        gradients = zeros_for_absent(self.communicator.device, call.sent, gradients)
+        if torch.is_grad_enabled():  # create_graph=True
+            received = _run_recorded(call, options, gradients, gradient_of=token)
+            self._wait_for_gradients = lambda: received
+        else:
+            self._wait_for_gradients = self.communicator.start(call, gradients, options).wait
 
-def _differentiable(
-    call: PreparedCall, options: Options, tensors: Sequence[Tensor]
-) -> Sequence[Tensor]:
-    link = _Link(call, options)
-    order = link.communicator.order
-    token, link.section = order.take_token()
-    token, *results = _apply(_Communicate, link, token, *tensors)
-    order.store_token(link.section, token)
-    return results
+    def finish_backward(self) -> list[Tensor | None]:
+        """Wait for the gradients of the sent tensors and return them."""
+        wait = self._wait_for_gradients
+        del self._wait_for_gradients  # The graph must not keep the gradients alive.
+        return none_for_integers(self.call.sent, wait())
 
-
-def needs_gradient(x: Tensor) -> bool:
-    """Return whether a gradient has somewhere to go from here.
-
-    The result of an exchange always requires a gradient, because of the token. So this looks
-    through it, at the inputs of that exchange.
-    """
-    if not x.requires_grad or x.grad_fn is None:
-        return x.requires_grad
-    left, seen = [x.grad_fn], {x.grad_fn}
-    while left and len(seen) < 1000:
-        node = left.pop()
-        link = getattr(node, "link", None)
-        if type(node).__name__ == "AccumulateGrad" or (link is not None and link.needed):
-            return True
-        if link is None:
-            new = {n for n, _ in node.next_functions if n is not None} - seen
-            seen |= new
-            left += new
-    return bool(left)
-
-
-def _apply(function: type[torch.autograd.Function], *arguments: object) -> tuple[Tensor, ...]:
-    # What Function.apply does before this looks for transforms, and takes as long as the rest.
-    parent: Any = super(torch.autograd.Function, function)
-    outputs: tuple[Tensor, ...] = parent.apply(*arguments)
-    return outputs
+    def _as_outputs(self, results: Sequence[Tensor]) -> Sequence[Tensor]:
+        # Aliasing keeps autograd from attaching a grad_fn to the user's out= buffers.
+        return results if self._options.out is None else [x.detach() for x in results]
 
 
 class _Communicate(torch.autograd.Function):
-    """Takes the token and the tensors; returns the next token and what arrived."""
+    """A synchronous exchange."""
 
     @staticmethod
-    def forward(ctx: Any, link: _Link, token: Tensor, *tensors: Tensor) -> tuple[Tensor, ...]:
-        link.entry, results = link.communicator.run(link.call, tensors, link.options)
-        link.note(tensors)
-        return _outputs(ctx, link, token, _aliases(link.options, results))
+    def forward(ctx: Any, link: Link, _: Tensor, state: _ExchangeState, *tensors: Tensor) -> Any:
+        ctx.state = state
+        return link.finish_forward(ctx, state.run(tensors))
 
     @staticmethod
-    def backward(ctx: Any, _: Tensor | None, *gradients: Tensor | None) -> tuple[Any, ...]:
-        link = _begin_backward(ctx)
-        return None, None, *none_for_integers(link.call.sent, link.send_gradients(gradients)())
+    def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
+        token, _ = ctx.link.begin_backward_with_token(ctx)
+        ctx.state.start_backward(token, grad_outputs)
+        # In a double backward, an input may be None, for which autograd accepts no gradient.
+        gradients = zip(ctx.state.finish_backward(), ctx.needs_input_grad[3:], strict=True)
+        return None, None, None, *[grad if needed else None for grad, needed in gradients]
 
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
         return torch.zeros(0, device="cpu"), *send_tangents(
-            ctx.link.call, tangents[2:], lambda call, x: _differentiable(call, Options(), x)
+            ctx.state.call, tangents[3:], lambda call, x: _run_recorded(call, Options(), x)
         )
 
 
 class _Start(torch.autograd.Function):
-    """Posts the messages; returns the tensors that will be received into."""
+    """Starts an asynchronous exchange. Its backward waits for the gradients."""
 
     @staticmethod
-    def forward(ctx: Any, link: _Link, *tensors: Tensor) -> tuple[Tensor, ...]:
-        request = link.communicator.start(link.call, tensors, link.options)
-        ctx.link, link.entry, link.wait = link, request.entry, request.wait
-        return _mark(ctx, _aliases(link.options, request.results))
+    def forward(ctx: Any, state: _ExchangeState, *tensors: Tensor) -> tuple[Tensor, ...]:
+        ctx.state = state
+        buffers = state.start(tensors)
+        configure_outputs(ctx, buffers)
+        # The empty tensor connects this node to _Wait even on a rank that receives nothing.
+        return torch.empty(0, device="cpu"), *buffers
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor | None) -> tuple[Any, ...]:
-        wait, ctx.link.gradients = ctx.link.gradients, None
-        return None, *none_for_integers(ctx.link.call.sent, wait())
+        return None, *ctx.state.finish_backward()
 
 
 class _Wait(torch.autograd.Function):
-    """Waits for what ``_Start`` has posted."""
+    """Waits for an asynchronous exchange. Its backward starts sending the gradients."""
 
     @staticmethod
-    def forward(ctx: Any, link: _Link, token: Tensor, *places: Tensor) -> tuple[Tensor, ...]:
-        assert link.wait is not None
-        link.wait()
-        link.note(places)
-        ctx.mark_dirty(*places)
-        return _outputs(ctx, link, token, places)
+    def forward(
+        ctx: Any, link: Link, _: Tensor, state: _ExchangeState, started: Tensor, *buffers: Tensor
+    ) -> Any:
+        ctx.state, ctx.start_node = state, started.grad_fn
+        state.wait()
+        ctx.mark_dirty(*buffers)
+        return link.finish_forward(ctx, buffers, entry=state.entry)
 
     @staticmethod
-    def backward(ctx: Any, _: Tensor | None, *gradients: Tensor | None) -> tuple[Any, ...]:
-        link = _begin_backward(ctx)
-        wait = link.send_gradients(gradients)
-        if any(ctx.needs_input_grad[2:]):
-            link.gradients = wait  # for the backward of _Start, which comes next
-        else:
-            wait()
-        return (None,) * (len(gradients) + 2)
-
-
-def _outputs(ctx: Any, link: _Link, token: Tensor, results: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    ctx.link = link
-    # A checkpoint computes its block again only if backward needs a tensor that was saved in it.
-    # So save one: then every rank does so, also where the loss ignores the result.
-    ctx.save_for_backward(token)
-    return token.detach(), *_mark(ctx, results)
-
-
-def _aliases(options: Options, results: Sequence[Tensor]) -> Sequence[Tensor]:
-    """Return what a node may return: never a buffer of the user itself."""
-    return results if options.out is None else [x.detach() for x in results]
-
-
-def _mark(ctx: Any, results: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    """Tell autograd which results carry no gradient."""
-    ctx.set_materialize_grads(False)
-    constant = [x for x in results if not differentiable(x.dtype)]
-    ctx.mark_non_differentiable(*constant)
-    return tuple(results)
-
-
-def _begin_backward(ctx: Any) -> _Link:
-    link: _Link = ctx.link
-    try:
-        ctx.saved_tensors  # noqa: B018 - may compute a checkpoint's block again
-    except RuntimeError as error:
-        if "second time" not in str(error):
-            raise
-        raise ExchangeError(
-            f"the backward of {link.entry} has run before and its graph is gone"
-            f" {link.communicator.here}: losses that are backpropagated one by one must not share"
-            " exchanges, so join each where it is computed, loss = exchange.join(loss); or keep the"
-            " graph with retain_graph=True"
-        ) from error
-    link.communicator.order.note_backward(link.section, link.number)
-    return link
+    def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
+        token, _ = ctx.link.begin_backward_with_token(ctx)
+        ctx.state.start_backward(token, grad_outputs)
+        if not will_run_backward(ctx.start_node):
+            ctx.state.finish_backward()
+        return (None,) * len(ctx.needs_input_grad)

@@ -1,14 +1,15 @@
-"""The same exchange as one operator, for graphs of ``torch.compile``.
+"""Custom operators that represent exchanges in ``torch.compile`` graphs.
 
-A compiler sees a plain function from tensors to tensors. Next to the data it takes the token (see
-``engine/order.py``) and the ticket, which holds the number of the exchange before: so the order of
-the exchanges follows from their arguments, and a backward knows the number of its forward.
+Besides the data, the ``communicate`` operator takes the token (see ``engine/order.py``) and the
+sequence number of the previous exchange. These data dependencies keep the compiler from reordering
+exchanges. In the backward pass, it takes the sequence number of its forward exchange instead.
 
-Eager mode does not use it: it costs ten times as much there, and has no forward mode.
+Eager mode does not use the operators, because they are slower and do not support forward-mode AD.
 """
 
 from __future__ import annotations
 
+import json
 from functools import lru_cache
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -24,7 +25,8 @@ from ..engine.prepared import Options, only_differentiable, phase_of_gradient, p
 from ..errors import ArgumentError, ContextError
 from ..utils.compiler import assume_constant_result
 from ..utils.settings import check_timeout
-from .arguments import check_fill, fill_missing, none_for_integers
+from ..utils.torch_internals import inside_backward
+from .arguments import check_fill, drop_integers, none_for_integers, zeros_for_absent
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,18 +34,17 @@ if TYPE_CHECKING:
     from ..engine.communicator import Communicator
     from ..engine.prepared import ExchangeLike
 
-_Plain = tuple["int | None", int, int, str]
-_is_exporting = getattr(torch.compiler, "is_exporting", lambda: False)  # torch >= 2.7
-_numbers = count()
+# Operators cannot take Python objects, so compiled graphs refer to an Exchange by its handle.
+_handles = count()
 _exchanges: WeakValueDictionary[str, ExchangeLike] = WeakValueDictionary()
 
 
 def register(exchange: ExchangeLike) -> str:
     """Return the handle by which compiled code finds an Exchange.
 
-    It is text, since Dynamo may take a number for one that changes.
+    The handle is a string because Dynamo may treat an integer as dynamic.
     """
-    handle = f"exchange {next(_numbers)}"
+    handle = f"exchange {next(_handles)}"
     _exchanges[handle] = exchange
     return handle
 
@@ -54,11 +55,11 @@ def find(handle: str) -> ExchangeLike:
 
 
 class _Constants(NamedTuple):
-    """What is known of an exchange when the code is compiled; it stands in the graph as text."""
+    """The compile-time arguments of an exchange, which the graph stores as a JSON string."""
 
     exchange: str
     plan: Plan
-    kinds: tuple[tuple[str, int], ...]  # dtype and number of dimensions of what arrives
+    outputs: Sequence[tuple[str, int]]  # The dtype name and ndim of each received tensor.
     grad: bool
     phase: str
     fill: float
@@ -66,33 +67,29 @@ class _Constants(NamedTuple):
 
 
 @assume_constant_result
-def _write(
-    exchange: str,
-    plan: tuple[str, tuple[_Plain, ...], tuple[_Plain, ...]],
-    kinds: tuple[tuple[torch.dtype, int], ...],
-    grad: bool,  # noqa: FBT001 - Dynamo's constants have no names
-    fill: float,
-    timeout: float | None,
-) -> str:
-    operation, sends, receives = plan
-    whole = Plan(
-        operation, tuple(Transfer(*t) for t in sends), tuple(Transfer(*t) for t in receives)
-    )
-    named = tuple((str(dtype).removeprefix("torch."), dims) for dtype, dims in kinds)
-    return repr(_Constants(exchange, whole, named, grad, "forward", fill, timeout))
+def _serialize(*constants: object) -> str:
+    """Encode the fields of :class:`_Constants` as JSON."""
+    return json.dumps(constants, default=_encode_value)
 
 
-def _plain(transfers: Sequence[Transfer]) -> tuple[_Plain, ...]:
-    # Dynamo loses the fields of a NamedTuple that it hands to a function.
-    return tuple([(t.peer, t.channel, t.leaf, t.tree) for t in transfers])
+def _encode_value(value: object) -> object:
+    if isinstance(value, complex):
+        return {"real": value.real, "imag": value.imag}
+    return str(value).removeprefix("torch.")  # A dtype.
 
 
 @lru_cache(maxsize=4096)
-def _read(text: str) -> _Constants:
-    names: dict[str, object] = {"_Constants": _Constants, "Plan": Plan, "Transfer": Transfer}
-    names |= {"inf": float("inf"), "nan": float("nan")}  # of fill
-    found: _Constants = eval(text, names)  # written by _write
-    return found
+def _deserialize(text: str) -> _Constants:
+    exchange, plan, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
+    operation, sends, receives, *plan_options = plan
+    sends, receives = (tuple(Transfer(*t) for t in side) for side in (sends, receives))
+    return _Constants(exchange, Plan(operation, sends, receives, *plan_options), *others)
+
+
+def _as_tuples(plan: Plan) -> tuple[object, ...]:
+    # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
+    sends, receives = (tuple([(*t,) for t in side]) for side in (plan.sends, plan.receives))
+    return plan.operation, sends, receives, *tuple(plan)[3:]
 
 
 def communicate(
@@ -103,33 +100,31 @@ def communicate(
     fill: float,
     timeout: float | None,
 ) -> list[Tensor]:
-    """Do what ``communicate`` does in eager mode, inside a graph."""
-    if _is_exporting():
+    """Add an exchange to the graph that is being traced."""
+    if torch.compiler.is_exporting():
         raise ArgumentError("torch.export cannot export exchanges; export the code without them")
     order, grad = exchange.communicator.order, torch.is_grad_enabled()
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
-    kinds = tuple([(dtype, len(shape)) for shape, dtype in specs])
-    linked = grad and any(d.is_floating_point or d.is_complex for d, _ in kinds)
-    plain = (plan.operation, _plain(plan.sends), _plain(plan.receives))
-    text = _write(exchange.handle, plain, kinds, grad, fill, timeout)
+    outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
+    linked = grad and any(d.is_floating_point or d.is_complex for d, _ in outputs)
+    text = _serialize(exchange.handle, _as_tuples(plan), outputs, grad, "forward", fill, timeout)
     sizes = [size for shape, _ in specs for size in shape]
     token = order.token if linked else None
     received: list[Tensor]
-    token, order.ticket, *received = torch.ops.collectives.communicate(
-        list(tensors), token, order.ticket, sizes, text
+    token, sequence_number, *received = torch.ops.collectives.communicate(
+        list(tensors), token, order.compiled_sequence_number, sizes, text
     )
+    order.set_compiled_sequence_number(sequence_number)
     if linked:
-        order.token, order.joined = token, False
+        order.advance(token)
     return received
 
 
 def join(communicator: Communicator, loss: Tensor) -> Tensor:
-    """Do what ``join`` does in eager mode, inside a graph."""
+    """Add a join to the graph that is being traced."""
     if not torch.is_grad_enabled():
         return loss
-    order = communicator.order
-    token, order.token, order.joined = order.token, order.first, True
-    joined: Tensor = torch.ops.collectives.join(loss, token)
+    joined: Tensor = torch.ops.collectives.join(loss, communicator.order.join_in_graph())
     return joined
 
 
@@ -139,19 +134,19 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
 def _run(
     tensors: Sequence[Tensor],
     token: Tensor | None,
-    ticket: Tensor,
+    sequence_number: Tensor,
     sizes: Sequence[int],
     text: str,
 ) -> list[Tensor]:
-    constants = _read(text)
+    constants = _deserialize(text)
     exchange = _exchanges.get(constants.exchange)
     if exchange is None:
         raise ContextError(
-            f"{constants.plan.operation}: this compiled code belongs to an Exchange that does not"
-            " exist any more; compile it again: torch.compiler.reset()"
+            f"{constants.plan.operation}: this compiled code belongs to an Exchange that no"
+            " longer exists; call torch.compiler.reset() to recompile it"
         )
     backward = constants.phase != "forward"
-    number = int(ticket) if backward else 0
+    number = int(sequence_number) if backward else 0
     call = prepare_call(
         exchange, constants.plan, tuple([(x.shape, x.dtype) for x in tensors]),
         _specs(constants, sizes), grad=constants.grad, phase=constants.phase,
@@ -162,31 +157,30 @@ def _run(
     options = Options(number, constants.fill, timeout=timeout)
     order = exchange.communicator.order
     if backward:
-        order.note_backward(order.find(number), number)
+        order.record_backward(order.find_chain(number), number)
     entry, received = exchange.communicator.run(call, tensors, options)
-    if not backward and token is not None:
-        _, section = order.take_token()
-        if section is not None:
-            section.add(entry, needed=False)
-    with torch.inference_mode(mode=False):  # tokens go from region to region, in all modes
-        new_ticket = torch.tensor([entry.number], device="cpu")
-        return [torch.empty(0, device="cpu"), new_ticket, *received]
+    received = zeros_for_absent(exchange.communicator.device, call.expected, received)
+    if not backward and token is not None and not inside_backward():
+        order.open_chain().add(entry, needs_gradient=False)
+    with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
+        new_sequence_number = torch.tensor([entry.number], device="cpu")
+        return [torch.empty(0, device="cpu"), new_sequence_number, *received]
 
 
 def _fake(
     tensors: Sequence[Tensor],
     token: Tensor | None,
-    ticket: Tensor,
+    sequence_number: Tensor,
     sizes: Sequence[int],
     text: str,
 ) -> list[Tensor]:
-    constants = _read(text)
+    constants = _deserialize(text)
     device = _exchanges[constants.exchange].communicator.device
     received = [
         torch.empty(shape, dtype=dtype, device=device) for shape, dtype in _specs(constants, sizes)
     ]
-    new_ticket = torch.empty(1, dtype=torch.int64, device="cpu")
-    return [torch.empty(0, device="cpu"), new_ticket, *received]
+    new_sequence_number = torch.empty(1, dtype=torch.int64, device="cpu")
+    return [torch.empty(0, device="cpu"), new_sequence_number, *received]
 
 
 def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
@@ -194,12 +188,12 @@ def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
     return tuple(
         [
             Spec(tuple([next(remaining) for _ in range(dims)]), getattr(torch, dtype))
-            for dtype, dims in constants.kinds
+            for dtype, dims in constants.outputs
         ]
     )
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
+def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
     tensors, token, _, ctx.sizes, ctx.text = inputs
     ctx.linked = token is not None
     ctx.sent = [Spec(tuple(x.shape), x.dtype) for x in tensors]
@@ -207,43 +201,48 @@ def _save(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
 
 
 def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
-    constants = _read(ctx.text)
+    constants = _deserialize(ctx.text)
     plan, specs = constants.plan, _specs(constants, ctx.sizes)
-    filled = fill_missing(_exchanges[constants.exchange], plan, specs, gradients[2:])
-    linear, _, arriving = only_differentiable(plan.reverse(), specs, ctx.sent)
-    back = constants._replace(
-        plan=linear,
-        kinds=tuple([(str(dtype)[6:], len(shape)) for shape, dtype in arriving]),
-        phase=phase_of_gradient(constants.phase),
-        fill=0,
+    linear, sent, arriving = only_differentiable(plan.reverse(), specs, ctx.sent)
+    device = _exchanges[constants.exchange].communicator.device
+    filled = zeros_for_absent(device, sent, drop_integers(specs, gradients[2:]))
+    outputs = [(dtype, len(shape)) for shape, dtype in arriving]
+    phase = phase_of_gradient(constants.phase)
+    text = _serialize(
+        constants.exchange, linear, outputs, constants.grad, phase, 0, constants.timeout
     )
     sizes = [size for shape, _ in arriving for size in shape]
     token, _, *received = torch.ops.collectives.communicate(
-        filled, gradients[0], ctx.saved_tensors[0], sizes, repr(back)
+        filled, gradients[0], ctx.saved_tensors[0], sizes, text
     )
     results = none_for_integers(ctx.sent, received)
-    # torch takes an empty list for one of tensors, and asks for as many gradients.
-    none: list[None] | None = None if ctx.sizes else []
-    return results, token if ctx.linked else None, None, none, None
+    # PyTorch treats an empty list as a list of tensors, and expects a list as its gradient.
+    grad_sizes: list[None] | None = None if ctx.sizes else []
+    return results, token if ctx.linked else None, None, grad_sizes, None
 
 
 _communicate = torch.library.custom_op(
     "collectives::communicate",
     _run,
     mutates_args=(),
-    schema="(Tensor[] tensors, Tensor? token, Tensor ticket, SymInt[] sizes, str text) -> Tensor[]",
+    schema=(
+        "(Tensor[] tensors, Tensor? token, Tensor sequence_number, SymInt[] sizes, str text)"
+        " -> Tensor[]"
+    ),
+    # Replaying a CUDA graph would skip the host-side work of an exchange.
+    tags=(torch.Tag.cudagraph_unsafe,),
 )
 _communicate.register_fake(_fake)
-_communicate.register_autograd(_backward, setup_context=_save)
-# Neighbors wait for it whether or not its results are used. At import: a graph that was compiled
-# before this would be found in inductor's cache without it.
+_communicate.register_autograd(_backward, setup_context=_setup_context)
+# Peers wait for an exchange even if its results are unused, so it must survive dead-code
+# elimination. This is registered at import, before Inductor can cache a graph without it.
 has_side_effect(torch.ops.collectives.communicate.default)
 
 
 # ---- join ----------------------------------------------------------------------------------------
-# A backward exchange whose result nobody used sends zeros, which do not depend on the gradient. If
-# its token did not either, compilers could run it in the forward graph. So backward begins with an
-# operator that takes the gradient of the loss and gives the first token.
+# The backward of an unused exchange sends zeros, which do not depend on the gradient of the loss,
+# so the partitioner could move it into the forward graph. To prevent that, the backward pass
+# derives its first token from the gradient of the loss.
 
 
 def _join(loss: Tensor, token: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def join(communicator: Communicator, loss: Tensor) -> Tensor:
-    """Return the loss, depending on every exchange since the last join."""
+    """Return an alias of ``loss`` that depends on every exchange since the previous join."""
     if torch.compiler.is_dynamo_compiling():
         return compiled.join(communicator, loss)
     if not torch.is_grad_enabled() or transforms_active():
@@ -30,9 +30,9 @@ class _Join(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, loss: Tensor, token: Tensor) -> Tensor:
         ctx.set_materialize_grads(False)
-        return loss.detach()  # no view, which could not be written to
+        return loss.detach()  # Unlike a view, this may be modified in place.
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
-        # No value flows into the token; autograd runs the backward of its exchange all the same.
+        # Autograd runs the nodes on the token chain even though the token gets no gradient.
         return gradient, None

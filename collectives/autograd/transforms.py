@@ -1,8 +1,8 @@
-"""Exchanges inside ``torch.func`` transforms: grad, vjp, jvp, vmap and what is made of them.
+"""Exchanges inside ``torch.func`` transforms such as ``grad``, ``jvp`` and ``vmap``.
 
-Under ``vmap`` a tensor seems to have one dimension less than it has. What travels is the whole of
-it, the batch in front, as one exchange; so ranks must have batches of one size. A transform owns
-the graph that it differentiates, so there is no token: every rank must use what arrives.
+Under ``vmap``, the whole batch is sent in one exchange, so all ranks need the same batch size. A
+transform owns the graph that it differentiates, so there is no token chain: every rank must use the
+tensors that it receives, and absent gradients are sent as zeros.
 """
 
 from __future__ import annotations
@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch._C import _functorch
-from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 
-from ..engine.messages import Spec, differentiable
+from ..engine.messages import Spec
 from ..engine.prepared import Options, prepare_call
 from ..errors import ArgumentError
-from .arguments import fill_missing, none_for_integers, send_tangents
+from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
+from .token import configure_outputs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,42 +25,55 @@ if TYPE_CHECKING:
 
 
 def communicate(
-    call: PreparedCall, options: Options, tensors: Sequence[Tensor]
+    call: PreparedCall, options: Options, tensors: Sequence[Tensor], marker: Tensor | None = None
 ) -> Sequence[Tensor]:
-    """Send tensors that a transform has wrapped; return what arrives."""
+    """Send tensors that a transform has wrapped, and return the received tensors.
+
+    For gradients and tangents, ``marker`` is an empty output of the forward exchange. It is batched
+    whenever that exchange was, so a rank whose own gradient is constant still sends a whole batch.
+    """
     if options.out is not None:
         raise ArgumentError(
             f"{call.plan.operation}: out= cannot be used inside torch.func transforms"
-            f" {call.exchange.communicator.here}; leave it out"
+            f" {call.exchange.communicator.here}; omit it"
         )
     apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
-    return apply(call, options, *tensors)
+    return apply(call, options, marker, *tensors)[1:]
 
 
 class _Transformed(torch.autograd.Function):
+    """An exchange with a vmap rule. It returns a new marker, followed by the received tensors."""
+
     @staticmethod
-    def forward(call: PreparedCall, options: Options, *tensors: Tensor) -> tuple[Tensor, ...]:
-        return tuple(call.exchange.communicator.run(call, tensors, options)[1])
+    def forward(
+        call: PreparedCall, options: Options, _: Tensor | None, *tensors: Tensor
+    ) -> tuple[Tensor, ...]:
+        communicator = call.exchange.communicator
+        received = communicator.run(call, tensors, options)[1]
+        marker = torch.empty(0, dtype=torch.bool, device="cpu")
+        return marker, *zeros_for_absent(communicator.device, call.expected, received)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, ...]) -> None:
         ctx.call = inputs[0]
-        ctx.set_materialize_grads(False)
-        ctx.mark_non_differentiable(*[x for x in output if not differentiable(x.dtype)])
+        ctx.save_for_backward(output[0])
+        ctx.save_for_forward(output[0])
+        configure_outputs(ctx, output)
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Any, ...]:
+    def backward(ctx: Any, _: None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         call: PreparedCall = ctx.call
-        filled = fill_missing(call.exchange, call.plan, call.expected, gradients)
-        arrived = communicate(call.gradient, Options(), _in_every_batch(filled))
-        return None, None, *none_for_integers(call.sent, arrived)
+        gradients = drop_integers(call.expected, grad_outputs)
+        filled = zeros_for_absent(call.exchange.communicator.device, call.gradient.sent, gradients)
+        received = communicate(call.gradient, Options(), filled, *ctx.saved_tensors)
+        return None, None, None, *none_for_integers(call.sent, received)
 
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
         def run(call: PreparedCall, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
-            return communicate(call, Options(), _in_every_batch(tensors))
+            return communicate(call, Options(), tensors, *ctx.saved_tensors)
 
-        return tuple(send_tangents(ctx.call, tangents[2:], run))
+        return None, *send_tangents(ctx.call, tangents[3:], run)
 
     @staticmethod
     def vmap(
@@ -69,40 +81,23 @@ class _Transformed(torch.autograd.Function):
         in_dims: tuple[int | None, ...],
         call: PreparedCall,
         options: Options,
+        marker: Tensor | None,
         *tensors: Tensor,
     ) -> tuple[tuple[Tensor, ...], tuple[int, ...]]:
         size = info.batch_size
         sent, expected = _batched(call.sent, size), _batched(call.expected, size)
-        whole = prepare_call(
+        batched_call = prepare_call(
             call.exchange, call.plan, sent, expected, grad=call.grad, phase=call.phase
         )
         batches = [
             x.expand(size, *x.shape) if dim is None else x.movedim(dim, 0)
-            for x, dim in zip(tensors, in_dims[2:], strict=True)
+            for x, dim in zip(tensors, in_dims[3:], strict=True)
         ]
-        outputs = tuple(communicate(whole, options, batches))
+        apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
+        marker, *received = apply(batched_call, options, marker, *batches)
+        outputs = (marker.expand(size, 0), *received)
         return outputs, (0,) * len(outputs)
 
 
 def _batched(specs: Sequence[Spec], size: int) -> tuple[Spec, ...]:
     return tuple(Spec((size, *spec.shape), spec.dtype) for spec in specs)
-
-
-def _in_every_batch(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return gradients or tangents as parts of all batches that are open around them.
-
-    Whether a rank's are batched depends on what its own loss uses, and no rank can see another's.
-    """
-    found = list(tensors)
-    for interpreter in _functorch.get_interpreter_stack() or ():
-        if interpreter.key() == _functorch.TransformType.Vmap:
-            size = _functorch.CVmapInterpreterPtr(interpreter).batchSize()
-            found = [x + _zeros_in_batch(x, size, interpreter.level()) for x in found]
-    return found
-
-
-def _zeros_in_batch(like: Tensor, size: int, level: int) -> Tensor:
-    # The batch may be an outer one; a tensor made here would belong to the innermost transform.
-    with temporarily_clear_interpreter_stack():
-        zeros = torch.zeros(size, dtype=like.dtype, device=like.device)
-        return _functorch._add_batch_dim(zeros, 0, level)

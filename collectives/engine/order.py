@@ -1,9 +1,11 @@
-"""The order of exchanges in backward, which must be the same on every rank.
+"""Keeps the order of exchanges in the backward pass identical on all ranks.
 
-Autograd runs the backward of an exchange only where the loss depends on its result. A rank whose
-loss does not (a causal skip, a detached term, an unused output) would leave its neighbors waiting.
-So a tensor without elements, the token, goes into each exchange and comes out of it: exchange k + 1
-depends on exchange k, and ``join(loss)`` makes the loss depend on the last one, so on all of them.
+Autograd runs the backward of an exchange only if the loss depends on its result. A rank whose loss
+does not, for example because of a causal mask, would leave its peers waiting. Therefore every
+exchange consumes and produces an empty tensor, the token. This makes exchange k + 1 depend on
+exchange k, and ``join(loss)`` makes the loss depend on the last token of the chain.
+
+This module holds the state of the chain. ``autograd/token.py`` adds autograd nodes to it.
 """
 
 from __future__ import annotations
@@ -14,155 +16,162 @@ from typing import TYPE_CHECKING
 import torch
 
 from ..errors import DeadExchange
-from ..utils.torch_internals import inside_backward
+from ..utils.torch_internals import saved_tensors_freed
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable
+
     from torch import Tensor
 
     from .flight_recorder import Entry
 
-_WARN_AT = 1024  # exchanges under grad with neither backward nor join: each keeps its graph alive
+_LONG_CHAIN = 1024  # A chain with this many exchanges probably indicates a memory leak.
 
 
-class Section:
-    """The exchanges under grad between two calls of ``join``."""
+class Chain:
+    """The exchanges recorded by autograd between two calls of ``join``.
 
-    def __init__(self) -> None:
-        self.entries: list[tuple[Entry, bool]] = []  # and whether an input needs a gradient
-        self.ran: set[int] = set()  # numbers of those whose backward has run
-
-    def add(self, entry: Entry, *, needed: bool) -> None:
-        """Add an exchange; ``needed`` says whether one of its inputs needs a gradient."""
-        self.entries.append((entry, needed))
-        if len(self.entries) == _WARN_AT:
-            file, _, line = str(entry.place).rpartition(":")
-            warnings.warn_explicit(
-                f"{_WARN_AT} exchanges under grad without backward() or join(): their graphs are"
-                " kept alive; wrap evaluation in torch.no_grad(), or call exchange.mark_step() in"
-                " the loop",
-                UserWarning,
-                file,
-                int(line or 0),
-            )
-
-    def missing(self) -> list[Entry]:
-        """Return the exchanges that need a gradient and have not run backward."""
-        return [e for e, needed in self.entries if needed and e.number not in self.ran]
-
-
-class BackwardOrder:
-    """The token of one group on this rank, and what has run backward since it was last joined.
-
-    ``first`` is the token that the first exchange of a section takes, ``token`` that of the next
-    exchange. Exchanges inside a backward (a checkpoint that computes its block again, a double
-    backward) are not linked: they run in the order in which they were made.
+    Attributes:
+        sequence_numbers: The sequence numbers of all exchanges in the chain.
+        outstanding: The exchanges whose inputs need a gradient and whose backward has not run.
+        backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
     """
 
     def __init__(self) -> None:
-        with torch.inference_mode(mode=False):  # the first exchange may be that of a sanity check
-            self.first = torch.empty(0, requires_grad=True, device="cpu")
-            # Of compiled code: the number of its last exchange, which the next one comes after.
-            self.ticket = torch.zeros(1, dtype=torch.int64, device="cpu")
-        self.token = self.first
-        self.joined = False
-        self._token_after_backward: Tensor | None = None  # the last one, once a backward has run
-        self._section = Section()
-        self._earlier: list[Section] = []
+        self.sequence_numbers: set[int] = set()
+        self.outstanding: dict[int, Entry] = {}
+        self.backward_started = False
 
-    def take_token(self) -> tuple[Tensor, Section | None]:
-        """Return the token that goes into the next exchange, and the section it belongs to."""
-        if inside_backward():
-            return self.first, None
-        if self._section.ran or self.joined:
-            self._begin_section()
-        return self.token, self._section
-
-    def store_token(self, section: Section | None, token: Tensor) -> None:
-        """Take the token that came out of an exchange."""
-        if section is not None:
-            self.token = token
-
-    def note_backward(self, section: Section | None, number: int) -> None:
-        """Note that the backward of an exchange runs.
-
-        With ``create_graph`` (a gradient penalty) the graph is kept for the loss that is to come,
-        so the section goes on.
-        """
-        if section is None:
-            return
-        if not section.ran and not torch.is_grad_enabled() and section is self._section:
-            self._token_after_backward, self.token = self.token, self.first
-        if not torch.is_grad_enabled():
-            section.ran.add(number)
-
-    def mark_gradient_not_needed(self, number: int) -> None:
-        """Note that no input of the operation needs a gradient, so its backward may be left out.
-
-        An operation of several exchanges sends on what arrived, which seems to need a gradient.
-        """
-        entries = self._section.entries
-        if entries and entries[-1][0].number == number:
-            entries[-1] = (entries[-1][0], False)
-
-    def find(self, number: int) -> Section | None:
-        """Return the section of an exchange, if it is still known."""
-        for section in (self._section, *reversed(self._earlier)):
-            if any(entry.number == number for entry, _ in section.entries):
-                return section
-        return None
-
-    def join(self) -> Tensor | None:
-        """Return the last token and begin a new section; None if there is nothing to join."""
-        section = self._section
-        if not section.entries or self.joined:
-            return None
-        token = self.token if self._token_after_backward is None else self._token_after_backward
-        done = bool(section.ran) and not section.missing() and _graph_is_freed(token)
-        self._begin_section()
-        return None if done else token
-
-    def skipped(self, running: int = 0) -> Entry | None:
-        """Return an exchange that the last backward on this rank has left out, if there is one.
-
-        Args:
-            running: Number of the exchange whose backward runs now; those before it still come.
-        """
-        for section in (self._section, *reversed(self._earlier)):
-            missing = [entry for entry in section.missing() if entry.number > running]
-            if section.ran and missing:
-                return missing[0]
-        return None
-
-    def check(self) -> None:
-        """Raise if only a part of a section ran backward; forget everything else.
-
-        Raises:
-            DeadExchange: Names an exchange that did not run.
-        """
-        missing = self.skipped()
-        self._begin_section()
-        self._earlier = []
-        if missing is not None:
-            raise DeadExchange(
-                f"the backward of {missing} did not run on this rank, while others of this step"
-                " did: the loss does not depend on its result, and ranks whose loss does would wait"
-                " for ever. Tie all exchanges to the loss: loss = exchange.join(loss); or exchange"
-                " under torch.no_grad() what needs no gradient"
+    def add(self, entry: Entry, *, needs_gradient: bool) -> None:
+        """Append an exchange, given whether any of its inputs needs a gradient."""
+        self.sequence_numbers.add(entry.number)
+        if needs_gradient:
+            self.outstanding[entry.number] = entry
+        if len(self.sequence_numbers) == _LONG_CHAIN:
+            warnings.warn(
+                f"{_LONG_CHAIN} exchanges under grad without backward() or join() are keeping"
+                f" their autograd graphs alive; the latest is {entry}. Wrap evaluation in"
+                " torch.no_grad(), or call exchange.mark_step() in the loop",
+                stacklevel=1,
             )
 
-    def _begin_section(self) -> None:
-        if self._section.entries:
-            self._earlier = [*(s for s in self._earlier if s.missing()), self._section][-_WARN_AT:]
-            self._section = Section()
-        self.token, self._token_after_backward, self.joined = self.first, None, False
+    def record_backward(self, sequence_number: int) -> None:
+        """Record that the backward of an exchange has started."""
+        self.backward_started = True
+        self.outstanding.pop(sequence_number, None)
 
 
-def _graph_is_freed(token: Tensor) -> bool:
-    """Return whether the graph that a token came out of has run backward and is gone."""
-    if token.grad_fn is None:
-        return False
-    try:
-        token.grad_fn._raw_saved_tensors  # type: ignore[attr-defined]  # noqa: B018 - raises
-    except RuntimeError:
-        return True
-    return False
+class BackwardOrder:
+    """The token chain of one process group on this rank.
+
+    Attributes:
+        root_token: The leaf tensor at which every chain starts.
+        token: The token that the next exchange consumes.
+        compiled_sequence_number: The sequence number of the last compiled exchange. The next one
+            takes it as an input, so the compiler cannot reorder them even under ``no_grad``.
+    """
+
+    def __init__(self) -> None:
+        # The first exchange may run in inference mode, as in Lightning's sanity check.
+        with torch.inference_mode(mode=False):
+            self.root_token = torch.empty(0, requires_grad=True, device="cpu")
+            self.compiled_sequence_number = torch.zeros(1, dtype=torch.int64, device="cpu")
+        self.token = self.root_token
+        self._chain = Chain()
+        self._closed_chains: list[Chain] = []
+        self._joined_in_graph = False
+        # After backward(retain_graph=True), the chain can still be joined to another loss.
+        self._token_before_backward: Tensor | None = None
+        self._verified_recomputations: set[Hashable] = set()
+
+    def open_chain(self) -> Chain:
+        """Return the chain for the next exchange, which is new after a join or a backward pass."""
+        if self._chain.backward_started or self._joined_in_graph:
+            self._close_chain()
+        return self._chain
+
+    def advance(self, token: Tensor) -> None:
+        """Make ``token`` the end of the current chain."""
+        self.token, self._joined_in_graph = token, False
+
+    def set_compiled_sequence_number(self, sequence_number: Tensor) -> None:
+        """Store the sequence number that a compiled exchange returned."""
+        self.compiled_sequence_number = sequence_number
+
+    def join(self) -> Tensor | None:
+        """Close the current chain and return its last token, or ``None`` if nothing is left."""
+        token, earlier = self.token, self._token_before_backward
+        if earlier is not None and not saved_tensors_freed(earlier.grad_fn):
+            token = earlier
+        self._close_chain()
+        return None if token.grad_fn is None else token
+
+    def join_in_graph(self) -> Tensor:
+        """Return the last token. Dynamo traces this method, so the chain is closed later."""
+        token, self.token, self._joined_in_graph = self.token, self.root_token, True
+        return token
+
+    def record_backward(self, chain: Chain | None, sequence_number: int) -> None:
+        """Record that the backward of an exchange has started.
+
+        A pass with ``create_graph=True`` is ignored, because it is part of computing a later loss.
+        """
+        if chain is None or torch.is_grad_enabled():
+            return
+        if chain is self._chain and not chain.backward_started:
+            self._token_before_backward, self.token = self.token, self.root_token
+        chain.record_backward(sequence_number)
+
+    def find_chain(self, sequence_number: int) -> Chain | None:
+        """Return the chain that contains an exchange, or ``None`` if it has been dropped."""
+        chains = (self._chain, *reversed(self._closed_chains))
+        return next((chain for chain in chains if sequence_number in chain.sequence_numbers), None)
+
+    def skipped(self, running: int = 0) -> Entry | None:
+        """Return an exchange that a backward pass on this rank has skipped, if any.
+
+        Args:
+            running: The sequence number of the exchange whose backward is running. Earlier
+                exchanges do not count as skipped, since their backward comes later.
+        """
+        for chain in (self._chain, *reversed(self._closed_chains)):
+            for sequence_number, entry in chain.outstanding.items():
+                if chain.backward_started and sequence_number > running:
+                    return entry
+        return None
+
+    def end_step(self) -> None:
+        """Drop the exchanges that were never joined, which releases their autograd graphs."""
+        self._close_chain()
+        self._closed_chains = []
+
+    def check(self) -> None:
+        """End the step, and verify that its backward passes skipped no exchange.
+
+        Raises:
+            DeadExchange: If a backward pass ran only some of the exchanges of a chain.
+        """
+        skipped = self.skipped()
+        self.end_step()
+        if skipped is not None:
+            raise DeadExchange(
+                f"the backward of {skipped} did not run on this rank because the loss does not"
+                " depend on its result. Any rank whose loss does would hang. Call loss ="
+                " exchange.join(loss) before backward(), or run exchanges that need no gradient"
+                " under torch.no_grad()"
+            )
+
+    def is_recomputation_verified(self, key: Hashable) -> bool:
+        """Return whether a ring loop has already reproduced its results in a backward pass."""
+        return key in self._verified_recomputations
+
+    def mark_recomputation_verified(self, key: Hashable) -> None:
+        """Record that a ring loop has reproduced its results in a backward pass."""
+        self._verified_recomputations.add(key)
+
+    def _close_chain(self) -> None:
+        if self._chain.sequence_numbers:
+            unfinished = [chain for chain in self._closed_chains if chain.outstanding]
+            self._closed_chains = [*unfinished, self._chain][-_LONG_CHAIN:]
+        self._chain, self._token_before_backward = Chain(), None
+        self.advance(self.root_token)

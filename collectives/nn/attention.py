@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from ..autograd.communicate import needs_gradient
+from ..autograd.token import Link, apply_ordered
 from ..errors import ArgumentError
 from ..operations.ring import check_periodic, refuse_create_graph
 from ..utils.compiler import disable_compile
@@ -98,12 +98,9 @@ def ring_attention(
     check_periodic(exchange, axis, "ring_attention")
     factor = query.size(3) ** -0.5 if scale is None else scale
     ring = _Ring(exchange, axis, shapes, causal, zigzag, factor)
-    order = exchange.communicator.order
-    token, section = order.take_token() if torch.is_grad_enabled() else (order.first, None)
     # The kernels of flash attention take it for granted that the last dim has stride 1.
     qkv = [x if x.stride(3) == 1 else x.contiguous() for x in (query, key, value)]
-    token, output = _RingAttention.apply(ring, section, token, *qkv)  # type: ignore[no-untyped-call]
-    order.store_token(section, token)
+    (output,) = apply_ordered(_RingAttention, exchange.communicator, ring, *qkv)
     return cast("Tensor", output)
 
 
@@ -182,9 +179,8 @@ class _RingAttention(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, ring: _Ring, section: Any, token: Tensor, *qkv: Tensor) -> Any:
-        query, communicator = qkv[0], ring.exchange.communicator
-        before = communicator.number
+    def forward(ctx: Any, link: Link, _: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
+        query = qkv[0]
         dtype = torch.promote_types(query.dtype, torch.float32)
         output = query.new_zeros((*query.shape[:3], qkv[2].size(3)), dtype=dtype)
         total = query.new_full(query.shape[:3], -torch.inf, dtype=dtype)  # the log-sum-exp
@@ -197,12 +193,8 @@ class _RingAttention(torch.autograd.Function):
                 old.lerp_(new.to(dtype), weight.unsqueeze(3))
                 old_total.copy_(old_total.logaddexp(new_total))
         output = output.to(query.dtype)
-        ctx.save_for_backward(token, *qkv, output, total)
-        ctx.ring, ctx.section, ctx.number = ring, section, 0
-        if section is not None and communicator.number > before:  # there are other ranks
-            ctx.number = communicator.number
-            section.add(communicator.recorder.entries[-1], needed=any(map(needs_gradient, qkv)))
-        return token.detach(), output
+        ctx.ring = ring
+        return link.finish_forward(ctx, [output], save=[*qkv, output, total])
 
     @staticmethod
     @disable_compile
@@ -210,8 +202,8 @@ class _RingAttention(torch.autograd.Function):
         ring: _Ring = ctx.ring
         exchange, axis = ring.exchange, ring.axis
         refuse_create_graph("ring_attention", exchange)
-        _, query, key, value, output, total = ctx.saved_tensors
-        exchange.communicator.order.note_backward(ctx.section, ctx.number)
+        query, key, value, output, total = ctx.link.begin_backward(ctx)
+        grad = torch.zeros_like(output) if grad is None else grad
         grad_query = torch.zeros_like(query)
         grads: list[Tensor] = []
         blocks = ring.blocks(query, key, value)

@@ -415,7 +415,6 @@ class Line:
         self.count, self.position = len(self.ranks), self.ranks.index(exchange.rank)
         self.here = exchange.communicator.here
         self._tree = ""  # how the tree is built, in words
-        self._constant = True  # whether no tensor of it needs a gradient
 
     # ---- exchanges -------------------------------------------------------------------------------
 
@@ -457,9 +456,6 @@ class Line:
         tensors = [x for _, leaves in leaving for x in leaves]
         expected = [spec for _, specs in arriving for spec in specs]
         arrived = iter(communicate(self.exchange, plan, tensors, expected, timeout=self.timeout))
-        if self._constant and not torch.compiler.is_dynamo_compiling():
-            communicator = self.exchange.communicator
-            communicator.order.mark_gradient_not_needed(communicator.number)
         return [[next(arrived) for _ in specs] for _, specs in arriving]
 
     def _transfer(self, position: int, hops: int, leaf: int) -> Transfer:
@@ -502,7 +498,6 @@ class Line:
                 f"{self.operation}: expected tensors, got None {self.here}; every rank must give"
                 " tensors of the same shapes, such as torch.empty_like(x)"
             )
-        self._constant = not any(x.requires_grad for x in leaves)
         for dim in dims:
             if isinstance(dim, bool) or not isinstance(dim, int):
                 raise ArgumentError(

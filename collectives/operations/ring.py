@@ -1,14 +1,15 @@
-"""Loops in which the block of every rank visits every rank: ring_pass, ring_fold, ring_scan.
+"""Loops that pass the block of every rank around a ring: ring_pass, ring_fold and ring_scan.
 
-``ring_pass`` is the loop itself. ``ring_fold`` and ``ring_scan`` call a function for each block in
-a checkpoint of torch, which keeps nothing of what is computed, and let go of the block as well. In
-backward the blocks go round once more, the other way, and each round is computed again, the last
-one first, while the gradients travel back to the owners of the blocks.
+``ring_pass`` yields the blocks. ``ring_fold`` and ``ring_scan`` call a function on each block under
+activation checkpointing, and do not save the block either. In the backward pass, the blocks
+circulate again in the opposite direction and each call is recomputed. The gradient of a block
+follows it back to its owner and is accumulated in at least float32 along the way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
@@ -17,22 +18,25 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
-from ..autograd.arguments import checked
-from ..engine.messages import differentiable
+from ..autograd.arguments import checked, drop_integers, none_for_integers
+from ..autograd.communicate import start_gradient_exchange
+from ..autograd.token import Link, apply_ordered
+from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
+from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
 from ..utils.torch_internals import (
     forward_ad_active,
     inside_backward,
     tensor_version,
     transforms_active,
+    will_run_backward,
 )
 from .p2p import Shapes, start_trees
 from .trees import TreeSpec, flatten, unflatten
 
 if TYPE_CHECKING:
-    from ..engine.order import Section
     from ..exchange import Exchange
     from .pending import Pending
 
@@ -50,31 +54,31 @@ def ring_pass(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Generator[tuple[int, T], None, None]:
-    """Iterate over the blocks of all ranks: the own one, then that of rank - 1, and so on.
+    """Iterate over the blocks of all ranks: this rank's first, then that of rank - 1, and so on.
 
-    While the caller computes with one block, the next one is on its way; in backward so is the
-    gradient. What autograd keeps grows with the number of ranks; see :func:`ring_fold`.
+    Communication overlaps with the body of the loop in both the forward and the backward pass.
+    The owner of a block receives the sum of its gradients from all ranks, accumulated in the dtype
+    of the block. Activation memory grows with the number of ranks. :func:`ring_fold` avoids that,
+    and accumulates in at least float32.
 
-    Every rank must call it; ``join`` the loss if a rank may not use all blocks. A rank that leaves
-    the loop early (``break``, an exception) waits until the remaining hops have run all the same,
-    because other ranks still want the blocks. Gradient: from all ranks that used a block, to its
-    owner.
+    Every rank must call this method. Call ``join`` on the loss if a rank may skip blocks. A rank
+    that leaves the loop early still forwards the remaining blocks before it continues.
 
     Args:
-        tree: This rank's block. Neither it nor the blocks that come may be written to.
-        axis: The mesh axis; may be left out where there is only one. On an open axis only the
-            blocks of the ranks before this one come (a causal mask).
-        shapes: As in :func:`~collectives.operations.p2p.shift`.
-        timeout: Seconds for each hop, instead of the Exchange's.
+        tree: This rank's block, a pytree of tensors. Blocks must not be modified in place.
+        axis: The mesh axis, which is optional for a one-dimensional topology. On a non-periodic
+            axis, a rank receives only the blocks of the preceding ranks, as with a causal mask.
+        shapes: See :func:`~collectives.operations.p2p.shift`.
+        timeout: The timeout per hop in seconds. Defaults to that of the Exchange.
 
     Yields:
-        ``(source, block)``: the rank that the block belongs to, and a tree like ``tree``. The first
-        is ``tree`` itself.
+        Pairs ``(source, block)`` of the owning rank and a pytree with the structure of ``tree``.
+        The first block is ``tree`` itself.
 
     Raises:
-        TopologyError: There is no such axis.
-        ArgumentError: A tree that cannot be sent.
-        ExchangeError: A hop failed.
+        TopologyError: If the axis does not exist.
+        ArgumentError: If ``tree`` cannot be sent.
+        ExchangeError: If communication fails.
 
     Example:
         >>> def program(adapter):
@@ -87,7 +91,7 @@ def ring_pass(
     Source: ring attention (Liu et al. 2023).
     """
     loop = _make_loop(self, "ring_pass", axis, shapes, timeout)
-    loop.flatten(tree)  # refuses now what cannot be sent
+    loop.flatten(tree)  # Validate now rather than at the first iteration.
     blocks = loop.blocks(tree, grad=torch.is_grad_enabled())
     return ((source, block) for source, block in blocks if source is not None)
 
@@ -99,32 +103,35 @@ def ring_fold(
     tree: object,
     *args: object,
     axis: Axis = None,
-    params: object = (),  # noqa: ARG001 - of older code
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> R:
     """Return the sum of ``fn(source, block, *args)`` over the blocks of all ranks.
 
-    The same sum as over :func:`ring_pass`, but autograd keeps neither blocks nor what ``fn``
-    computes, however many ranks there are. Backward calls ``fn`` again for each block, with the
-    same random numbers and autocast, as ``torch.utils.checkpoint`` does. That costs one forward
-    more, and half as many bytes more.
+    Unlike a loop over :func:`ring_pass`, this saves neither the blocks nor the activations of
+    ``fn``, so memory does not grow with the number of ranks. The backward pass receives the blocks
+    again and recomputes ``fn`` with the same RNG and autocast state, like
+    ``torch.utils.checkpoint``. The recomputed results are compared with the original ones. On an
+    accelerator, that synchronizes the host, so only the first step is checked.
 
-    Every rank must call it. It needs no ``join`` as long as the loss of each rank depends on the
-    result. Gradient: to ``tree`` and all that ``fn`` uses, but once (no ``create_graph=True``).
+    Gradients flow to ``tree``, ``args`` and any tensor that ``fn`` captures. For fp16 and bf16, the
+    result and the gradients of ``tree`` and of tensor ``args`` are accumulated in float32 and
+    rounded once. Captured tensors accumulate gradients in their own dtype, so prefer ``args``.
+    Double backward is not supported.
+
+    Every rank must call this method. ``join`` is optional if every rank's loss uses the result.
 
     Args:
-        fn: Called with the rank that a block belongs to, the block, and ``args``. Returns a tree of
-            tensors of the same shapes for every block, or None for nothing to add. It must neither
-            exchange nor write to what it is given.
-        tree: This rank's block.
-        args: Anything. They do not travel.
-        axis: As in :func:`ring_pass`; so are ``shapes`` and ``timeout``.
-        params: Not needed any more: all that ``fn`` has by closure gets its gradient.
+        fn: A function of the owning rank, its block and ``args``. It returns a pytree of tensors
+            with the same shapes for every block, or ``None`` to skip the block. It must not
+            communicate or modify its arguments in place.
+        tree: This rank's block, a pytree of tensors.
+        args: Additional arguments for ``fn``, which stay on this rank.
+        axis: See :func:`ring_pass`, also for ``shapes`` and ``timeout``.
 
     Raises:
-        ArgumentError: ``fn`` does what it must not, or computes something else in backward.
-        ExchangeError: A hop failed.
+        ArgumentError: If ``fn`` breaks these rules, or its recomputation gives a different result.
+        ExchangeError: If communication fails.
 
     Example:
         >>> def program(adapter):
@@ -134,11 +141,11 @@ def ring_fold(
         ...     score = exchange.ring_fold(lambda source, key: key * query, key)
         ...     score.backward()
         ...     return score.item(), key.grad.item()
-        >>> simulate(3, program)  # each key meets the queries 1, 2 and 3
+        >>> simulate(3, program)  # each key is multiplied by the queries 1, 2 and 3
         [(30.0, 6.0), (60.0, 6.0), (90.0, 6.0)]
     """
     loop = _make_loop(self, "ring_fold", axis, shapes, timeout)
-    return cast("R", _Rounds(loop, fn).run(args, tree))
+    return cast("R", _fold(loop, fn, tree, args))
 
 
 @disable_compile
@@ -149,37 +156,46 @@ def ring_scan(
     tree: object,
     *args: object,
     axis: Axis = None,
-    params: object = (),  # noqa: ARG001 - of older code
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> C:
     """Return the last ``carry = fn(source, carry, block, *args)`` over the blocks of all ranks.
 
-    For what is no sum, such as the softmax of ring attention. It is like :func:`ring_fold`, but
-    autograd keeps the carry before each round: as many as there are ranks.
+    Use this for reductions other than a sum, such as an online softmax. It behaves like
+    :func:`ring_fold`, except that autograd saves one carry per rank. The carry keeps the dtype
+    that ``fn`` returns, so use a float32 carry to accumulate fp16 or bf16 values.
 
     Args:
-        fn: Returns the next carry, built like the one it got (that one itself to skip a block).
-        carry: A tree of tensors to begin with.
-        tree: This rank's block.
-        args: As in :func:`ring_fold`; so are the other arguments and the errors.
+        fn: A function that returns the next carry, with the same structure as the previous one.
+            It may return the carry unchanged to skip a block.
+        carry: The initial carry, a pytree of tensors.
+        tree: This rank's block, a pytree of tensors.
+        args: See :func:`ring_fold`, also for the remaining arguments and the errors.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     block, start = torch.tensor(float(exchange.rank)), torch.tensor(-torch.inf)
+        ...     return exchange.ring_scan(lambda _, top, x: top.maximum(x), start, block).item()
+        >>> simulate(3, program)
+        [2.0, 2.0, 2.0]
 
     Source: jax.lax.scan, over a ring.
     """
     loop = _make_loop(self, "ring_scan", axis, shapes, timeout)
-    return cast("C", _Rounds(loop, fn).run(args, tree, carry))
+    return cast("C", _scan(loop, fn, carry, tree, args))
 
 
-# ---- whose block is where ------------------------------------------------------------------------
+# ---- routing -------------------------------------------------------------------------------------
 
 
 class Route(NamedTuple):
-    """The ranks along one axis, seen from one of them; blocks go to the right.
+    """The path of the blocks along one mesh axis, toward increasing coordinates.
 
     Args:
-        ranks: By their position on the axis.
-        position: The position of this rank.
-        periodic: Whether blocks go on from the last rank to the first.
+        ranks: The ranks on the axis, ordered by coordinate.
+        position: The coordinate of this rank.
+        periodic: Whether blocks wrap around from the last rank to the first.
     """
 
     ranks: tuple[int, ...]
@@ -187,11 +203,11 @@ class Route(NamedTuple):
     periodic: bool
 
     def source(self, hop: int) -> int | None:
-        """Return whose block is here after ``hop`` hops; None: one from beyond the open end."""
+        """Return the owner of the block held after ``hop`` hops, or ``None`` if there is none."""
         return self.ranks[self.position - hop] if self.periodic or hop <= self.position else None
 
     def plan(self, operation: str, hop: int) -> Plan:
-        """Return hop number ``hop``, in which each rank hands on the block that it has."""
+        """Return the plan of one hop, in which each rank forwards its current block."""
         here, size = self.position, len(self.ranks)
         receives = self.periodic or hop <= here
         sends = self.periodic or hop - 1 <= here < size - 1
@@ -199,13 +215,13 @@ class Route(NamedTuple):
         destination = self.ranks[(here + 1) % size] if sends else None
         return Plan(operation, (Transfer(destination),), (Transfer(source),))
 
-    def backwards(self) -> Route:
-        """Return the route on which all blocks go to the left, beyond an open end too."""
+    def reverse(self) -> Route:
+        """Return the periodic route in the opposite direction."""
         return Route(self.ranks[::-1], len(self.ranks) - 1 - self.position, periodic=True)
 
 
 class _Loop(NamedTuple):
-    """How the blocks of one loop travel."""
+    """The communication settings of one ring loop."""
 
     exchange: Exchange
     route: Route
@@ -214,7 +230,7 @@ class _Loop(NamedTuple):
     timeout: float | None
 
     def flatten(self, tree: object) -> tuple[list[Tensor], TreeSpec]:
-        """Return the tensors of a tree that can be sent, and how it is built."""
+        """Validate a pytree for sending, and return its leaves and its spec."""
         leaves: list[Tensor] = []
         structure = flatten(tree, leaves, self.operation)
         communicator = self.exchange.communicator
@@ -223,7 +239,7 @@ class _Loop(NamedTuple):
 
     @disable_compile
     def blocks(self, tree: T, *, grad: bool) -> Generator[tuple[int | None, T], None, None]:
-        """Yield ``(source, block)`` after each number of hops, with the next block on its way."""
+        """Yield ``(source, block)`` for each hop while the next block is in flight."""
         last, abandoned = len(self.route.ranks) - 1, False
         pending: Pending[list[T]] | None = None
         try:
@@ -238,15 +254,15 @@ class _Loop(NamedTuple):
                     try:
                         yield self.route.source(hop), tree
                     except GeneratorExit:
-                        abandoned = True  # the remaining hops run all the same
+                        abandoned = True  # Other ranks still need the remaining blocks.
                 if pending is not None:
                     with torch.set_grad_enabled(grad):
                         tree, pending = pending.wait()[0], None
         except BaseException as error:
             if not abandoned:
                 raise
-            # Nobody hears of an error in a generator that was thrown away, so the next exchange
-            # raises it. (In backward it is how a checkpoint ends what it computes again.)
+            # Python ignores errors in a discarded generator, so the next exchange raises this one.
+            # During backward, the exception is a checkpoint's signal to stop recomputing.
             if not inside_backward():
                 self.exchange.communicator.dropped.append(("", partial(_raise, error)))
 
@@ -256,7 +272,7 @@ def _raise(error: BaseException) -> None:
 
 
 def check_periodic(exchange: Exchange, axis: Axis, name: str) -> None:
-    """Raise an ArgumentError unless the blocks of all ranks come: on an open axis some do not."""
+    """Raise an ArgumentError unless the axis is periodic, so that every rank sees every block."""
     mesh, index = find_axis(exchange.topology, axis, name)
     if not mesh.periodic_axes[index]:
         raise ArgumentError(
@@ -266,7 +282,7 @@ def check_periodic(exchange: Exchange, axis: Axis, name: str) -> None:
 
 
 def refuse_create_graph(name: str, exchange: Exchange) -> None:
-    """Raise an ArgumentError in a backward that is to be differentiated in its turn."""
+    """Raise an ArgumentError if the running backward pass uses ``create_graph=True``."""
     if torch.is_grad_enabled():
         raise ArgumentError(
             f"{name}: cannot be differentiated twice (create_graph=True)"
@@ -288,180 +304,352 @@ def _make_loop(
     return _Loop(self, route, f"{name}(axis={mesh.axes[index]!r})", shapes, timeout)
 
 
-# ---- a function that is called for each block, and again in backward -----------------------------
+# ---- fold and scan -------------------------------------------------------------------------------
 
 
-class _Rounds:
-    """The rounds of a fold or a scan.
+def _fold(loop: _Loop, fn: Callable[..., object], tree: object, args: Sequence[object]) -> object:
+    local_block, block_spec = loop.flatten(tree)
+    body, here = _Body(loop, fn, block_spec), loop.exchange.communicator.here
+    wide_args = body.upcast(args)
+    specs: list[Spec] = []
 
-    A checkpoint holds on to its arguments, which the block must not be one of: it lies in
-    ``visiting`` while its round is computed.
-    """
-
-    def __init__(self, loop: _Loop, fn: Callable[..., object]) -> None:
-        self.loop, self.fn = loop, fn
-        self.communicator = loop.exchange.communicator
-        self.here = self.communicator.here
-        self.visiting: dict[int, list[Tensor]] = {}  # by hop
-        self.sums: dict[int, list[Tensor]] = {}  # by hop, of what fn returned: it must be the same
-        self.returning: Iterator[tuple[int | None, list[Tensor]]] = iter(())  # blocks in backward
-        self.last = len(loop.route.ranks) - 1
-        self.carry: list[TreeSpec] = []  # none in a fold
-        self.width = 0  # number of tensors of the carry
-        self.result: TreeSpec | None = None
-
-    def run(self, args: Sequence[object], tree: object, *carry: object) -> object:
-        """Return the sum of all rounds or, of a scan, the last carry."""
-        own, self.block = self.loop.flatten(tree)
-        total: list[Tensor] | None = None
-        if carry:
-            total, self.result = self.loop.flatten(carry[0])
-            self.carry, self.width = [self.result], len(total)
-        inputs = [*own, *(total or ()), *[x for x in args if isinstance(x, Tensor)]]
-        # A checkpoint repeats the random numbers of devices on which it is given tensors.
-        marker, grad = torch.empty(0, device=self.communicator.device), torch.is_grad_enabled()
-        # Inside a transform of torch it is an ordinary loop, which the transform differentiates.
-        recorded = grad and not transforms_active() and not forward_ad_active()
-        for hop, (source, block) in enumerate(self.loop.blocks(own, grad=grad)):
-            if source is not None:
-                self.visiting[hop] = block
-                given = (hop, source, marker, *((total or ()) if carry else ()), *args)
-                term = self.twice(*given) if recorded else self.call(*given)
-                if term is not None:
-                    total = term if total is None or carry else self.add(total, term)
-            if recorded:
-                total = self.tie(hop, own, total)
-        if total is None or self.result is None:
-            raise ArgumentError(
-                f"{self.loop.operation}: fn returned None for every block {self.here}; return a"
-                " tensor for one of them at least, such as zeros for the own block"
-            )
-        return unflatten(self.result, iter(_own_memory(total, inputs)))
-
-    def twice(self, *given: Any) -> list[Tensor] | None:
-        """Compute a round, and let backward compute it again."""
-        with set_checkpoint_early_stop(enable=False):  # so that all results can be compared
-            outputs: list[Tensor] | None = checkpoint(self.compare, *given, use_reentrant=False)
-        return outputs
-
-    def compare(self, hop: int, *given: Any) -> list[Tensor] | None:
-        """Compute a round; the second time, the result must be the same."""
-        outputs = self.call(hop, *given)
-        floating = [y.detach() for y in outputs or () if differentiable(y.dtype)]
-        sums = [y.sum(dtype=torch.promote_types(y.dtype, torch.float32)) for y in floating]
-        for x, y, before in zip(floating, sums, self.sums.setdefault(hop, sums), strict=True):
-            # Some operators of GPUs round differently each time.
-            if (y - before).abs() > 0.01 * torch.linalg.vector_norm(x, dtype=y.dtype):
+    def add_term(hop: int, total: list[Tensor]) -> list[Tensor]:
+        term = body.run(hop, [], args, wide_args)
+        if term is None:
+            return total
+        if not total:
+            specs.extend(_specs(term))
+            return [x.to(_accumulation_dtype(x.dtype)) for x in term]
+        for expected, found in zip(specs, _specs(term), strict=True):
+            if expected != found:
                 raise ArgumentError(
-                    f"{self.loop.operation}: fn computed something else in backward than before"
-                    f" {self.here}, so gradients would be wrong; random numbers are repeated only"
-                    " from torch's own generators: draw others before, and give them to fn"
-                )
-        return outputs
-
-    def call(self, hop: int, source: int, _: Tensor, *given: Any) -> list[Tensor] | None:
-        """Call the user's function, and refuse what could not be repeated."""
-        block, operation = self.visiting.pop(hop), self.loop.operation
-        carry, args = given[: self.width], given[self.width :]
-        trees = [unflatten(structure, iter(carry)) for structure in self.carry]
-        tensors = [x for x in (*block, *given) if isinstance(x, Tensor) and not x.is_inference()]
-        before = self.communicator.number, [tensor_version(x) for x in tensors]
-        value = self.fn(source, *trees, unflatten(self.block, iter(block)), *args)
-        number, versions = self.communicator.number, [tensor_version(x) for x in tensors]
-        if number != before[0]:
-            raise ArgumentError(
-                f"{operation}: fn must not exchange {self.here}: it is called again in backward;"
-                " exchange before or after, or write the loop with ring_pass"
-            )
-        if versions != before[1]:
-            raise ArgumentError(
-                f"{operation}: fn wrote to a tensor that it was given {self.here}, which is on its"
-                " way to the next rank or needed again; work on a clone"
-            )
-        if value is None and not self.carry:
-            return None
-        outputs: list[Tensor] = []
-        built = flatten(value, outputs, f"{operation}: what fn returns {self.here}")
-        self.result = self.result or built
-        if str(built) != str(self.result):
-            wanted = "a carry like the one that it got" if self.carry else "the same tree each time"
-            raise ArgumentError(
-                f"{operation}: fn must return {wanted} {self.here}: expected"
-                f" {str(self.result) or 'a tensor'}, got {str(built) or 'a tensor'}"
-            )
-        return outputs
-
-    def add(self, total: list[Tensor], term: list[Tensor]) -> list[Tensor]:
-        """Return the sum of two terms of a fold."""
-        for x, y in zip(total, term, strict=True):
-            if x.shape != y.shape or x.dtype != y.dtype:
-                raise ArgumentError(
-                    f"{self.loop.operation}: fn must return the same shapes each time {self.here}:"
-                    f" expected {tuple(x.shape)} {x.dtype}, got {tuple(y.shape)} {y.dtype}"
+                    f"{loop.operation}: fn must return the same shapes and dtypes for every block"
+                    f" {here}: expected {expected}, got {found}"
                 )
         return [x + y for x, y in zip(total, term, strict=True)]
 
-    # ---- backward --------------------------------------------------------------------------------
-
-    def tie(self, hop: int, own: list[Tensor], total: list[Tensor] | None) -> list[Tensor] | None:
-        """Put a node behind a round, whose backward brings back the block of the round."""
-        order = self.communicator.order
-        token, section = order.take_token()
-        saved = own if hop == self.last else []
-        given = (self, hop, section, saved, token, *(total or ()))
-        token, *outputs = _Behind.apply(*given)  # type: ignore[no-untyped-call]
-        order.store_token(section, token)
-        return None if total is None else outputs
-
-    def bring_back(self, hop: int, own: list[Tensor]) -> None:
-        """Put the block of a round into ``visiting``. Every rank does so for every hop."""
-        if hop == self.last:
-            route, operation = self.loop.route.backwards(), f"{self.loop.operation} backward"
-            blocks = self.loop._replace(route=route, operation=operation).blocks(own, grad=False)
-            self.returning = chain(blocks, [next(blocks)])  # the own block is needed last
-        _, block = next(self.returning)
-        self.visiting.pop(hop + 2, None)  # left by a hop whose backward recomputed nothing
-        if self.sums.get(hop):
-            needed = [x.requires_grad or (hop > 0 and differentiable(x.dtype)) for x in block]
-            self.visiting[hop] = [
-                x.detach().requires_grad_(n) for x, n in zip(block, needed, strict=True)
-            ]
+    total = _reduce(loop, body, add_term, local_block, [])
+    if body.result_spec is None:
+        raise ArgumentError(
+            f"{loop.operation}: fn returned None for every block {here}; return a tensor at least"
+            " once, such as zeros for this rank's block"
+        )
+    total = [x.to(spec.dtype) for x, spec in zip(total, specs, strict=True)]
+    return unflatten(body.result_spec, iter(_clone_aliases(total, [*local_block, *args])))
 
 
-class _Behind(torch.autograd.Function):
-    """Takes the token and the result of a round; returns both."""
+def _scan(
+    loop: _Loop, fn: Callable[..., object], carry: object, tree: object, args: Sequence[object]
+) -> object:
+    local_block, block_spec = loop.flatten(tree)
+    initial, carry_spec = loop.flatten(carry)
+    body = _Body(loop, fn, block_spec, carry_spec)
+    wide_args = body.upcast(args)
+
+    def update(hop: int, state: list[Tensor]) -> list[Tensor]:
+        return body.run(hop, state, args, wide_args) or []
+
+    final = _reduce(loop, body, update, local_block, initial)
+    return unflatten(carry_spec, iter(_clone_aliases(final, [*local_block, *initial, *args])))
+
+
+def _reduce(
+    loop: _Loop,
+    body: _Body,
+    update: Callable[[int, list[Tensor]], list[Tensor]],
+    local_block: list[Tensor],
+    state: list[Tensor],
+) -> list[Tensor]:
+    """Circulate the blocks, and compute ``state = update(hop, state)`` for each of them."""
+    backward = _RingBackward(loop, body)
+    anchor = torch.empty(0, device=loop.exchange.device)
+    blocks = loop.blocks(local_block, grad=torch.is_grad_enabled() and not body.checkpointed)
+    with closing(blocks):
+        for hop, (source, received) in enumerate(blocks):
+            block = received
+            if body.checkpointed:
+                anchor, block, state = backward.add_boundary(hop, anchor, received, state)
+            if source is not None:
+                body.set_block(hop, block)
+                state = update(hop, state)
+    if body.checkpointed:
+        _, _, state = backward.add_boundary(len(loop.route.ranks), anchor, local_block, state)
+    return state
+
+
+class _Body:
+    """Calls the user's function on each block, and again during the backward pass.
+
+    A checkpoint keeps its arguments alive, so blocks are passed through :meth:`set_block` instead.
+
+    Attributes:
+        checkpointed: Whether backward recomputes the calls. ``torch.func`` and forward-mode AD do
+            not support that, and differentiate a plain loop instead.
+        result_spec: The structure of the function's result, once it is known.
+    """
+
+    def __init__(
+        self,
+        loop: _Loop,
+        fn: Callable[..., object],
+        block_spec: TreeSpec,
+        carry_spec: TreeSpec | None = None,
+    ) -> None:
+        transformed = transforms_active() or forward_ad_active()
+        self.checkpointed = torch.is_grad_enabled() and not transformed
+        self.result_spec = carry_spec
+        self._loop, self._fn, self._communicator = loop, fn, loop.exchange.communicator
+        self._block_spec, self._carry_spec = block_spec, carry_spec
+        self._blocks: dict[int, list[Tensor]] = {}
+        self._requires_grad: dict[int, list[bool]] = {}
+        self._checksums: dict[int, list[Tensor]] = {}
+        self._key = (find_call_site(), getattr(fn, "__code__", type(fn)))
+        verified = self._communicator.order.is_recomputation_verified(self._key)
+        self._verify = self._communicator.device.type == "cpu" or not verified
+
+    def set_block(self, hop: int, block: list[Tensor]) -> None:
+        """Provide the block for the forward call of a hop."""
+        self._blocks[hop] = block
+        self._requires_grad[hop] = [x.requires_grad for x in block]
+
+    def restore_block(self, hop: int, block: list[Tensor]) -> None:
+        """Provide the block for the recomputation of a hop."""
+        self._blocks.pop(hop + 2, None)  # That hop is done, but may not have needed its block.
+        if hop in self._requires_grad:
+            flags = zip(block, self._requires_grad[hop], strict=True)
+            self._blocks[hop] = [x.detach().requires_grad_(flag) for x, flag in flags]
+
+    def upcast(self, args: Sequence[object]) -> list[object]:
+        """Cast the fp16 and bf16 tensors that need a gradient to float32.
+
+        Every hop casts them back down, so autograd sums their gradients in float32.
+        """
+        return [
+            x.to(_accumulation_dtype(x.dtype))
+            if self.checkpointed and isinstance(x, Tensor) and x.requires_grad
+            else x
+            for x in args
+        ]
+
+    def run(
+        self, hop: int, carry: list[Tensor], args: Sequence[Any], wide_args: Sequence[Any]
+    ) -> list[Tensor] | None:
+        """Call the function for one hop, and return the leaves of its result."""
+        if not self.checkpointed:
+            return self._call(hop, *carry, *args)
+        args = [
+            x if wide is x else _Downcast.apply(wide, x.detach())  # type: ignore[no-untyped-call]
+            for x, wide in zip(args, wide_args, strict=True)
+        ]
+        # A checkpoint restores the RNG state only for the devices of its tensor arguments.
+        on_device = torch.empty(0, device=self._communicator.device)
+        with set_checkpoint_early_stop(enable=not self._verify):
+            outputs: list[Tensor] | None = checkpoint(
+                self._call_and_verify, hop, on_device, *carry, *args, use_reentrant=False
+            )
+        return outputs
+
+    def _call_and_verify(self, hop: int, _: Tensor, *inputs: Any) -> list[Tensor] | None:
+        """Call the function. If this is a recomputation, compare the result with the original."""
+        outputs = self._call(hop, *inputs)
+        if not self._verify:
+            return outputs
+        results = [y.detach() for y in outputs or () if differentiable(y.dtype)]
+        checksums = [y.sum(dtype=_accumulation_dtype(y.dtype)) for y in results]
+        if hop not in self._checksums:
+            self._checksums[hop] = checksums
+            return outputs
+        for y, new, old in zip(results, checksums, self._checksums[hop], strict=True):
+            # The tolerance allows for nondeterministic GPU kernels.
+            if (new - old).abs() > 0.01 * torch.linalg.vector_norm(y, dtype=new.dtype):
+                raise ArgumentError(
+                    f"{self._loop.operation}: fn returned a different result when it was recomputed"
+                    f" in backward {self._communicator.here}, so its gradients would be wrong. Only"
+                    " the state of PyTorch's default generators is restored; draw other random"
+                    " numbers beforehand and pass them to fn"
+                )
+        self._communicator.order.mark_recomputation_verified(self._key)
+        return outputs
+
+    def _call(self, hop: int, *inputs: Any) -> list[Tensor] | None:
+        """Call the function on the carry's leaves and the arguments, and reject side effects."""
+        operation, here = self._loop.operation, self._communicator.here
+        block, remaining = self._blocks.pop(hop), iter(inputs)
+        carry = [] if self._carry_spec is None else [unflatten(self._carry_spec, remaining)]
+        tensors = [x for x in (*block, *inputs) if isinstance(x, Tensor) and not x.is_inference()]
+        versions = [tensor_version(x) for x in tensors]
+        sequence_number = self._communicator.number
+        source = self._loop.route.source(hop)
+        result = self._fn(source, *carry, unflatten(self._block_spec, iter(block)), *remaining)
+        if self._communicator.number != sequence_number:
+            raise ArgumentError(
+                f"{operation}: fn must not exchange tensors {here}, because it is recomputed in"
+                " backward; move the exchange out of fn, or write the loop with ring_pass"
+            )
+        if [tensor_version(x) for x in tensors] != versions:
+            raise ArgumentError(
+                f"{operation}: fn modified an argument in place {here}, but the tensor is being"
+                " sent or is needed in backward; modify a clone instead"
+            )
+        if result is None and not carry:
+            return None
+        outputs: list[Tensor] = []
+        spec = flatten(result, outputs, f"{operation}: the result of fn {here}")
+        self.result_spec = self.result_spec or spec
+        if str(spec) != str(self.result_spec):
+            reference = "as the initial carry" if carry else "for every block"
+            raise ArgumentError(
+                f"{operation}: fn must return the same pytree structure {reference} {here}:"
+                f" expected {str(self.result_spec) or 'a tensor'}, got {str(spec) or 'a tensor'}"
+            )
+        return outputs
+
+
+class _Downcast(torch.autograd.Function):
+    """Casts a float32 copy back down without allocating memory, by returning the original."""
+
+    @staticmethod
+    def forward(ctx: Any, _: Tensor, original: Tensor) -> Tensor:
+        ctx.set_materialize_grads(False)
+        return original.detach()
+
+    @staticmethod
+    def backward(_: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
+        return gradient, None  # Autograd casts it to the dtype of the input.
+
+
+# ---- backward ------------------------------------------------------------------------------------
+
+
+class _RingBackward:
+    """The communication in the backward pass of a fold or scan.
+
+    A :class:`_Boundary` node precedes every hop, and one more follows the last. In the backward
+    pass, boundary k sends the gradient of block k toward its owner and receives block k - 1.
+    """
+
+    def __init__(self, loop: _Loop, body: _Body) -> None:
+        self.loop, self._body = loop, body
+        self.num_hops = len(loop.route.ranks)
+        self._block_specs: list[list[Spec]] = []
+        self._blocks: Iterator[tuple[int | None, list[Tensor]]] = iter(())
+        self._wait: Callable[[], Sequence[Tensor | None]] | None = None
+
+    def add_boundary(
+        self, hop: int, anchor: Tensor, block: list[Tensor], state: list[Tensor]
+    ) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+        """Pass the tensors through a new boundary node.
+
+        The empty ``anchor`` connects consecutive boundaries even inside a reentrant checkpoint,
+        where there is no token chain.
+        """
+        self._block_specs.append(_specs(block))
+        args = (self, hop, len(block), anchor, *block, *state)
+        anchor, *outputs = apply_ordered(_Boundary, self.loop.exchange.communicator, *args)
+        return anchor, outputs[: len(block)], outputs[len(block) :]
+
+    def restore_block(self, hop: int, local_block: list[Tensor]) -> None:
+        """Receive the block of a hop again. Hops are restored in reverse order."""
+        if hop == self.num_hops - 1:
+            route, operation = self.loop.route.reverse(), f"{self.loop.operation} backward"
+            loop = self.loop._replace(route=route, operation=operation)
+            blocks = loop.blocks(local_block, grad=False)
+            self._blocks = chain(blocks, [next(blocks)])  # The local block is needed last.
+        self._body.restore_block(hop, next(self._blocks)[1])
+
+    def accumulate(self, hop: int, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Add the local gradients of a block to those from the ranks that received it later."""
+        totals = [x if x is None else x.to(_accumulation_dtype(x.dtype)) for x in gradients]
+        wait, self._wait = self._wait, None
+        if wait is not None:
+            for i, received in enumerate(none_for_integers(self._block_specs[hop], wait())):
+                if received is not None:
+                    local = totals[i]
+                    totals[i] = received if local is None else local + received
+        return totals
+
+    def send_gradients(self, hop: int, gradients: Sequence[Tensor | None]) -> None:
+        """Start sending the gradients of a block to the rank from which it came."""
+        loop = self.loop
+        sent, expected = (
+            [Spec(shape, _accumulation_dtype(d)) for shape, d in specs if differentiable(d)]
+            for specs in (self._block_specs[hop], self._block_specs[hop - 1])
+        )
+        plan = loop.route.plan(loop.operation, hop).reverse()
+        plan = plan._replace(
+            sends=tuple(plan.sends[0]._replace(leaf=i) for i in range(len(sent))),
+            receives=tuple(plan.receives[0]._replace(leaf=i) for i in range(len(expected))),
+        )
+        gradients = drop_integers(self._block_specs[hop], gradients)
+        self._wait = start_gradient_exchange(
+            loop.exchange, plan, gradients, sent, expected, timeout=loop.timeout
+        )
+
+    def step(
+        self, hop: int, gradients: Sequence[Tensor | None], local_block: list[Tensor]
+    ) -> list[Tensor | None]:
+        """Run the backward of one boundary, and return the gradients of its input block."""
+        if hop == 0:
+            return self.accumulate(hop, gradients)
+        if hop < self.num_hops:
+            self.send_gradients(hop, self.accumulate(hop, gradients))
+        self.restore_block(hop - 1, local_block)
+        return [None] * len(gradients)
+
+    def finish(self, boundary: int) -> None:
+        """Communicate for the hops before a boundary, if ``autograd.grad`` stops at it."""
+        for hop in reversed(range(boundary)):
+            gradients = self.accumulate(hop, [None] * len(self._block_specs[hop]))
+            if hop > 0:
+                self.send_gradients(hop, gradients)
+                next(self._blocks)
+
+
+class _Boundary(torch.autograd.Function):
+    """An identity between two hops, whose backward runs :meth:`_RingBackward.step`."""
 
     @staticmethod
     def forward(
         ctx: Any,
-        rounds: _Rounds,
+        link: Link,
+        _: Tensor,
+        ring: _RingBackward,
         hop: int,
-        section: Section | None,
-        own: list[Tensor],
-        token: Tensor,
-        *total: Tensor,
-    ) -> tuple[Tensor, ...]:
-        ctx.rounds, ctx.hop, ctx.section = rounds, hop, section
-        ctx.save_for_backward(token, *own)
-        ctx.set_materialize_grads(False)
-        outputs = [x.detach() for x in total]
-        ctx.mark_non_differentiable(*[x for x in outputs if not differentiable(x.dtype)])
-        return token.detach(), *outputs
+        num_leaves: int,
+        anchor: Tensor,
+        *tensors: Tensor,
+    ) -> Any:
+        ctx.ring, ctx.hop, ctx.num_leaves, ctx.previous = ring, hop, num_leaves, anchor.grad_fn
+        outputs = [x.detach() for x in (anchor, *tensors)]
+        if hop < ring.num_hops:
+            return link.finish_forward(ctx, outputs)
+        # The last boundary saves the local block, and represents the loop in error messages.
+        entry = ring.loop.exchange.communicator.recorder.entries[-1] if hop > 1 else None
+        return link.finish_forward(ctx, outputs, save=tensors[:num_leaves], entry=entry)
 
     @staticmethod
     @disable_compile
-    def backward(ctx: Any, _: Tensor | None, *grads: Tensor | None) -> tuple[Any, ...]:
-        rounds: _Rounds = ctx.rounds
-        refuse_create_graph(rounds.loop.operation, rounds.loop.exchange)
-        _, *own = ctx.saved_tensors  # may compute a checkpoint's block again
-        rounds.communicator.order.note_backward(ctx.section, 0)
-        rounds.bring_back(ctx.hop, own)
-        return None, None, None, None, None, *grads
+    def backward(ctx: Any, _token: None, _anchor: None, *grads: Tensor | None) -> tuple[Any, ...]:
+        ring: _RingBackward = ctx.ring
+        refuse_create_graph(ring.loop.operation, ring.loop.exchange)
+        local_block = ctx.link.begin_backward(ctx)
+        grad_block = ring.step(ctx.hop, grads[: ctx.num_leaves], local_block)
+        if not will_run_backward(ctx.previous):
+            ring.finish(ctx.hop)
+        return *[None] * 6, *grad_block, *grads[ctx.num_leaves :]
 
 
-def _own_memory(outputs: Iterable[Tensor], inputs: Iterable[Tensor]) -> list[Tensor]:
-    """Return the outputs, copied where they are, or view, an input."""
-    if transforms_active():  # where tensors have no memory
+def _accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
+    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+
+
+def _specs(tensors: Iterable[Tensor]) -> list[Spec]:
+    return [Spec(tuple(x.shape), x.dtype) for x in tensors]
+
+
+def _clone_aliases(outputs: Iterable[Tensor], inputs: Iterable[object]) -> list[Tensor]:
+    """Clone the outputs that share memory with an input."""
+    if transforms_active():  # Wrapped tensors do not expose their storage.
         return [y.clone() for y in outputs]
-    used = {x.untyped_storage().data_ptr() for x in inputs}
+    used = {x.untyped_storage().data_ptr() for x in inputs if isinstance(x, Tensor)}
     return [y.clone() if y.untyped_storage().data_ptr() in used else y for y in outputs]

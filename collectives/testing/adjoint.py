@@ -1,7 +1,6 @@
-"""The dot-product test: is the backward of an exchange its adjoint?
+"""The dot-product test, which verifies a backward pass without a reference implementation.
 
-It needs no reference. For a linear map A and its adjoint A*, <A x, v> = <x, A* v>, both summed over
-the ranks.
+A linear map A and its adjoint A* satisfy <A x, v> = <x, A* v>, with both sides summed over ranks.
 """
 
 from __future__ import annotations
@@ -30,17 +29,17 @@ def check_adjoint(
     """Check that the backward of a linear ``operation`` is its adjoint. Every rank calls it.
 
     Args:
-        exchange: Sums over the ranks.
-        operation: ``operation(*inputs)`` returns a tree of tensors.
-        inputs: Trees of tensors, best in float64.
-        seed: The seed of the random cotangent v, which differs from rank to rank.
-        tolerance: Largest error relative to the norms.
+        exchange: The Exchange whose ranks take part.
+        operation: A function that is called as ``operation(*inputs)`` and returns a pytree.
+        inputs: Pytrees of tensors. The default tolerance assumes float64.
+        seed: The seed for the random cotangent v. Each rank draws different values.
+        tolerance: The largest accepted error, relative to the norms of the vectors.
 
     Returns:
         The relative error.
 
     Raises:
-        AssertionError: It is larger than ``tolerance``.
+        AssertionError: If the error exceeds ``tolerance``.
 
     Example:
         >>> def program(adapter):
@@ -50,10 +49,10 @@ def check_adjoint(
         >>> simulate(3, program)
         [True, True, True]
     """
-    given: list[Tensor] = []
-    structure = flatten(inputs, given, "check_adjoint")
-    leaves = [x.detach().clone().requires_grad_(differentiable(x.dtype)) for x in given]
-    wanted = [x for x in leaves if x.requires_grad]
+    originals: list[Tensor] = []
+    structure = flatten(inputs, originals, "check_adjoint")
+    leaves = [x.detach().clone().requires_grad_(differentiable(x.dtype)) for x in originals]
+    variables = [x for x in leaves if x.requires_grad]
     with torch.enable_grad():
         outputs: list[Tensor] = []
         flatten(operation(*unflatten(structure, iter(leaves))), outputs, "check_adjoint")
@@ -62,18 +61,18 @@ def check_adjoint(
         cotangents = [_random_like(y, generator) for y in outputs]
         forward = _dot(outputs, cotangents)
         loss = exchange.join(forward)
-        # Asking for the first token too makes this rank run the backward of every exchange, also
-        # where no gradient comes back to its inputs.
-        first = exchange.communicator.order.first
-        found: Sequence[Tensor | None] = [None] * len(wanted)
+        # Differentiating with respect to the root token runs the backward of every exchange,
+        # including those that do not depend on the inputs of this rank.
+        root_token = exchange.communicator.order.root_token
+        found: Sequence[Tensor | None] = [None] * len(variables)
         if loss.requires_grad:
-            *found, _ = torch.autograd.grad(loss, [*wanted, first], allow_unused=True)
+            *found, _ = torch.autograd.grad(loss, [*variables, root_token], allow_unused=True)
     gradients = [
-        torch.zeros_like(x) if g is None else g for x, g in zip(wanted, found, strict=True)
+        torch.zeros_like(x) if g is None else g for x, g in zip(variables, found, strict=True)
     ]
     with torch.no_grad():
-        squares = [_dot(x, x) for x in (outputs, cotangents, wanted, gradients)]
-        sums = torch.stack([forward, _dot(wanted, gradients), *squares]).to(exchange.device)
+        squares = [_dot(x, x) for x in (outputs, cotangents, variables, gradients)]
+        sums = torch.stack([forward, _dot(variables, gradients), *squares]).to(exchange.device)
         left, right, *squared = exchange.all_reduce(sums).tolist()
     y, v, x, back = (square**0.5 for square in squared)
     error = abs(left - right) / (max(y * v, x * back) or 1.0)

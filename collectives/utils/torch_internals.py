@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import torch
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import Tensor
+    from torch.autograd.graph import Node
 
 # ---- autograd ------------------------------------------------------------------------------------
 
@@ -22,6 +24,35 @@ def inside_backward() -> bool:
     The autograd engine has no public query for its current graph task.
     """
     return torch._C._current_graph_task_id() != -1
+
+
+def will_run_backward(node: Node | None) -> bool:
+    """Return whether the running backward pass executes a node.
+
+    ``ctx.needs_input_grad`` does not account for the ``inputs`` of ``torch.autograd.grad``.
+    """
+    return node is not None and torch._C._will_engine_execute_node(node)  # type: ignore[attr-defined]
+
+
+def saved_tensors_freed(node: Node | None) -> bool:
+    """Return whether a backward pass has freed the saved tensors of an autograd node.
+
+    The public ``saved_tensors`` exists only on custom Functions, and reading it makes an activation
+    checkpoint recompute.
+    """
+    try:
+        for name in _saved_tensor_attributes(type(node)):  # type: ignore[arg-type]
+            saved = getattr(node, name)  # Raises for a freed list of tensors.
+            if not isinstance(saved, tuple) and saved.data is None:
+                getattr(node, name.removeprefix("_raw"))  # Raises unless it was never saved.
+    except RuntimeError:
+        return True
+    return False
+
+
+@lru_cache(maxsize=1024)
+def _saved_tensor_attributes(node_type: type) -> tuple[str, ...]:
+    return tuple(name for name in dir(node_type) if name.startswith("_raw_saved_"))
 
 
 def forward_ad_active() -> bool:

@@ -113,7 +113,7 @@ def functional_transforms(exchange: Exchange) -> None:
     close(torch.func.jacrev(lambda x: cube(exchange, x))(x), expected.diag())
     close(torch.autograd.functional.jacobian(lambda x: cube(exchange, x), x), expected.diag())
     close(torch.autograd.functional.hessian(loss, x), (6 * weight * x).diag())
-    with pytest.raises(ArgumentError, match=r"cannot run under vmap .* leave vectorize=True"):
+    with pytest.raises(ArgumentError, match=r"vectorize=True .* not supported"):
         torch.autograd.functional.jacobian(lambda x: cube(exchange, x), x, vectorize=True)
 
 
@@ -195,7 +195,7 @@ def losses_run_one_by_one_are_joined_one_by_one(exchange: Exchange) -> None:
     x = leaf(exchange)
     first, second = exchange.shift(x).sum(), exchange.shift(x * 2).sum()
     first.backward()
-    with pytest.raises(ExchangeError, match=r"join each where it is computed.*retain_graph=True"):
+    with pytest.raises(ExchangeError, match=r"where you compute it.*retain_graph=True"):
         second.backward()
 
 
@@ -245,13 +245,14 @@ def test_a_rank_that_forgets_join_is_told_so(size: int) -> None:
 def test_metrics_under_grad_without_an_end_are_warned_of_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(order, "_WARN_AT", 10)
+    monkeypatch.setattr(order, "_LONG_CHAIN", 10)
     exchange = Exchange(Ring, RawDDPAdapter())
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(20):
             exchange.shift(torch.ones(1, requires_grad=True))
-    assert [warning.filename for warning in caught] == [__file__]
+    assert len(caught) == 1
+    assert "test_autograd.py:" in str(caught[0].message)
     assert "torch.no_grad()" in str(caught[0].message)
 
 

@@ -64,7 +64,7 @@ def test_the_hops_of_all_ranks_fit_together(mesh: Ring | Mesh, axis: str) -> Non
     routes = [route(mesh, axis, rank) for rank in range(mesh.size)]
     for hop in range(1, len(routes[0].ranks)):
         check_plans([x.plan("hop", hop) for x in routes])
-        check_plans([x.backwards().plan("hop", hop) for x in routes])
+        check_plans([x.reverse().plan("hop", hop) for x in routes])
 
 
 def term(source: int, block: Block, weight: Tensor) -> Tensor:
@@ -230,7 +230,7 @@ def test_other_values_in_backward_are_an_error(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange, own = Exchange(Ring, adapter), torch.Generator().manual_seed(0)
         loss = exchange.ring_fold(lambda _, b: b * torch.rand((), generator=own), random(0, 1))
-        with pytest.raises(ArgumentError, match="computed something else in backward"):
+        with pytest.raises(ArgumentError, match="different result when it was recomputed"):
             loss.backward()
 
     simulate(size, program)
@@ -405,11 +405,11 @@ REFUSED: list[tuple[type[Exception], str, Callable[[Exchange], object]]] = [
     (ArgumentError, "shapes must be", lambda e: e.ring_pass(X, shapes="any")),  # type: ignore[arg-type]
     (TopologyError, "axis must be", lambda e: e.ring_pass(X, axis="x")),
     (ArgumentError, "None for every block", lambda e: e.ring_fold(lambda *_: None, X)),
-    (ArgumentError, "what fn returns", lambda e: e.ring_fold(lambda *_: 3.0, X)),
+    (ArgumentError, "the result of fn", lambda e: e.ring_fold(lambda *_: 3.0, X)),
     (ArgumentError, "not exchange", lambda e: e.ring_fold(lambda _, b: e.shift(b), X)),
-    (ArgumentError, "fn wrote to", lambda e: e.ring_scan(lambda _, c, b: c.add_(b), X.clone(), X)),
-    (ArgumentError, "like the one", lambda e: e.ring_scan(lambda _, c, b: (c, b), X, X)),  # type: ignore[arg-type,return-value]
-    (ArgumentError, "like the one", lambda e: e.ring_scan(lambda *_: None, X, X)),  # type: ignore[arg-type]
+    (ArgumentError, "in place", lambda e: e.ring_scan(lambda _, c, b: c.add_(b), X.clone(), X)),
+    (ArgumentError, "initial carry", lambda e: e.ring_scan(lambda _, c, b: (c, b), X, X)),  # type: ignore[arg-type,return-value]
+    (ArgumentError, "initial carry", lambda e: e.ring_scan(lambda *_: None, X, X)),  # type: ignore[arg-type]
     (PendingDropped, "thrown away", lambda e: (e.start_shift(X) is None, e.ring_pass(X))),
 ]
 
@@ -423,7 +423,7 @@ def test_refusals(
         exchange = Exchange(Ring, adapter)
         with pytest.raises(error, match=text):
             call(exchange)
-        if "wrote" not in text:
+        if "in place" not in text:
             assert exchange.shift(torch.tensor(7)) == 7  # nothing is left behind
 
     simulate(size, program)
@@ -432,7 +432,7 @@ def test_refusals(
 def test_terms_must_be_alike_and_a_graph_has_no_axis() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        for other, text in ((lambda b: b[:1], "same shapes"), (lambda b: (b, b), "same tree")):
+        for other, text in ((lambda b: b[:1], "same shapes"), (lambda b: (b, b), "same pytree")):
             with pytest.raises(ArgumentError, match=text):
                 exchange.ring_fold(lambda s, b, f=other: b if s == exchange.rank else f(b), X)
         with pytest.raises(TopologyError, match="ring_fold"):

@@ -87,7 +87,7 @@ class Net(nn.Module):
         hidden = self.encoder(rows).tanh()
         if self.kind == "ring_fold":
             term: Callable[..., Tensor] = lambda _, block, mine: self.head(block * mine)  # noqa: E731
-            made: Tensor = self.moves.ring_fold(term, hidden, hidden, params=[self.head])
+            made: Tensor = self.moves.ring_fold(term, hidden, hidden)
             return made
         made = self.head(hidden)
         if self.kind == "gossip":

@@ -1,0 +1,202 @@
+"""Adds autograd Functions that communicate to the token chain (see ``engine/order.py``).
+
+Every rank runs the backward of such a Function, in the same order, whether or not its own loss uses
+the outputs::
+
+    class Example(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, link, token, exchange, x):
+            y = ...  # may communicate
+            return link.finish_forward(ctx, [y], save=[x])
+
+        @staticmethod
+        def backward(ctx, _, grad_y):
+            (x,) = ctx.link.begin_backward(ctx)
+            grad_x = ...  # must communicate even if grad_y is None
+            return None, None, None, grad_x
+
+    (y,) = apply_ordered(Example, exchange.communicator, exchange, x)
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..engine.messages import differentiable
+from ..errors import ExchangeError
+from ..utils.torch_internals import forward_ad_active, inside_backward, saved_tensors_freed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..engine.communicator import Communicator
+    from ..engine.flight_recorder import Entry
+    from ..engine.order import Chain
+
+_MAX_VISITED_NODES = 1000
+
+
+def apply_ordered(
+    function: type[torch.autograd.Function],
+    communicator: Communicator,
+    *args: object,
+    gradient_of: Tensor | None = None,
+) -> list[Any]:
+    """Call ``function.apply(link, token, *args)`` and return its outputs without the token.
+
+    Args:
+        function: A Function that follows the protocol shown in the module docstring.
+        communicator: The communicator over which the Function exchanges tensors.
+        args: The remaining arguments of ``function.forward``.
+        gradient_of: For a gradient exchange under ``create_graph=True``, the output token of the
+            node that is being differentiated.
+    """
+    order = communicator.order
+    # A checkpoint's recomputation repeats exchanges that are already on a chain.
+    recomputing = gradient_of is None and inside_backward()
+    chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
+    token = previous = order.root_token if chain is None else order.token
+    needs_gradient = False
+    if gradient_of is not None:
+        token = token + gradient_of  # The forward node may belong to a chain that is closed.
+    elif chain is not None:
+        args, needs_gradient = prepare_inputs(communicator, args)
+    link = Link(communicator, chain, needs_gradient=needs_gradient)
+    token, *outputs = function.apply(link, token, *args)  # type: ignore[no-untyped-call]
+    if chain is not None:
+        # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
+        order.advance(token if order.token is previous else token + order.token)
+    return outputs
+
+
+class Link:
+    """The position of one autograd node on the token chain, available as ``ctx.link``.
+
+    Attributes:
+        needs_gradient: Whether any input of the node depends on a leaf that requires grad.
+    """
+
+    def __init__(
+        self, communicator: Communicator, chain: Chain | None, *, needs_gradient: bool
+    ) -> None:
+        self.needs_gradient = needs_gradient
+        self._communicator, self._chain = communicator, chain
+        self._previous_sequence_number = communicator.number
+        self._entry: Entry | None = None
+
+    def finish_forward(
+        self,
+        ctx: Any,
+        outputs: Sequence[Tensor | None],
+        *,
+        save: Sequence[Tensor | None] = (),
+        entry: Entry | None = None,
+    ) -> tuple[Tensor | None, ...]:
+        """Set up ``ctx`` and return the result of ``forward``: a new token, then ``outputs``.
+
+        Args:
+            ctx: The context of the Function. Absent gradients will reach it as ``None``.
+            outputs: The outputs of the Function.
+            save: The tensors to save for backward.
+            entry: The exchange to name in error messages. Defaults to the last one that
+                ``forward`` started.
+        """
+        if entry is None and self._communicator.number > self._previous_sequence_number:
+            entry = self._communicator.recorder.entries[-1]
+        if entry is not None and self._chain is not None:
+            self._chain.add(entry, needs_gradient=self.needs_gradient)
+        self._entry, ctx.link = entry, self
+        token = torch.empty(0, device="cpu")
+        # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
+        # makes every rank recompute, including those whose loss ignores the outputs.
+        ctx.save_for_backward(token, *save)
+        configure_outputs(ctx, outputs)
+        return token, *outputs
+
+    def begin_backward(self, ctx: Any) -> list[Any]:
+        """Record that backward has reached the node, and return the saved tensors.
+
+        Raises:
+            ExchangeError: If an earlier backward pass has freed the node.
+        """
+        return self.begin_backward_with_token(ctx)[1]
+
+    def begin_backward_with_token(self, ctx: Any) -> tuple[Tensor, list[Any]]:
+        """Like :meth:`begin_backward`, but also return the token for ``gradient_of``."""
+        if saved_tensors_freed(ctx):
+            raise ExchangeError(
+                f"the backward of {self._entry or 'a ring operation'} has already run and freed its"
+                f" graph {self._communicator.here}. A backward pass covers every exchange since the"
+                " previous join, even through detach(). Join a tensor that is backpropagated later"
+                " where you compute it, as in fake = exchange.join(generator(x)), or pass"
+                " retain_graph=True to the earlier backward()"
+            )
+        token, *saved = ctx.saved_tensors
+        sequence_number = 0 if self._entry is None else self._entry.number
+        self._communicator.order.record_backward(self._chain, sequence_number)
+        return token, saved
+
+
+def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:
+    """Mark integer outputs as non-differentiable, and keep absent gradients as ``None``."""
+    ctx.set_materialize_grads(False)
+    ctx.mark_non_differentiable(
+        *[x for x in outputs if x is not None and not differentiable(x.dtype)]
+    )
+
+
+def prepare_inputs(
+    communicator: Communicator, args: Sequence[object]
+) -> tuple[tuple[object, ...], bool]:
+    """Return the inputs for a new node, and whether any of them needs a gradient.
+
+    A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
+    detached. Otherwise the token would lead the next backward pass into that graph.
+    """
+    inputs, needs_gradient = list(args), False
+    for index, x in enumerate(args):
+        if isinstance(x, Tensor) and x.requires_grad:
+            reaches_leaf, freed = _search_graph(x)
+            needs_gradient |= reaches_leaf
+            if freed and not forward_ad_active():
+                inputs[index] = leaf = x.detach().requires_grad_()
+                leaf.register_hook(partial(_reject_gradient, communicator.here))  # type: ignore[no-untyped-call]
+    return tuple(inputs), needs_gradient
+
+
+def _search_graph(x: Tensor) -> tuple[bool, bool]:
+    """Return whether a gradient of ``x`` can reach a leaf, and whether its whole graph is freed.
+
+    The root token does not count as a leaf, although it makes all received tensors require grad.
+    """
+    if x.grad_fn is None:
+        return True, False
+    stack, visited = [x.grad_fn], {x.grad_fn}
+    freed = constant_exchange = False
+    while stack and len(visited) < _MAX_VISITED_NODES:
+        node = stack.pop()
+        link = getattr(node, "link", None)
+        if saved_tensors_freed(node):
+            freed = True
+        elif isinstance(link, Link) and not link.needs_gradient:
+            constant_exchange = True
+        elif isinstance(link, Link) or not node.next_functions:
+            return True, False
+        else:
+            parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
+            visited |= parents
+            stack += parents
+    # An exchange of local constants may still carry gradients to the leaves of other ranks.
+    return bool(stack), freed and not stack and not constant_exchange
+
+
+def _reject_gradient(here: str, gradient: Tensor | None) -> None:
+    if gradient is not None:
+        raise ExchangeError(
+            f"a gradient arrived for a tensor whose graph was freed before it was sent {here}."
+            " Detach the tensor, or pass retain_graph=True to the earlier backward()"
+        )
