@@ -1,4 +1,4 @@
-"""Recurrences over a sequence that lies on several ranks."""
+"""Sequence parallelism for linear recurrences, such as state-space models and linear attention."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import torch
 
 from ..engine.plan import Plan, Transfer, find_axis
 from ..operations.p2p import send_trees
+from ..utils.precision import upcast
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -17,34 +18,34 @@ if TYPE_CHECKING:
 
 
 def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis = None) -> Tensor:
-    """Return the state with which this rank's part of a sequence begins.
+    """Return the initial state of this rank's shard for the recurrence ``h = decay * h + input``.
 
-    For state-space models and linear attention, ``h = decay * h + input`` at each position. Each
-    rank computes its part from a zero start, all at once, and gives the last state and the product
-    of the decays. From these comes the state that the ranks before it would have handed on, in
-    ceil(log2(n)) exchanges. The sequence begins on the first rank of the axis, whether or not that
-    is periodic.
+    Each rank first runs the recurrence on its own shard of the sequence, starting from zero. This
+    function combines the results with an exclusive prefix scan, which takes ``ceil(log2(n))``
+    exchanges on ``n`` ranks. The sequence starts on the first rank of the axis, even if the axis is
+    periodic. Inputs in fp16 and bf16 are combined in float32 and rounded once.
 
-    Every rank must call it, with the same shapes. Gradient: to ``decay`` and ``state`` of the ranks
-    before; ``join`` the loss if a rank may not use the result.
+    Every rank must call this with the same shapes. Gradients flow to ``decay`` and ``state`` on the
+    preceding ranks. Call ``join`` on the loss if a rank might not use the result.
 
     Args:
-        decay: The product of the decays of this rank's part.
-        state: The last state of this rank's part, from a zero start. The two are broadcast.
-        exchange: Over the ranks that the sequence lies on.
-        axis: The mesh axis along which it lies; may be left out where there is only one.
+        decay: The product of the decays over this rank's shard. Must be broadcastable with
+            ``state``.
+        state: The final state of this rank's shard, computed from a zero initial state.
+        exchange: The Exchange over the ranks that share the sequence.
+        axis: The mesh axis that the sequence is sharded along. Optional if there is only one.
 
     Returns:
-        The state before this rank's part; zeros on the first rank.
+        The state before the first position of this rank's shard, which is zero on the first rank.
 
     Raises:
-        TopologyError: There is no such axis.
-        ExchangeError: An exchange failed; the text says why.
+        TopologyError: If the axis does not exist.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     # h = h / 2 + 1, at two positions on each rank: from zero it comes to 1.5.
+        ...     # Two steps of h = h / 2 + 1 per rank take a zero state to 1.5.
         ...     return scan_states(torch.tensor(0.25), torch.tensor(1.5), exchange).item()
         >>> simulate(3, program)
         [0.0, 1.5, 1.875]
@@ -52,19 +53,24 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     Source: Hillis and Steele 1986, "Data parallel algorithms"; MPI_Exscan.
     """
     mesh, index = find_axis(exchange.topology, axis, "scan_states")
-    line = mesh.along(index, exchange.rank)
-    position = line.index(exchange.rank)
-    # Of the last `distance - 1` ranks before this one: the product of their decays, and the state
-    # that they hand on from a zero start.
-    before, start = torch.ones_like(decay), torch.zeros_like(decay * state)
+    ranks = mesh.along(index, exchange.rank)
+    position = ranks.index(exchange.rank)
+    initial = torch.zeros_like(decay * state)
+    dtype = initial.dtype
+    decay, state, initial = upcast(decay), upcast(state), upcast(initial)
+    # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`.
+    gain = torch.ones_like(decay)
     distance = 1
-    while distance < len(line):
-        source = line[position - distance] if position >= distance else None
-        target = line[position + distance] if position + distance < len(line) else None
+    while distance < len(ranks):
+        source = ranks[position - distance] if position >= distance else None
+        target = ranks[position + distance] if position + distance < len(ranks) else None
         operation = f"scan_states(distance={distance}, axis={mesh.axes[index]!r})"
         plan = Plan(operation, (Transfer(target),), (Transfer(source),))
-        ours = (decay * before, decay * start + state)
-        ((earlier, state_there),) = send_trees(exchange, plan, [ours])  # zeros if there is none
-        before, start = before * earlier, before * state_there + start
+        outgoing = (decay * gain, decay * initial + state)
+        ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])
+        if source is None:
+            initial = initial + source_state  # Adding these zeros keeps the exchange in the graph.
+        else:
+            gain, initial = gain * source_gain, gain * source_state + initial
         distance *= 2
-    return start
+    return initial.to(dtype)

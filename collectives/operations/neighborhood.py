@@ -1,10 +1,9 @@
-"""Operations along all edges of a topology at once, and gossip: averaging with neighbors.
+"""Neighborhood collectives, which use all edges of a topology at once, and gossip averaging.
 
-Over a Graph, what arrives stands in the order of the edges that lead to this rank
-(``graph.sources(rank)``), and what is sent in the order of those that leave it
-(``graph.destinations(rank)``). On a Ring or Mesh it is left and right on the first axis, left and
-right on the second, and so on; beyond an open end stand zeros. A Schedule has the edges of its
-graph of a given ``step``.
+On a Graph, results are ordered like ``graph.sources(rank)`` and inputs like
+``graph.destinations(rank)``. On a Ring or Mesh, both are ordered by axis, with the left neighbor
+before the right one, and a missing neighbor yields zeros. A Schedule uses the graph that ``step``
+selects.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from ..topology import Schedule
 from ..topology.base import ROUNDING
 from ..topology.mesh import Cartesian
 from ..utils.compiler import assume_constant_result, disable_compile
-from .collective import Line, specs_of
+from ..utils.precision import fan_out, upcast
 from .p2p import send_trees
 from .trees import flatten, unflatten
 
@@ -38,6 +37,8 @@ if TYPE_CHECKING:
     from .p2p import Shapes
 
 T = TypeVar("T")
+_WeightedPlan = tuple[Plan, tuple[float, ...]]
+_CHUNK_NUMEL = 2**22  # Limits the size of the float32 temporaries in gossip_.
 
 
 def neighbor_allgather(
@@ -50,41 +51,40 @@ def neighbor_allgather(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> tuple[T, ...]:
-    """Send one tree along every edge that leaves; return one for every edge that arrives.
+    """Send the same pytree along every outgoing edge, and receive one per incoming edge.
 
-    Every rank must call it. Gradient: that of each result flows back along its edge, so a rank gets
-    the sum over the edges that leave it.
+    Every rank must call this. The gradient of ``tree`` is the sum over the outgoing edges,
+    accumulated in at least float32.
 
     Args:
-        tree: Tensor, or tuple, list, dict, NamedTuple or dataclass of tensors, of any strides.
-        step: Which graph of a Schedule; without meaning elsewhere.
-        like: For each edge that arrives a tree with the shapes and data types that come, where they
-            differ from ``tree``.
-        out: For each edge that arrives a tree of buffers to receive into.
-        shapes: "same": what arrives is like ``tree``. "discover", on every rank: the shapes and
-            data types are the sender's, who is asked first.
-        timeout: Seconds, instead of the Exchange's.
+        tree: A tensor or a pytree of tensors.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        like: One pytree per incoming edge with the shapes and dtypes to receive, if they differ
+            from those of ``tree``.
+        out: One pytree of buffers per incoming edge.
+        shapes: See :func:`~collectives.operations.p2p.shift`.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
-        New tensors; nothing on a rank at which no edge arrives.
+        A tuple with one pytree per incoming edge.
 
     Raises:
-        TopologyError: A Schedule without ``step``.
-        ArgumentError: A tree that cannot be sent, or not one ``like`` or ``out`` for each edge.
-        ExchangeError: The exchange failed; the text says why.
+        TopologyError: If the topology is a Schedule and ``step`` is missing.
+        ArgumentError: If ``tree`` cannot be sent, or ``like`` or ``out`` has the wrong length.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Graph.star, adapter)
-        ...     mine = torch.tensor(float(exchange.rank))
-        ...     return [x.item() for x in exchange.neighbor_allgather(mine)]
+        ...     local = torch.tensor(float(exchange.rank))
+        ...     return [x.item() for x in exchange.neighbor_allgather(local)]
         >>> simulate(4, program)
         [[1.0, 2.0, 3.0], [0.0], [0.0], [0.0]]
 
     Source: MPI_Neighbor_allgather.
     """
-    plan, _ = _edges(self.handle, "neighbor_allgather", _constant(self, step))
-    return tuple(_send_to_all(self, plan, tree, like, out, shapes, timeout))
+    plan, _ = _plan_and_weights(self, "neighbor_allgather", step)
+    return tuple(_send_to_all(self, plan, tree, timeout, like, out, shapes))
 
 
 def neighbor_alltoall(
@@ -97,50 +97,49 @@ def neighbor_alltoall(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> tuple[T, ...]:
-    """Send a tree of its own along each edge that leaves; return one for each that arrives.
+    """Send a different pytree along each outgoing edge, and receive one per incoming edge.
 
-    Every rank must call it. Gradient: flows back along the edges.
+    Every rank must call this. Gradients flow back to the senders.
 
     Args:
-        trees: One for each edge that leaves. On a Ring or Mesh also for edges beyond an open end:
-            they are not sent, but say what comes from the other side.
-        step: As in :func:`neighbor_allgather`; so are ``out``, ``shapes`` and ``timeout``.
-        like: For each edge that arrives a tree with the shapes and data types that come. By default
-            all are like the first of ``trees``; on a Ring or Mesh what comes from the left is like
-            what goes to the right, and the other way round.
-        out: Buffers to receive into.
-        shapes: "same" or "discover". With "discover", a rank that no edge leaves gives no trees and
-            gets a single tensor from each edge.
-        timeout: Seconds.
+        trees: One pytree per outgoing edge. A Ring or Mesh always takes two per axis, even on a
+            rank that is missing a neighbor.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        like: One pytree per incoming edge with the shapes and dtypes to receive. On a Graph, each
+            defaults to ``trees[0]``. On a Ring or Mesh, the pytree from the left defaults to the
+            shapes of the one sent to the right, and vice versa.
+        out: One pytree of buffers per incoming edge.
+        shapes: See :func:`~collectives.operations.p2p.shift`. With ``"discover"``, a rank without
+            outgoing edges passes an empty list and receives a single tensor per edge.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
-        New tensors. On a ring, ``(from_left, from_right)``.
+        A tuple with one pytree per incoming edge. On a ring, this is ``(from_left, from_right)``.
 
     Raises:
-        ArgumentError: Not one tree for each edge; or edges arrive at a rank that none leaves, and
-            nothing says what they bring.
+        ArgumentError: If ``trees`` has the wrong length, or if a rank that only receives specifies
+            neither ``like`` nor ``shapes="discover"``.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     mine = [torch.tensor(10.0 * exchange.rank + way) for way in (0, 1)]
-        ...     return [x.item() for x in exchange.neighbor_alltoall(mine)]
+        ...     local = [torch.tensor(10.0 * exchange.rank + side) for side in (0, 1)]
+        ...     return [x.item() for x in exchange.neighbor_alltoall(local)]
         >>> simulate(3, program)
         [[21.0, 10.0], [1.0, 20.0], [11.0, 0.0]]
 
-    Source: MPI_Neighbor_alltoall; on a ring of two ranks the sides are as on three.
+    Source: MPI_Neighbor_alltoall.
     """
-    plan, _ = _edges(self.handle, "neighbor_alltoall", _constant(self, step))
-    _check_count(self, plan, "trees", trees, len(plan.sends), "leaves")
+    plan, _ = _plan_and_weights(self, "neighbor_alltoall", step)
+    _check_count(self, plan, "trees", trees, len(plan.sends), "outgoing")
     if isinstance(self.topology, Cartesian):
         default: list[object] = [trees[i ^ 1] for i in range(len(trees))]
     else:
-        default = [trees[0] if trees else torch.empty(0)] * len(plan.receives)
+        default = [trees[0] if trees else torch.empty(0, device=self.device)] * len(plan.receives)
     if not trees and plan.receives and like is None and shapes == "same":
         raise ArgumentError(
-            f"{plan.operation}: no edge leaves this rank {self.communicator.here}, so nothing says"
-            f" what arrives along the {len(plan.receives)} that lead to it; give like=, or"
-            " shapes='discover' on every rank"
+            f"{plan.operation}: cannot infer the incoming shapes on a rank without outgoing edges"
+            f" {self.communicator.here}; pass like=, or shapes='discover' on every rank"
         )
     return tuple(_send(self, plan, trees, default, like, out, shapes, timeout))
 
@@ -153,25 +152,26 @@ def neighbor_allreduce(
     step: int | None = None,
     timeout: float | None = None,
 ) -> T:
-    """Return the weighted sum of this rank's tree and those that arrive along the edges.
+    """Return the weighted sum of this rank's pytree and those of its incoming neighbors.
 
-    By default with the weights of the topology's mixing matrix: x_i <- sum_j W[i, j] x_j.
+    By default, rank ``i`` computes ``sum_j W[i, j] * x_j``, where ``W`` is the mixing matrix of the
+    topology. Every rank must call this. The backward pass applies the transposed weights.
 
-    Every rank must call it. Gradient: the same with the transposed weights. The sum is made in the
-    order of the edges, so it has the same bits on every transport.
+    Sums are accumulated in edge order, in at least float32, and rounded once. To make this hold for
+    gradients too, fp16 and bf16 tensors are sent as float32 while grad mode is enabled.
 
     Args:
-        tree: Floating-point or complex tensors, of the same shapes on all ranks.
-        weights: What this rank takes instead: of its own tree first, then of each edge that
-            arrives. They need not be alike on all ranks, nor sum to one.
-        step: Which graph of a Schedule; without meaning elsewhere.
-        timeout: Seconds, instead of the Exchange's.
+        tree: A pytree of floating-point or complex tensors, with the same shapes on all ranks.
+        weights: Constants that replace the mixing matrix: the weight of this rank, followed by one
+            per incoming edge. They may differ between ranks and do not need to sum to one.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
-        A tree like ``tree``: new tensors.
+        A pytree of new tensors with the structure, shapes and dtypes of ``tree``.
 
     Raises:
-        ArgumentError: A tree that cannot be averaged, or wrong ``weights``.
+        ArgumentError: If a tensor has an integer or boolean dtype, or ``weights`` is invalid.
 
     Example:
         >>> def program(adapter):
@@ -183,22 +183,41 @@ def neighbor_allreduce(
 
     Source: BlueFog's neighbor_allreduce.
     """
-    plan, known = _edges(self.handle, "neighbor_allreduce", _constant(self, step))
-    if weights is not None:
-        known = _check_weights(self, plan, weights)
+    plan, default_weights = _plan_and_weights(self, "neighbor_allreduce", step)
+    weights = default_weights if weights is None else _check_weights(self, plan, weights)
     leaves: list[Tensor] = []
-    structure = flatten(tree, leaves, plan.operation)
-    _check_averaged(self, plan.operation, leaves)
-    arrived = _send_to_all(self, plan, tree, None, None, "same", timeout)
+    spec = flatten(tree, leaves, plan.operation)
+    _check_floating(self, plan.operation, leaves)
+    sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
     received: list[Tensor] = []
-    flatten(arrived, received, plan.operation)
+    flatten(
+        _send_to_all(self, plan, unflatten(spec, iter(sent)), timeout), received, plan.operation
+    )
+    # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
+    edges = [i for i, edge in enumerate(plan.receives) if weights[i + 1] or edge.peer != self.rank]
     sums = []
     for index, leaf in enumerate(leaves):
-        total = leaf * known[0]
-        for weight, theirs in zip(known[1:], received[index :: len(leaves)], strict=True):
-            total = torch.add(total, theirs, alpha=weight)
-        sums.append(total)
-    return cast("T", unflatten(structure, iter(sums)))
+        neighbors = [(weights[i + 1], received[i * len(leaves) + index]) for i in edges]
+        sums.append(_weighted_sum([(weights[0], sent[index]), *neighbors], leaf.dtype))
+    return cast("T", unflatten(spec, iter(sums)))
+
+
+def _weighted_sum(terms: Sequence[tuple[float, Tensor]], dtype: torch.dtype) -> Tensor:
+    """Sum ``weight * tensor`` over the terms in at least float32, and round once to ``dtype``."""
+    first_weight, first = terms[0][0], upcast(terms[0][1])
+    if first.dtype == dtype or not first_weight:
+        total = first_weight * first
+        for weight, x in terms[1:]:
+            total = total.add(x, alpha=weight)
+        return total.to(dtype)
+    # An average of fp16/bf16 values often lies exactly halfway between two representable numbers.
+    # An inexact weight such as 1/6 would break these ties in one direction, so repeated averaging
+    # would drift. Applying the weights to differences makes their error negligible.
+    center = first.detach().nan_to_num(0.0, 0.0, 0.0)
+    total = first_weight * (first - center)
+    for weight, x in terms[1:]:
+        total = total.add(x - center, alpha=weight)
+    return total.add(center, alpha=sum([weight for weight, _ in terms])).to(dtype)
 
 
 # ---- gossip --------------------------------------------------------------------------------------
@@ -212,29 +231,28 @@ def gossip_(
     *,
     timeout: float | None = None,
 ) -> None:
-    """Average parameters with the neighbors, in place: x_i <- sum_j W[i, j] x_j.
+    """Average parameters with the neighbors in place: ``x_i = sum_j W[i, j] * x_j``.
 
-    W is the ``mixing_matrix()`` of the topology, or of a Schedule's graph of that step. What all
-    ranks have comes closer to one value, by ``1 - topology.spectral_gap()`` with each call; that
-    value is the mean where ``topology.is_doubly_stochastic()``.
+    ``W`` is the ``mixing_matrix()`` of the topology. Repeated calls make the ranks converge to a
+    common value at the rate ``1 - topology.spectral_gap()``. That value is the mean if
+    ``topology.is_doubly_stochastic()``.
 
-    Every rank must call it, with parameters of the same shapes in the same order. No gradient
-    flows, as for an optimizer's step. Each edge takes one message for each data type.
+    Every rank must call this with the same shapes in the same order. Like an optimizer step, it is
+    not recorded by autograd. It sends one message per edge and dtype. Parameters in fp16 and bf16
+    are sent in their own dtype, averaged in float32 and rounded once.
 
     Args:
-        params: A module, or floating-point or complex tensors. Of a module the floating-point
-            buffers are averaged too, such as the running statistics of a batch norm:
-            ``model.parameters()`` leaves them out, and models that agree would still give
-            different outputs.
-        step: Over a Schedule, the number of the step, the same on all ranks; without meaning
-            elsewhere, so that one training loop can have either.
-        timeout: Seconds, instead of the Exchange's.
+        params: A module, or an iterable of floating-point or complex tensors. For a module,
+            floating-point buffers such as batch norm statistics are averaged as well.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Raises:
-        TopologyError: The weights of a rank do not sum to one; a Schedule without ``step``.
-        ArgumentError: What cannot be averaged or written to, such as parameters that lie in shared
-            memory, which all ranks would write to.
-        ExchangeError: The exchange failed; the parameters are as they were.
+        TopologyError: If the weights of a rank do not sum to one, or if the topology is a Schedule
+            and ``step`` is missing.
+        ArgumentError: If a tensor cannot be averaged in place, for example because it is in memory
+            shared between ranks.
+        ExchangeError: If communication fails. The parameters are then unchanged.
 
     Example:
         >>> def program(adapter):
@@ -250,74 +268,65 @@ def gossip_(
     Centralized Algorithms?", 2017.
     """
     with torch.no_grad():
-        groups = _by_dtype(self, "gossip_", params)
-        rows = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
-        plan, weights = _edges(self.handle, "gossip_", step, _contents(groups))
-        _check_mixing(_graph_of("gossip_", self.topology, step))
-        arrived = _send_to_all(self, plan, rows, None, None, "same", timeout)
-        torch._foreach_mul_(rows, weights[0])
-        for weight, theirs in zip(weights[1:], arrived, strict=True):
-            if weight:  # 0 * inf is nan; a ring of one rank has edges of weight 0
-                torch._foreach_add_(rows, theirs, alpha=weight)
-        for row, group in zip(rows, groups, strict=True):
-            pieces = row.split([x.numel() for x in group])
-            views = [piece.view(x.shape) for piece, x in zip(pieces, group, strict=True)]
-            torch._foreach_copy_(group, views)
+        groups = _group_by_dtype(self, "gossip_", params)
+        plan, weights = _plan_step(self, "gossip_", step, _shape_signature(groups))
+        _check_mixing(_graph_at("gossip_", self.topology, step))
+        buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
+        received = _send_to_all(self, plan, buckets, timeout)
+        for group, bucket, *neighbors in zip(groups, buckets, *received, strict=True):
+            for chunks in zip(*[x.split(_CHUNK_NUMEL) for x in (bucket, *neighbors)], strict=True):
+                terms = [(weight, x) for weight, x in zip(weights, chunks, strict=True) if weight]
+                chunks[0].copy_(_weighted_sum(terms, bucket.dtype))
+            for x, averaged in zip(group, bucket.split([x.numel() for x in group]), strict=True):
+                x.copy_(averaged.view_as(x))
 
 
 @disable_compile
 def consensus_distance(
     self: Exchange, params: Module | Iterable[Tensor], *, timeout: float | None = None
 ) -> float:
-    """Return how far the ranks' parameters are from their mean: the root mean square distance.
+    """Return the root mean square distance of the ranks' parameters from their mean.
 
-    That is ``sqrt(mean over ranks of |x_i - mean|**2)``, where ``x_i`` are all parameters of a rank
-    as one vector. It is computed in float64 and has the same bits on all ranks; 0: all ranks have
-    the same parameters.
+    This is ``sqrt(mean_i(|x_i - mean_j(x_j)|**2))``, where ``x_i`` is the flattened parameter
+    vector of rank ``i``. It is computed in float64, is identical on all ranks, and is exactly zero
+    if all ranks hold the same parameters.
 
-    Every rank must call it, with parameters of the same shapes in the same order. It sends as much
-    as the parameters are long.
+    Every rank must call this with the same shapes in the same order. It sends about one copy of the
+    parameters and synchronizes the device to return a float, so use it for occasional logging.
 
     Args:
-        params: As in :func:`gossip_`.
-        timeout: Seconds for each of two exchanges, instead of the Exchange's.
+        params: See :func:`gossip_`.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Raises:
-        ArgumentError: What cannot be averaged.
-        ExchangeError: An exchange failed; the text says why.
+        ArgumentError: If :func:`gossip_` would reject ``params``.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     params = [torch.tensor([3.0, 4.0]) * exchange.rank]  # the mean is [3, 4]
         ...     return round(exchange.consensus_distance(params), 6)
-        >>> simulate(3, program)  # the root of (25 + 0 + 25) / 3
+        >>> simulate(3, program)  # the square root of (25 + 0 + 25) / 3
         [4.082483, 4.082483, 4.082483]
     """
     with torch.no_grad():
-        groups = _by_dtype(self, "consensus_distance", params)
-        line = Line(self, "consensus_distance", None, timeout, params=_contents(groups))
-        rows = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
-        parts = list(zip(*[row.tensor_split(self.size) for row in rows], strict=True))
-        arrived = line.to_each(parts, [specs_of(parts[self.rank])] * self.size)
-        squares = torch.zeros(self.size, dtype=torch.float64, device=self.device)
-        for of_ranks in zip(*arrived, strict=True):
-            wide = torch.complex128 if of_ranks[0].is_complex() else torch.float64
-            values = torch.stack(of_ranks).to(wide)
-            apart = values - values[0]  # exactly 0 where all ranks have the same
-            squares += (apart - apart.mean(0)).abs().square().sum(1)
-        sums = line.to_each([[squares]] * self.size, [specs_of([squares])] * self.size)
-        return math.sqrt(torch.stack([x for (x,) in sums]).sum().item() / self.size)
+        groups = _group_by_dtype(self, "consensus_distance", params)
+        buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
+        # Dictionary keys are compared between ranks, so differing shapes raise a mismatch.
+        key = f"consensus_distance({_shape_signature(groups)})"
+        squares = buckets[0].new_zeros(1, dtype=torch.float64)
+        for shards in self.all_to_all({key: buckets}, shapes="same", timeout=timeout)[key]:
+            values = shards.to(torch.promote_types(shards.dtype, torch.float64)).view(self.size, -1)
+            offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
+            squares += (offsets - offsets.mean(0)).abs().square().sum()
+        return math.sqrt(self.all_gather(squares, shapes="same", timeout=timeout).mean().item())
 
 
-def _by_dtype(
+def _group_by_dtype(
     self: Exchange, operation: str, params: Module | Iterable[Tensor]
 ) -> list[list[Tensor]]:
-    """Return parameters grouped by data type.
-
-    Raises:
-        ArgumentError: Something else than floating-point tensors, or memory of several ranks.
-    """
+    """Validate the parameters, detach them and group them by dtype."""
     here = self.communicator.here
     if isinstance(params, Module):
         buffers = [x for x in params.buffers() if x.is_floating_point() or x.is_complex()]
@@ -326,39 +335,39 @@ def _by_dtype(
     for x in () if isinstance(params, Tensor) else params:
         if not isinstance(x, Tensor):
             raise ArgumentError(
-                f"{operation}: params must hold tensors {here}, got {type(x).__name__}; give the"
-                " model, or a list of tensors"
+                f"{operation}: params must contain tensors {here}, got {type(x).__name__}; pass"
+                " a module or a list of tensors"
             )
-        plain = checked(self.communicator, operation, x).detach()
-        _check_memory(self, operation, plain)
-        groups.setdefault(x.dtype, []).append(plain)
-    _check_averaged(self, operation, [group[0] for group in groups.values()])
+        detached = checked(self.communicator, operation, x).detach()
+        _check_writable(self, operation, detached)
+        groups.setdefault(x.dtype, []).append(detached)
+    _check_floating(self, operation, [group[0] for group in groups.values()])
     if not groups:
         raise ArgumentError(
-            f"{operation}: params must be tensors in a list, at least one {here}; give the model,"
-            " or [tensor]"
+            f"{operation}: params must be a module with parameters or a non-empty iterable of"
+            f" tensors {here}; wrap a single tensor in a list"
         )
     return list(groups.values())
 
 
-def _check_memory(self: Exchange, operation: str, x: Tensor) -> None:
-    """Refuse memory in which averaging would go wrong."""
+def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
+    """Raise if a tensor cannot safely be updated in place."""
     problem = ""
     if self.size > 1 and x.device.type == "cpu" and x.is_shared():
         problem = (
-            "a tensor lies in shared memory (is_shared()), as after torch.multiprocessing.spawn, so"
-            " all ranks would write to the same one; clone it on each rank: copy.deepcopy(model)"
+            "a tensor is in shared memory (is_shared()), as after torch.multiprocessing.spawn, so"
+            " all ranks would overwrite it; clone it on each rank with copy.deepcopy(model)"
         )
     elif x.is_inference() and not torch.is_inference_mode_enabled():
-        problem = "cannot write into an inference tensor outside of inference mode; give a clone"
+        problem = "cannot write into an inference tensor outside of inference mode; pass a clone"
     elif any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
-        problem = "cannot write into an expanded tensor; give a clone"
+        problem = "cannot write into an expanded tensor; pass a clone"
     if problem:
         raise ArgumentError(f"{operation}: {problem} {self.communicator.here}")
 
 
-def _contents(groups: Sequence[Sequence[Tensor]]) -> str:
-    """Return what must be alike on all ranks: data types and shapes, in order."""
+def _shape_signature(groups: Sequence[Sequence[Tensor]]) -> str:
+    """Summarize the dtypes and shapes of the parameters for comparison between ranks."""
     tensors = [x for group in groups for x in group]
     digest = zlib.crc32(repr([(x.dtype, tuple(x.shape)) for x in tensors]).encode())
     elements = sum(x.numel() for x in tensors)
@@ -367,17 +376,17 @@ def _contents(groups: Sequence[Sequence[Tensor]]) -> str:
 
 @lru_cache(maxsize=64)
 def _check_mixing(graph: Topology) -> None:
-    """Raise unless the average of equal values is that value, on every rank."""
+    """Raise unless the mixing matrix is row stochastic. Warn unless it is doubly stochastic."""
     for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
         if abs(total - 1) > ROUNDING:
             raise TopologyError(
                 "gossip_: the weights of each rank, its own included, must sum to 1, got"
-                f" {total:g} at rank {rank}; leave self_weights= out, or use graph.metropolis()"
+                f" {total:g} at rank {rank}; omit self_weights=, or use graph.metropolis()"
             )
     if not graph.is_doubly_stochastic():
         warnings.warn(
-            "gossip_: over this graph some ranks count more than others, so the ranks will not"
-            " agree on their mean; use graph.metropolis(), if all edges lead both ways",
+            "gossip_: the mixing matrix is not doubly stochastic, so the ranks will not converge to"
+            " their mean; use graph.metropolis() if the graph is undirected",
             stacklevel=3,
         )
 
@@ -385,56 +394,60 @@ def _check_mixing(graph: Topology) -> None:
 # ---- edges ---------------------------------------------------------------------------------------
 
 
-def _constant(self: Exchange, step: int | None) -> int | None:
-    """Return a step that compiled code knows: Dynamo takes numbers that change for unknown ones."""
-    period = self.topology.period if isinstance(self.topology, Schedule) else None
-    if step is None or period is None or not torch.compiler.is_dynamo_compiling():
-        return step
-    return list(range(period))[step % period]  # an index is always known
+def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _WeightedPlan:
+    """Return the plan and the mixing weights: this rank's own, then one per incoming edge."""
+    if not torch.compiler.is_dynamo_compiling():
+        return _plan_step(self, operation, step)
+    if not isinstance(self.topology, Schedule):
+        step = None
+    elif step is not None and (period := self.topology.period):
+        # Dynamo makes a changing int symbolic. Indexing a list specializes it to a constant.
+        step = list(range(period))[step % period]
+    return _plan_while_compiling(self.handle, operation, step)
 
 
 @assume_constant_result
-def _edges(
-    handle: str, operation: str, step: int | None, contents: str = ""
-) -> tuple[Plan, tuple[float, ...]]:
-    """Return the plan of an operation over edges, and what the rank takes in a step of averaging.
+def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _WeightedPlan:
+    return _plan_step(cast("Exchange", find(handle)), operation, step)
 
-    That is of its own value first, then of each edge that arrives.
-    """
-    exchange = cast("Exchange", find(handle))
+
+def _plan_step(
+    exchange: Exchange, operation: str, step: int | None, signature: str = ""
+) -> _WeightedPlan:
     topology = exchange.topology
-    graph = _graph_of(operation, topology, step)
-    arguments = [contents] if contents else []
+    graph = _graph_at(operation, topology, step)
+    arguments = [signature] if signature else []
     if isinstance(topology, Schedule) and step is not None:
         arguments.append(f"step={step % topology.period if topology.period else step}")
-    words = f"({', '.join(arguments)})" if arguments else ""
-    return _plan(graph, exchange.rank, operation + words)
+    suffix = f"({', '.join(arguments)})" if arguments else ""
+    return _plan_graph(graph, exchange.rank, operation + suffix)
 
 
-def _graph_of(operation: str, topology: Topology, step: int | None) -> Topology:
-    """Return the topology of a step: one of a Schedule's graphs."""
+def _graph_at(operation: str, topology: Topology, step: int | None) -> Topology:
+    """Return the graph of a Schedule at ``step``, or any other topology unchanged."""
     if not isinstance(topology, Schedule):
         return topology
     if step is None:
         raise TopologyError(
-            f"{operation}: over a Schedule step= is needed, the same on all ranks: it says which"
-            f" edges of {topology!r} are meant"
+            f"{operation}: step= is required to select a graph of {topology!r}; pass the same"
+            " training step on all ranks"
         )
     return topology[step]
 
 
 @lru_cache(maxsize=1024)
-def _plan(topology: Topology, rank: int, operation: str) -> tuple[Plan, tuple[float, ...]]:
+def _plan_graph(topology: Topology, rank: int, operation: str) -> _WeightedPlan:
     if not isinstance(topology, Cartesian):
-        edges, (taken, kept) = topology.to_graph().edges, topology.to_graph().all_weights()
-        mine = [w for (_, destination), w in zip(edges, taken, strict=True) if destination == rank]
-        return plan_edges(operation, rank, edges), (kept[rank], *mine)
+        graph = topology.to_graph()
+        edge_weights, self_weights = graph.all_weights()
+        incoming = [w for (_, dst), w in zip(graph.edges, edge_weights, strict=True) if dst == rank]
+        return plan_edges(operation, rank, graph.edges), (self_weights[rank], *incoming)
     sends: list[Transfer] = []
     receives: list[Transfer] = []
     weights: list[float] = []
     for axis in range(len(topology.shape)):
         left, right = topology.neighbors(rank, axis, 1)
-        to_left, to_right = 2 * axis, 2 * axis + 1  # channels: what comes from the left went right
+        to_left, to_right = 2 * axis, 2 * axis + 1  # One channel per direction.
         sends += [Transfer(left, to_left), Transfer(right, to_right)]
         receives += [Transfer(left, to_right), Transfer(right, to_left)]
         weight = topology.edge_weight(axis)
@@ -447,16 +460,19 @@ def _send_to_all(
     self: Exchange,
     plan: Plan,
     tree: object,
-    like: Sequence[object] | None,
-    out: Sequence[object] | None,
-    shapes: Shapes,
     timeout: float | None,
+    like: Sequence[object] | None = None,
+    out: Sequence[object] | None = None,
+    shapes: Shapes = "same",
 ) -> list[Any]:
-    """Send one tree along every edge that leaves."""
-    if not plan.sends:  # it is checked, and has a gradient of zeros, where no edge leaves too
+    """Send the same pytree along every outgoing edge."""
+    if not plan.sends:  # A send without a peer still validates the pytree.
         plan = Plan(plan.operation, (Transfer(None),), plan.receives)
-    trees, default = [tree] * len(plan.sends), [tree] * len(plan.receives)
-    return _send(self, plan, trees, default, like, out, shapes, timeout)
+    leaves: list[Tensor] = []
+    spec = flatten(tree, leaves, plan.operation)
+    aliases = [fan_out(x, len(plan.sends)) for x in leaves]
+    trees = [unflatten(spec, iter([x[i] for x in aliases])) for i in range(len(plan.sends))]
+    return _send(self, plan, trees, [tree] * len(plan.receives), like, out, shapes, timeout)
 
 
 def _send(
@@ -469,42 +485,47 @@ def _send(
     shapes: Shapes,
     timeout: float | None,
 ) -> list[Any]:
-    for what, given in (("like=", like), ("out=", out)):
+    for name, given in (("like=", like), ("out=", out)):
         if given is not None:
-            _check_count(self, plan, what, given, len(plan.receives), "arrives at")
+            _check_count(self, plan, name, given, len(plan.receives), "incoming")
     return list(send_trees(self, plan, trees, like, out, 0, shapes, timeout, default))
 
 
 def _check_count(
-    self: Exchange, plan: Plan, what: str, trees: Sequence[object], count: int, verb: str
+    self: Exchange, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
 ) -> None:
     if not isinstance(trees, list | tuple) or len(trees) != count:
         got = len(trees) if isinstance(trees, list | tuple) else type(trees).__name__
         raise ArgumentError(
-            f"{plan.operation}: {what} must be a list with one tree for each edge that {verb} a"
-            f" rank {self.communicator.here}: expected {count}, got {got}"
+            f"{plan.operation}: {name} must be a list with one pytree per {direction} edge"
+            f" {self.communicator.here}: expected {count}, got {got}"
         )
 
 
 def _check_weights(
     self: Exchange, plan: Plan, weights: Sequence[float] | Tensor
 ) -> tuple[float, ...]:
+    if isinstance(weights, Tensor) and (weights.requires_grad or not weights.is_cpu):
+        raise ArgumentError(
+            f"{plan.operation}: weights must be constants on the CPU {self.communicator.here}; pass"
+            " a list, or apply tensor weights to the result of neighbor_allgather"
+        )
     count = len(plan.receives) + 1
     given = weights.tolist() if isinstance(weights, Tensor) else list(weights)
     finite = [isinstance(w, int | float) and math.isfinite(w) for w in given]
     if len(given) != count or not all(finite):
         raise ArgumentError(
             f"{plan.operation}: weights must be {count} finite numbers {self.communicator.here},"
-            f" first for this rank's own tree, then for each edge that arrives, got {weights!r}"
+            f" one for this rank followed by one per incoming edge, got {weights!r}"
         )
     return tuple(given)
 
 
-def _check_averaged(self: Exchange, operation: str, leaves: Sequence[Tensor]) -> None:
-    """Refuse tensors that a weight would turn into another data type."""
+def _check_floating(self: Exchange, operation: str, leaves: Sequence[Tensor]) -> None:
+    """Raise if a tensor has an integer or boolean dtype."""
     for x in leaves:
         if not (x.is_floating_point() or x.is_complex()):
             raise ArgumentError(
                 f"{operation}: only floating-point and complex tensors can be averaged"
-                f" {self.communicator.here}, got {x.dtype}; make it x.float(), or leave it out"
+                f" {self.communicator.here}, got {x.dtype}; convert it with x.float(), or remove it"
             )

@@ -1,4 +1,4 @@
-"""Moving trees of tensors between neighbors: shift, exchange, permute, and their start_ forms."""
+"""Point-to-point operations on pytrees: shift, exchange, permute and their asynchronous forms."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import (
 import torch
 from torch import Tensor
 
+from ..autograd.arguments import checked
 from ..autograd.communicate import communicate, start_communicate
 from ..engine.messages import Spec
 from ..engine.plan import Axis, Plan, Transfer, plan_exchange, plan_permute, plan_shift
@@ -37,14 +38,15 @@ L = TypeVar("L")
 R = TypeVar("R")
 Pairs = Sequence[tuple[SupportsIndex, SupportsIndex]]
 Shapes = Literal["same", "discover"]
+_MAX_DISCOVERED_DIMS = 8
 
 
 class Received(tuple[L, R], Generic[L, R]):
-    """What came from both neighbors: ``from_left, from_right = exchange.exchange(...)``.
+    """The result of an exchange with both neighbors, which unpacks as ``from_left, from_right``.
 
     Args:
-        from_left: What the left neighbor sent to its right; None if nothing travels that way.
-        from_right: What the right neighbor sent to its left.
+        from_left: The ``to_right`` argument of the left neighbor.
+        from_right: The ``to_left`` argument of the right neighbor.
     """
 
     # A generic NamedTuple needs Python 3.11.
@@ -52,7 +54,7 @@ class Received(tuple[L, R], Generic[L, R]):
     _fields = ("from_left", "from_right")
 
     def __new__(cls, from_left: L, from_right: R) -> Received[L, R]:
-        """Make the pair."""
+        """Create the pair."""
         return tuple.__new__(cls, (from_left, from_right))
 
     def __getnewargs__(self) -> tuple[L, R]:
@@ -60,12 +62,12 @@ class Received(tuple[L, R], Generic[L, R]):
 
     @property
     def from_left(self) -> L:
-        """What the left neighbor sent to its right."""
+        """The pytree received from the left neighbor."""
         return self[0]
 
     @property
     def from_right(self) -> R:
-        """What the right neighbor sent to its left."""
+        """The pytree received from the right neighbor."""
         return self[1]
 
     def __repr__(self) -> str:
@@ -89,36 +91,46 @@ def shift(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> T:
-    """Pass a tree on: the result on rank r is the tree of rank r - ``offset``.
+    """Shift a pytree along an axis, so that rank ``r`` receives the one of rank ``r - offset``.
 
-    Every rank must call it, with the same offset and axis.
-    Gradient: flows back to the rank that sent the tree.
+    Every rank must call this with the same offset and axis. Gradients flow back to the sender.
 
     Args:
-        tree: Tensor, or tuple, list, dict, NamedTuple or dataclass of tensors, of any strides.
-        offset: Distance in ranks along the axis; 1 sends to the right neighbor, -1 to the left.
-        axis: The mesh axis; may be left out where there is only one.
-        fill: Value of the result where it would come from beyond an open end.
-        like: Tree with the shapes and data types that arrive, where they differ from ``tree``.
-        out: Tree of buffers to receive into.
-        shapes: "same": what arrives is like ``tree``. "discover", on every rank: the shapes and
-            data types are the sender's, who is asked first (one more small exchange).
-        timeout: Seconds, instead of the Exchange's.
+        tree: A tensor, or a tuple, list, dict, dataclass or registered pytree class that contains
+            tensors. The tensors do not need to be contiguous.
+        offset: The distance in ranks. 1 sends to the right neighbor and -1 to the left neighbor.
+        axis: The mesh axis. Optional if the topology has only one.
+        fill: The value of the result on ranks whose source is outside a non-periodic axis.
+        like: A pytree with the shapes and dtypes to receive, if they differ from those of ``tree``.
+        out: A pytree of buffers to receive into.
+        shapes: With ``"same"``, the incoming shapes and dtypes are those of ``like`` or ``tree``.
+            With ``"discover"``, the sender transmits them first, in a small message between hosts.
+            All ranks must pass the same value.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
-        A tree like ``tree``: new contiguous tensors.
+        A pytree with the structure of ``tree``. Its tensors are new and contiguous unless ``out``
+        is given.
 
     Raises:
-        TopologyError: There is no such axis.
-        ArgumentError: A tree that cannot be sent.
-        ExchangeError: The exchange failed; the text says why.
+        TopologyError: If the axis does not exist.
+        ArgumentError: If ``tree`` cannot be sent or an option is invalid.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     return exchange.shift(torch.tensor(exchange.rank)).item()
+        >>> simulate(3, program)
+        [2, 0, 1]
 
     Source: MPI_Cart_shift with MPI_Sendrecv; JAX ppermute.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
-    return cast(
-        "T", send_trees(self, plan, [tree], _one(like), _one(out), fill, shapes, timeout)[0]
+    (received,) = send_trees(
+        self, plan, [tree], _optional_list(like), _optional_list(out), fill, shapes, timeout
     )
+    return cast("T", received)
 
 
 def exchange(
@@ -132,36 +144,48 @@ def exchange(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Received[R, L]:
-    """Send one tree to each neighbor and receive one from each.
+    """Send one pytree to each of the two neighbors and receive one from each.
 
-    Every rank must call it. Gradient: flows back to the ranks that sent the trees.
+    Every rank must call this. Gradients flow back to the senders.
 
     Args:
-        to_left: What to send to the rank on the left (rank - 1). None, on every rank: nothing
-            travels that way. At an open end still pass a tensor: its shape is that of what arrives
-            from the other side.
-        to_right: What to send to the rank on the right (rank + 1); likewise.
-        axis: The mesh axis; may be left out where there is only one.
-        like: Shapes and data types of what arrives, where they differ from what leaves.
-        out: Buffers to receive into.
-        shapes: As in :func:`shift`.
-        timeout: Seconds, instead of the Exchange's.
+        to_left: The pytree for the left neighbor (rank - 1). Pass ``None`` on every rank to send
+            nothing in this direction. A rank without a left neighbor must still pass it, because it
+            determines the shapes of ``from_right``.
+        to_right: The pytree for the right neighbor (rank + 1). The same rules apply.
+        axis: The mesh axis. Optional if the topology has only one.
+        like: The shapes and dtypes of ``(from_left, from_right)``. Defaults to those of
+            ``(to_right, to_left)``.
+        out: Buffers for ``(from_left, from_right)``.
+        shapes: See :func:`shift`.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
-        ``(from_left, from_right)``, zeros beyond an open end. What comes from the left has the
-        shapes of my ``to_right``, and the other way round. With two ranks both neighbors are the
-        same rank: what it sends ``to_left`` is my ``from_right``.
+        ``(from_left, from_right)``, with zeros in place of a missing neighbor. On a ring of two
+        ranks, the peer is both neighbors, and its ``to_left`` still arrives as ``from_right``.
 
     Raises:
-        TopologyError: There is no such axis.
-        ArgumentError: A tree that cannot be sent.
-        ExchangeError: The exchange failed; the text says why.
+        TopologyError: If the axis does not exist.
+        ArgumentError: If a pytree cannot be sent or an option is invalid.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     x = torch.tensor(exchange.rank)
+        ...     from_left, from_right = exchange.exchange(to_left=x, to_right=x)
+        ...     return from_left.item(), from_right.item()
+        >>> simulate(3, program)
+        [(2, 1), (0, 2), (1, 0)]
 
     Source: MPI_Neighbor_alltoall on a Cartesian communicator.
     """
     plan = plan_exchange(self.topology, self.rank, axis)
-    # What travels to the left arrives from the right.
-    trees, expected, buffers = [to_left, to_right], _crossed(self, like), _crossed(self, out)
+    trees, expected, buffers = (
+        [to_left, to_right],
+        _in_plan_order(self, like),
+        _in_plan_order(self, out),
+    )
     from_right, from_left = send_trees(self, plan, trees, expected, buffers, 0, shapes, timeout)
     return Received(from_left, from_right)
 
@@ -177,29 +201,38 @@ def permute(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> T:
-    """Send trees along (source, destination) pairs of ranks; works on a Graph too.
+    """Send pytrees between the given pairs of ranks, on any topology.
 
-    Every rank must call it, with the same pairs. Gradient: the reversed pairs.
+    Every rank must call this with the same pairs. Gradients flow back to the senders.
 
     Args:
-        tree: What this rank sends, if it is a source.
-        pairs: Each rank at most once as a source and once as a destination.
-        fill: Value of the result on ranks that are no destination.
-        like: As in :func:`shift`; so are ``out``, ``shapes`` and ``timeout``.
-        out: Buffers to receive into.
-        shapes: "same" or "discover".
-        timeout: Seconds.
+        tree: The pytree that this rank sends if it is a source.
+        pairs: ``(source, destination)`` pairs. A rank may appear at most once as a source and at
+            most once as a destination.
+        fill: The value of the result on ranks that are not a destination.
+        like: See :func:`shift`.
+        out: A pytree of buffers to receive into.
+        shapes: See :func:`shift`.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Raises:
-        ArgumentError: A rank twice among the sources or the destinations.
-        ExchangeError: The exchange failed; the text says why.
+        ArgumentError: If a source or destination is repeated or out of range.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     return exchange.permute(torch.tensor(exchange.rank), [(2, 0)], fill=-1).item()
+        >>> simulate(3, program)
+        [2, -1, -1]
 
     Source: JAX ppermute.
     """
     plan = plan_permute(self.size, self.rank, _as_ranks(pairs))
-    return cast(
-        "T", send_trees(self, plan, [tree], _one(like), _one(out), fill, shapes, timeout)[0]
+    (received,) = send_trees(
+        self, plan, [tree], _optional_list(like), _optional_list(out), fill, shapes, timeout
     )
+    return cast("T", received)
 
 
 def start_shift(
@@ -214,13 +247,17 @@ def start_shift(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Pending[T]:
-    """Start :func:`shift`; ``wait()`` on the result gives the tree.
+    """Start an asynchronous :func:`shift` and return a handle whose ``wait()`` gives the result.
 
-    What is sent, and ``out``, must not be written to before ``wait()``. Every rank waits for its
-    started exchanges in the same order. Backward overlaps with computation as forward does.
+    Do not modify ``tree`` or ``out`` before ``wait()`` returns. All ranks must wait for their
+    pending exchanges in the same order. Communication also overlaps with computation in the
+    backward pass. On an accelerator, this call blocks the host until the peers have reached the
+    same call, unless the Exchange has ``verify="off"``.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
-    pending = start_trees(self, plan, [tree], _one(like), _one(out), fill, shapes, timeout)
+    pending = start_trees(
+        self, plan, [tree], _optional_list(like), _optional_list(out), fill, shapes, timeout
+    )
     return pending.then(lambda trees: cast("T", trees[0]))
 
 
@@ -235,12 +272,16 @@ def start_exchange(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Pending[Received[R, L]]:
-    """Start :func:`exchange`; ``wait()`` on the result gives what arrived.
+    """Start an asynchronous :func:`exchange` and return a handle for its result.
 
-    The rules are those of :func:`start_shift`.
+    The rules of :func:`start_shift` apply.
     """
     plan = plan_exchange(self.topology, self.rank, axis)
-    trees, expected, buffers = [to_left, to_right], _crossed(self, like), _crossed(self, out)
+    trees, expected, buffers = (
+        [to_left, to_right],
+        _in_plan_order(self, like),
+        _in_plan_order(self, out),
+    )
     pending = start_trees(self, plan, trees, expected, buffers, 0, shapes, timeout)
     return pending.then(lambda trees: Received(trees[1], trees[0]))
 
@@ -248,7 +289,7 @@ def start_exchange(
 def explain(
     topology: Topology, rank: int | None, operation: str, offset: int, axis: Axis, pairs: Pairs
 ) -> str:
-    """Return a line for each rank that says what it sends where; ``rank`` is marked."""
+    """Describe the sends of an operation, with one line per rank and a marker on ``rank``."""
     plan, lines = Plan("", (), ()), []
     for r in range(topology.size):
         if operation == "permute":
@@ -261,13 +302,13 @@ def explain(
         else:
             raise ArgumentError(f"explain: expected shift, exchange or permute, got {operation!r}")
         names = ["to_left", "to_right"] if operation == "exchange" else ["tree"]
-        sent = [f"{n} -> {_peer(t.peer)}" for n, t in zip(names, plan.sends, strict=True)]
+        sent = [f"{n} -> {_format_peer(t.peer)}" for n, t in zip(names, plan.sends, strict=True)]
         mark = "  <- this rank" if r == rank else ""
         lines.append(f"rank {r}: {', '.join(sent)}{mark}")
     return "\n".join([plan.operation, *lines])
 
 
-def _peer(peer: int | None) -> str:
+def _format_peer(peer: int | None) -> str:
     return "nobody" if peer is None else f"rank {peer}"
 
 
@@ -280,32 +321,32 @@ def send_trees(
     fill: float = 0,
     shapes: Shapes = "same",
     timeout: float | None = None,
-    default: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
 ) -> Sequence[Any]:
-    """Send one tree for each send of the plan; return one for each receive.
+    """Send one pytree per send of the plan, and return one per receive.
 
     Args:
         self: The Exchange.
-        plan: Who sends what to whom.
-        trees: One for each send.
-        like: For each receive a tree of the shapes that arrive; None: ``trees``.
-        out: For each receive a tree of buffers.
-        fill: Value where nothing arrives.
-        shapes: "same" or "discover".
-        timeout: Seconds, instead of the Exchange's.
-        default: Used where ``like`` is None; None: ``trees``.
+        plan: A plan with one transfer per pytree.
+        trees: The pytrees to send.
+        like: The user's templates for the incoming pytrees.
+        out: One pytree of buffers per receive.
+        fill: The value of results that have no sender.
+        shapes: See :func:`shift`.
+        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
+        default_like: The templates to use if ``like`` is ``None``. Defaults to ``trees``.
     """
     if (out is not None or shapes != "same") and torch.compiler.is_dynamo_compiling():
-        # Neither buffers nor shapes that are not known yet can stand in a graph: it ends here.
-        return start_trees(self, plan, trees, like, out, fill, shapes, timeout, default).wait()
-    plain = like is None and default is None and shapes == "same"
-    if plain and {*map(type, (*trees, *(out or ())))} == {Tensor}:  # most calls: no need to flatten
+        # Output buffers and discovered shapes cannot be traced, so this causes a graph break.
+        return start_trees(self, plan, trees, like, out, fill, shapes, timeout, default_like).wait()
+    same_shapes = like is None and default_like is None and shapes == "same"
+    if same_shapes and {*map(type, (*trees, *(out or ())))} == {Tensor}:  # Nothing to flatten.
         return communicate(self, plan, trees, fill=fill, out=out, timeout=timeout)  # type: ignore[arg-type]
-    flat = _flatten_all(self, plan, trees, like, out, shapes, timeout, default)
-    arrived = communicate(
+    flat = _flatten_call(self, plan, trees, like, out, shapes, timeout, default_like)
+    received = communicate(
         self, flat.plan, flat.tensors, flat.expected, fill=fill, out=flat.out, timeout=timeout
     )
-    return flat.build(arrived)
+    return flat.build(received)
 
 
 @disable_compile
@@ -318,32 +359,32 @@ def start_trees(
     fill: float = 0,
     shapes: Shapes = "same",
     timeout: float | None = None,
-    default: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
 ) -> Pending[list[Any]]:
-    """Do what :func:`send_trees` does, up to the wait."""
-    flat = _flatten_all(self, plan, trees, like, out, shapes, timeout, default)
+    """Start an asynchronous :func:`send_trees`."""
+    flat = _flatten_call(self, plan, trees, like, out, shapes, timeout, default_like)
     wait = start_communicate(
         self, flat.plan, flat.tensors, flat.expected, fill=fill, out=flat.out, timeout=timeout
     )
     return Pending(self.communicator, plan.operation, flat.tensors, flat.out, wait, flat.build)
 
 
-class _Flat(NamedTuple):
-    """Trees taken apart: a plan with an entry for each tensor, and the tensors."""
+class _FlatCall(NamedTuple):
+    """The flattened arguments of a call, with a plan that has one transfer per tensor."""
 
     plan: Plan
     tensors: list[Tensor]
     expected: list[Spec] | None
     out: list[Tensor] | None
-    structures: list[TreeSpec]
+    tree_specs: list[TreeSpec]
 
-    def build(self, arrived: Sequence[Tensor]) -> list[Any]:
-        """Return the trees that arrived."""
-        remaining = iter(arrived)
-        return [unflatten(structure, remaining) for structure in self.structures]
+    def build(self, received: Sequence[Tensor]) -> list[Any]:
+        """Assemble the received tensors into pytrees."""
+        remaining = iter(received)
+        return [unflatten(spec, remaining) for spec in self.tree_specs]
 
 
-def _flatten_all(
+def _flatten_call(
     self: Exchange,
     plan: Plan,
     trees: Sequence[object],
@@ -351,111 +392,108 @@ def _flatten_all(
     out: Sequence[object] | None,
     shapes: Shapes,
     timeout: float | None,
-    default: Sequence[object] | None = None,
-) -> _Flat:
-    tensors: list[Tensor] = []
-    sends, sent = _flatten_each(plan.operation, plan.sends, trees, tensors)
-    arriving, structures, receives, expected = tensors, sent, None, None
-    trees_arriving = default if like is None else like
-    if trees_arriving is not None:
-        arriving = []
-        receives, structures = _flatten_each(
-            plan.operation, plan.receives, trees_arriving, arriving
-        )
-        expected = [Spec(x.shape, x.dtype) for x in arriving]
-    if receives is None:
-        receives = _transfers(plan.receives, tuple([(str(s), s.size) for s in sent]))
-    whole = Plan(plan.operation, sends, receives)
+    default_like: Sequence[object] | None = None,
+) -> _FlatCall:
+    operation = plan.operation
+    templates = default_like if like is None else like
+    tensors, send_specs = _flatten_each(operation, trees)
+    incoming, receive_specs, expected = tensors, send_specs, None
+    if templates is not None:
+        incoming, receive_specs = _flatten_each(operation, templates)
+        expected = [Spec(x.shape, x.dtype) for x in incoming]
+    sends, receives = _per_leaf(plan.sends, send_specs), _per_leaf(plan.receives, receive_specs)
+    plan = Plan(operation, sends, receives)
     if shapes != "same":
         if cast("str", shapes) != "discover":
             raise ArgumentError(
-                f"{plan.operation}: shapes must be 'same' or 'discover', got {shapes!r}"
-                f" {self.communicator.here}; like= gives other shapes"
+                f"{operation}: shapes must be 'same' or 'discover', got {shapes!r}"
+                f" {self.communicator.here}; use like= to specify the incoming shapes"
             )
         if like is not None or out is not None:
             raise ArgumentError(
-                f"{plan.operation}: shapes='discover' asks the sender what arrives, and like= or"
-                f" out= says it {self.communicator.here}; leave one of them out"
+                f"{operation}: shapes='discover' cannot be combined with like= or out=, which"
+                f" already specify the incoming shapes {self.communicator.here}; remove one of them"
             )
-        expected = _ask_for_shapes(self, whole, tensors, arriving, timeout)
-    buffers: list[Tensor] | None = None
+        expected = _discover_shapes(self, plan, tensors, incoming, timeout)
+    buffers = None
     if out is not None:
-        buffers = []
-        _, built = _flatten_each(plan.operation, plan.receives, out, buffers)
-        wanted, given = [str(s) for s in structures], [str(s) for s in built]
-        if given != wanted:
+        buffers, out_specs = _flatten_each(operation, out)
+        required, actual = ([s.description for s in specs] for specs in (receive_specs, out_specs))
+        if actual != required:
             raise ArgumentError(
-                f"{plan.operation}: out= must be built like what arrives, {wanted}, got {given}"
-                f" {self.communicator.here}"
+                f"{operation}: out= must have the same structure as the result: expected"
+                f" {required}, got {actual} {self.communicator.here}"
             )
-    return _Flat(whole, tensors, expected, buffers, structures)
+    return _FlatCall(plan, tensors, expected, buffers, receive_specs)
 
 
-def _flatten_each(
-    operation: str,
-    transfers: tuple[Transfer, ...],
-    trees: Sequence[object],
-    leaves: list[Tensor],
-) -> tuple[tuple[Transfer, ...], list[TreeSpec]]:
-    structures = [flatten(tree, leaves, operation) for tree in trees]
-    return _transfers(transfers, tuple([(str(s), s.size) for s in structures])), structures
+def _flatten_each(operation: str, trees: Sequence[object]) -> tuple[list[Tensor], list[TreeSpec]]:
+    leaves: list[Tensor] = []
+    specs = [flatten(tree, leaves, operation) for tree in trees]
+    return leaves, specs
+
+
+def _per_leaf(transfers: Sequence[Transfer], specs: Sequence[TreeSpec]) -> tuple[Transfer, ...]:
+    """Expand one transfer per pytree into one transfer per tensor."""
+    expanded: list[Transfer] = []
+    for transfer, spec in zip(transfers, specs, strict=True):
+        expanded += _leaf_transfers(transfer, str(spec), spec.size)
+    return tuple(expanded)
 
 
 @cached_unless_compiling
-def _transfers(
-    transfers: tuple[Transfer, ...], structures: tuple[tuple[str, int], ...]
-) -> tuple[Transfer, ...]:
-    """Return a transfer for each tensor of the trees, where there was one for each tree."""
-    return tuple(
-        [
-            Transfer(transfer.peer, transfer.channel, leaf, tree)
-            for transfer, (tree, size) in zip(transfers, structures, strict=True)
-            for leaf in range(size)
-        ]
-    )
+def _leaf_transfers(transfer: Transfer, tree: str, count: int) -> tuple[Transfer, ...]:
+    return tuple([Transfer(transfer.peer, transfer.channel, leaf, tree) for leaf in range(count)])
 
 
-_DTYPES = {
-    zlib.crc32(str(x).encode()): x for x in vars(torch).values() if isinstance(x, torch.dtype)
-}
-
-
-def _ask_for_shapes(
+def _discover_shapes(
     self: Exchange,
     plan: Plan,
     tensors: Sequence[Tensor],
-    like: Sequence[Tensor],
+    templates: Sequence[Tensor],
     timeout: float | None,
 ) -> list[Spec]:
-    """Return shapes and data types of what arrives, as its senders say; of ``like`` without one."""
-    rows = [
-        [zlib.crc32(str(x.dtype).encode()), x.dim(), *x.shape, *[0] * (8 - x.dim())]
-        for x in tensors
-    ]
-    if any(len(row) > 10 for row in rows):
-        raise ArgumentError(f"{plan.operation}: shapes='discover' takes at most 8 dims; give like=")
-    question = plan._replace(operation=f"{plan.operation} shapes")
+    """Exchange shapes and dtypes. A result without a sender keeps those of its template.
+
+    They are sent as CPU tensors, so reading them does not synchronize the device.
+    """
+    outgoing = []
+    for x in tensors:
+        if checked(self.communicator, plan.operation, x).dim() > _MAX_DISCOVERED_DIMS:
+            raise ArgumentError(
+                f"{plan.operation}: shapes='discover' supports at most {_MAX_DISCOVERED_DIMS}"
+                f" dimensions, got {x.dim()} {self.communicator.here}; use like= instead"
+            )
+        padding = [0] * (_MAX_DISCOVERED_DIMS - x.dim())
+        row = [_dtype_code(x.dtype), x.dim(), *x.shape, *padding]
+        outgoing.append(torch.tensor(row, device="cpu"))
+    plan = plan._replace(operation=f"{plan.operation} shapes")
+    expected = [Spec((2 + _MAX_DISCOVERED_DIMS,), torch.int64)] * len(plan.receives)
     with torch.no_grad():
-        described = torch.tensor(rows, dtype=torch.int64, device=self.communicator.device)
-        expected = [Spec((10,), torch.int64)] * len(plan.receives)
-        mine = described.view(-1, 10).unbind()
-        answers = communicate(self, question, mine, expected, timeout=timeout)
-        numbers = torch.stack(list(answers)).tolist() if answers else []
+        incoming = communicate(self, plan, outgoing, expected, timeout=timeout)
     specs = []
-    for transfer, (kind, dims, *shape), x in zip(plan.receives, numbers, like, strict=True):
+    for transfer, encoded, template in zip(plan.receives, incoming, templates, strict=True):
         if transfer.peer is None:
-            specs.append(Spec(tuple(x.shape), x.dtype))
+            specs.append(Spec(tuple(template.shape), template.dtype))
         else:
-            specs.append(Spec(tuple(shape[:dims]), _DTYPES[kind]))
+            code, ndim, *shape = encoded.tolist()
+            specs.append(Spec(tuple(shape[:ndim]), _DTYPES[code]))
     return specs
 
 
-def _one(tree: object) -> list[object] | None:
+def _dtype_code(dtype: torch.dtype) -> int:
+    return zlib.crc32(str(dtype).encode())
+
+
+_DTYPES = {_dtype_code(x): x for x in vars(torch).values() if isinstance(x, torch.dtype)}
+
+
+def _optional_list(tree: object) -> list[object] | None:
     return None if tree is None else [tree]
 
 
-def _crossed(self: Exchange, pair: object) -> list[object] | None:
-    """Return what comes from the right, then what comes from the left: the order of the plan."""
+def _in_plan_order(self: Exchange, pair: object) -> list[object] | None:
+    """Reorder ``(from_left, from_right)`` to match the receives of ``plan_exchange``."""
     if pair is None:
         return None
     if not isinstance(pair, tuple | list) or len(pair) != 2:
@@ -471,5 +509,5 @@ def _as_ranks(pairs: Pairs) -> tuple[tuple[int, int], ...]:
         return tuple([(operator.index(source), operator.index(to)) for source, to in pairs])
     except (TypeError, ValueError):
         raise ArgumentError(
-            f"permute: pairs must hold (source, destination) pairs of ranks, got {pairs!r}"
+            f"permute: pairs must contain (source, destination) pairs of ranks, got {pairs!r}"
         ) from None
