@@ -1,4 +1,4 @@
-"""States handed from rank to rank; values and gradients on a ring are among the laws."""
+"""Tests for scan_states on a mesh. tests/operations covers its gradients and precision."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collectives.testing import simulate
 
 
 def test_a_linear_recurrence_along_an_axis_of_a_mesh() -> None:
-    """Two sequences, each on the three ranks of an open axis; one decay for each head."""
+    """Two sequences are each sharded over three ranks, with one decay per head."""
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(2, 12, 4, 5, dtype=torch.float64, generator=generator)
     decays = torch.rand(2, 12, 4, 1, dtype=torch.float64, generator=generator)
@@ -24,13 +24,13 @@ def test_a_linear_recurrence_along_an_axis_of_a_mesh() -> None:
     def program(adapter: Adapter) -> Tensor:
         exchange = Exchange(Mesh((3, 2), axes=("sequence", "batch")), adapter)
         part, batch = divmod(exchange.rank, 2)
-        mine = slice(4 * part, 4 * part + 4)
-        state = recur(torch.zeros(4, 5, dtype=torch.float64), batch, mine)
-        begin = scan_states(decays[batch, mine].prod(0), state, exchange, axis="sequence")
-        return recur(begin, batch, mine)
+        shard = slice(4 * part, 4 * part + 4)
+        state = recur(torch.zeros(4, 5, dtype=torch.float64), batch, shard)
+        initial = scan_states(decays[batch, shard].prod(0), state, exchange, axis="sequence")
+        return recur(initial, batch, shard)
 
-    found = simulate(6, program)
-    for rank, h in enumerate(found):
+    results = simulate(6, program)
+    for rank, h in enumerate(results):
         part, batch = divmod(rank, 2)
-        whole = recur(torch.zeros(4, 5, dtype=torch.float64), batch, slice(4 * part + 4))
-        torch.testing.assert_close(h, whole, rtol=1e-12, atol=1e-12)
+        expected = recur(torch.zeros(4, 5, dtype=torch.float64), batch, slice(4 * part + 4))
+        torch.testing.assert_close(h, expected, rtol=1e-12, atol=1e-12)

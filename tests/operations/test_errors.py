@@ -1,4 +1,4 @@
-"""Wrong calls, and what each is told: on 1 rank as on 2, and before anything is posted."""
+"""Tests that invalid arguments raise a clear error before anything is sent."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ X = torch.ones(2, 3)
 Y = torch.zeros(2, 3)
 
 
-class Wrong(NamedTuple):
-    """A wrong call.
+class InvalidCall(NamedTuple):
+    """An invalid call and the error that it must raise.
 
     Args:
-        error: What it raises.
-        text: A regular expression that is found in the text of the error.
-        call: Of an Exchange on a ring; Any, since types would not allow it.
+        error: The exception type.
+        text: A regular expression that the message must match.
+        call: Takes an Exchange on a ring, typed as Any because the call violates its signatures.
     """
 
     error: type[CollectivesError]
@@ -37,21 +37,21 @@ class Wrong(NamedTuple):
     call: Callable[[Any], object]
 
 
-def argument(text: str, call: Callable[[Any], object]) -> Wrong:
-    return Wrong(ArgumentError, text, call)
+def argument(text: str, call: Callable[[Any], object]) -> InvalidCall:
+    return InvalidCall(ArgumentError, text, call)
 
 
-def topology(text: str, call: Callable[[Any], object]) -> Wrong:
-    return Wrong(TopologyError, text, call)
+def topology(text: str, call: Callable[[Any], object]) -> InvalidCall:
+    return InvalidCall(TopologyError, text, call)
 
 
 @dataclasses.dataclass
-class HasMore:
+class NonInitField:
     data: Tensor
     more: Tensor = dataclasses.field(init=False, default_factory=lambda: Y)
 
 
-def in_itself() -> list[object]:
+def cyclic_tree() -> list[object]:
     tree: list[object] = [X]
     tree.append(tree)
     return tree
@@ -64,7 +64,7 @@ def fake(exchange: Exchange) -> object:
 
 def quantized() -> Tensor:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch is about to drop these data types
+        warnings.simplefilter("ignore")  # Quantized dtypes are deprecated.
         return torch.quantize_per_tensor(X, 0.1, 0, torch.qint8)
 
 
@@ -72,32 +72,32 @@ def jagged() -> Tensor:
     return torch.nested.nested_tensor([torch.ones(2), torch.ones(3)], layout=torch.jagged)
 
 
-WRONG = [
+INVALID_CALLS = [
     # trees and tensors
     argument(r"int at tree\['a'\]\[1\]", lambda e: e.shift({"a": [X, 3]})),
     argument("ndarray at tree", lambda e: e.shift(X.numpy())),
-    argument("init=False .* got HasMore at tree", lambda e: e.shift(HasMore(X))),
-    argument("the tree contains itself", lambda e: e.shift(in_itself())),
+    argument("init=False .* got NonInitField at tree", lambda e: e.shift(NonInitField(X))),
+    argument("the tree contains itself", lambda e: e.shift(cyclic_tree())),
     argument("a meta tensor has no data", lambda e: e.shift(X.to("meta"))),
     argument("a fake tensor has no data", fake),
     argument("exchange its indices and values", lambda e: e.shift(X.to_sparse())),
     argument(r"x\.int_repr\(\) and the scale", lambda e: e.shift(quantized())),
     # pytorch/pytorch#41327
     argument(r"exchange x\.values\(\) and x\.offsets\(\)", lambda e: e.shift(jagged())),
-    # where to
+    # axes and peers
     topology("'ring'", lambda e: e.shift(X, axis="x")),
     topology("in 0..0, got 1", lambda e: e.start_shift(X, axis=1)),
     topology("offset must be an int, got 1.5", lambda e: e.shift(X, 1.5)),
     argument(r"ranks in 0\.\..*got \(0, 7\)", lambda e: e.permute(X, [(0, 7)])),
     argument(r"ranks in 0\.\..*got \(-1, 0\)", lambda e: e.permute(X, [(-1, 0)])),
-    argument("pairs must hold", lambda e: e.permute(X, [(0, "0")])),
-    argument("pairs must hold", lambda e: e.permute(X, [(0, 0, 0)])),
+    argument("pairs must contain", lambda e: e.permute(X, [(0, "0")])),
+    argument("pairs must contain", lambda e: e.permute(X, [(0, 0, 0)])),
     argument("every source may stand in one pair", lambda e: e.permute(X, [(0, 0), (0, 0)])),
     argument("expected shift, exchange or permute", lambda e: e.explain("foo")),
     argument("every rank must give tensors", lambda e: e.broadcast(None, 0)),
     # options
     argument("shapes must be 'same' or 'discover'", lambda e: e.shift(X, shapes="any")),
-    argument("leave one of them out", lambda e: e.shift(X, like=X, shapes="discover")),
+    argument("cannot be combined with like=", lambda e: e.shift(X, like=X, shapes="discover")),
     argument("timeout must be a positive", lambda e: e.shift(X, timeout=0)),
     argument("timeout must be a positive", lambda e: e.shift(X, timeout=float("nan"))),
     argument("timeout must be a positive", lambda e: e.start_shift(X, timeout="3")),
@@ -107,7 +107,7 @@ WRONG = [
     # buffers
     argument(r"must hold a float32\[2, 3\]", lambda e: e.shift(X, out=torch.ones(3))),
     argument(r"got float64\[2, 3\]", lambda e: e.shift(X, out=Y.double())),
-    argument("must be built like what arrives", lambda e: e.shift([X], out=[Y, Y])),
+    argument("same structure as the result", lambda e: e.shift([X], out=[Y, Y])),
     argument("must be pairs", lambda e: e.exchange(to_left=X, to_right=X, out=X)),
     argument("shares memory", lambda e: e.shift(X, out=X)),
     argument("shares memory", lambda e: e.exchange(to_left=X, to_right=X, out=Received(Y, Y))),
@@ -121,14 +121,16 @@ WRONG = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("wrong", WRONG, ids=[f"{i}: {w.text[:30]}" for i, w in enumerate(WRONG)])
+@pytest.mark.parametrize(
+    "case", INVALID_CALLS, ids=[f"{i}: {w.text[:30]}" for i, w in enumerate(INVALID_CALLS)]
+)
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_wrong_call_is_refused_before_anything_is_posted(size: int, wrong: Wrong) -> None:
+def test_invalid_call_raises_before_sending(size: int, case: InvalidCall) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         assert exchange.size == size
-        with pytest.raises(wrong.error, match=wrong.text):
-            wrong.call(exchange)
+        with pytest.raises(case.error, match=case.text):
+            case.call(exchange)
         assert exchange.stats()["exchanges"] == 0
 
     simulation = Simulation(size)
@@ -137,7 +139,7 @@ def test_a_wrong_call_is_refused_before_anything_is_posted(size: int, wrong: Wro
 
 
 @pytest.mark.ranks(1, 2)
-def test_a_dtensor_is_refused_with_the_remedy(world_size: int) -> None:
+def test_dtensor_error_suggests_to_local(world_size: int) -> None:
     mesh = init_device_mesh("cpu", (world_size,))
     sharded = distribute_tensor(torch.arange(2.0 * world_size), mesh, [Shard(0)])
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -150,7 +152,7 @@ def test_a_dtensor_is_refused_with_the_remedy(world_size: int) -> None:
 # ---- the Exchange itself -------------------------------------------------------------------------
 
 ADAPTER: Any = RawDDPAdapter()
-MADE_WRONGLY: list[tuple[str, Callable[[], Any]]] = [
+INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("expected an adapter", lambda: Exchange(Ring, ADAPTER.context)),
     ("expected an adapter", lambda: Exchange(Ring, RawDDPAdapter)),  # type: ignore[arg-type]
     (r"Mesh\.balanced", lambda: Exchange(Mesh, ADAPTER)),  # type: ignore[arg-type]
@@ -165,8 +167,8 @@ MADE_WRONGLY: list[tuple[str, Callable[[], Any]]] = [
 ]
 
 
-@pytest.mark.parametrize(("text", "make"), MADE_WRONGLY)
-def test_an_exchange_that_cannot_be_made_or_used(text: str, make: Callable[[], Any]) -> None:
+@pytest.mark.parametrize(("text", "make"), INVALID_EXCHANGES)
+def test_invalid_exchange_configuration_raises(text: str, make: Callable[[], Any]) -> None:
     with pytest.raises((ArgumentError, TopologyError), match=text):
         make()
 
@@ -180,7 +182,7 @@ def test_a_tensor_on_another_device_is_refused() -> None:
         Exchange(Ring, OnMeta()).shift(X)
 
 
-def test_a_closed_exchange_says_so() -> None:
+def test_closed_exchange_raises() -> None:
     with Exchange(Ring, RawDDPAdapter()) as exchange:
         exchange.shift(X)
     exchange.close()

@@ -1,4 +1,4 @@
-"""Operations along the edges of a topology, and gossip."""
+"""Tests for the neighborhood collectives and gossip averaging."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ MESHES: list[Cartesian] = [
 ]
 
 
-def tangled(size: int) -> Graph:
-    """Doubled edges, loops, and (by chance) ranks that no edge leaves or reaches."""
+def random_multigraph(size: int) -> Graph:
+    """Return a random graph, which may have parallel edges, self-loops and isolated ranks."""
     rng = random.Random(size)
     edges = [(rng.randrange(size), rng.randrange(size)) for _ in range(2 * size)]
     edges += edges[: size // 2]
@@ -35,47 +35,49 @@ def tangled(size: int) -> Graph:
     return Graph(size, edges, weights, [rng.uniform(-1, 1) for _ in range(size)])
 
 
-GRAPHS = [*map(tangled, SIZES), Graph.exponential(5), Graph.star(3), Graph(3, [(0, 1)])]
+GRAPHS = [*map(random_multigraph, SIZES), Graph.exponential(5), Graph.star(3), Graph(3, [(0, 1)])]
 
 
-def of(rank: int, edge: int = 0, size: int = 3) -> Tensor:
+def sample(rank: int, edge: int = 0, size: int = 3) -> Tensor:
     generator = torch.Generator().manual_seed(100 * rank + edge)
     return torch.randn(size, generator=generator, dtype=torch.float64)
 
 
-def on_each_edge(adapter: Adapter, graph: Graph) -> None:
+def check_edges(adapter: Adapter, graph: Graph) -> None:
     exchange = Exchange(graph, adapter)
     rank, sources = exchange.rank, graph.sources(exchange.rank)
-    tree = {"x": of(rank), "n": torch.tensor([rank])}
+    tree = {"x": sample(rank), "n": torch.tensor([rank])}
     gathered = exchange.neighbor_allgather(tree)
     assert [int(got["n"]) for got in gathered] == list(sources)
-    assert all(torch.equal(got["x"], of(s)) for got, s in zip(gathered, sources, strict=True))
+    assert all(torch.equal(got["x"], sample(s)) for got, s in zip(gathered, sources, strict=True))
 
-    uneven = exchange.neighbor_allgather(of(rank, size=rank), shapes="discover")
+    uneven = exchange.neighbor_allgather(sample(rank, size=rank), shapes="discover")
     assert [len(x) for x in uneven] == list(sources)
     like = [torch.empty(s, dtype=torch.float64) for s in sources]
     out = [torch.empty_like(x) for x in like]
-    into = exchange.neighbor_allgather(of(rank, size=rank), like=like, out=out)
-    assert all(torch.equal(x, of(s, size=s)) for x, s in zip(out, sources, strict=True))
+    into = exchange.neighbor_allgather(sample(rank, size=rank), like=like, out=out)
+    assert all(torch.equal(x, sample(s, size=s)) for x, s in zip(out, sources, strict=True))
     assert [x.data_ptr() for x in into] == [x.data_ptr() for x in out]
 
-    leaving = [number for number, (source, _) in enumerate(graph.edges) if source == rank]
-    arriving = [(number, s) for number, (s, d) in enumerate(graph.edges) if d == rank]
-    dealt = exchange.neighbor_alltoall([of(rank, n, n) for n in leaving], shapes="discover")
-    assert all(torch.equal(x, of(s, n, n)) for x, (n, s) in zip(dealt, arriving, strict=True))
+    outgoing = [number for number, (source, _) in enumerate(graph.edges) if source == rank]
+    incoming = [(number, s) for number, (s, d) in enumerate(graph.edges) if d == rank]
+    received = exchange.neighbor_alltoall([sample(rank, n, n) for n in outgoing], shapes="discover")
+    assert all(
+        torch.equal(x, sample(s, n, n)) for x, (n, s) in zip(received, incoming, strict=True)
+    )
 
 
 @pytest.mark.parametrize("tags", [True, False])
 @pytest.mark.parametrize("graph", GRAPHS, ids=lambda graph: repr(graph)[:30])
-def test_each_edge_brings_what_its_source_gave_for_it(graph: Graph, tags: bool) -> None:
-    Simulation(graph.size, tags=tags).run(on_each_edge, graph)
+def test_each_edge_delivers_the_data_of_its_source(graph: Graph, tags: bool) -> None:
+    Simulation(graph.size, tags=tags).run(check_edges, graph)
 
 
 @pytest.mark.parametrize("mesh", MESHES, ids=repr)
 def test_on_a_mesh_alltoall_is_exchange_on_every_axis(mesh: Cartesian) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(mesh, adapter)
-        trees = [of(exchange.rank, n, 2 + n) for n in range(2 * len(mesh.axes))]
+        trees = [sample(exchange.rank, n, 2 + n) for n in range(2 * len(mesh.axes))]
         arrived = exchange.neighbor_alltoall(trees)
         for index, axis in enumerate(mesh.axes):
             to_left, to_right = trees[2 * index : 2 * index + 2]
@@ -88,13 +90,13 @@ def test_on_a_mesh_alltoall_is_exchange_on_every_axis(mesh: Cartesian) -> None:
     simulate(mesh.size, program)
 
 
-def test_a_rank_that_only_receives_gets_what_was_sent() -> None:
-    """ecmwf/anemoi-core#1415: it gives no trees; their number follows from the edges."""
+def test_rank_without_outgoing_edges_receives() -> None:
+    """The number of results follows from the edges, not the inputs (ecmwf/anemoi-core#1415)."""
 
     def program(adapter: Adapter) -> list[list[float]]:
         exchange = Exchange(Graph(2, [(0, 1)]), adapter)
-        mine = [torch.ones(3)] if exchange.rank == 0 else []
-        return [x.tolist() for x in exchange.neighbor_alltoall(mine, shapes="discover")]
+        local = [torch.ones(3)] if exchange.rank == 0 else []
+        return [x.tolist() for x in exchange.neighbor_alltoall(local, shapes="discover")]
 
     assert simulate(2, program) == [[], [[1.0, 1.0, 1.0]]]
 
@@ -105,31 +107,32 @@ def test_allreduce_is_the_mixing_matrix_and_its_backward_the_transposed_one(
 ) -> None:
     def program(adapter: Adapter) -> tuple[Tensor, Tensor | None]:
         exchange = Exchange(topology, adapter)
-        x = of(exchange.rank).requires_grad_()
+        x = sample(exchange.rank).requires_grad_()
         y = exchange.neighbor_allreduce({"x": [x]})["x"][0]
-        # Rank 1 has no loss; it takes part in the backward of the others all the same.
+        # Rank 1 has no loss, but still participates in the backward pass.
         loss = (y * (1 + exchange.rank)).sum() if exchange.rank != 1 else torch.zeros(())
         exchange.join(loss).backward()
-        check_adjoint(exchange, exchange.neighbor_allgather, (of(exchange.rank), of(0, 1)))
-        arriving = len(exchange.neighbor_allgather(x))
-        assert torch.equal(exchange.neighbor_allreduce(x, [2] + [0] * arriving), 2 * x)
+        check_adjoint(exchange, exchange.neighbor_allgather, (sample(exchange.rank), sample(0, 1)))
+        incoming = len(exchange.neighbor_allgather(x))
+        assert torch.equal(exchange.neighbor_allreduce(x, [2] + [0] * incoming), 2 * x)
         return y.detach(), x.grad
 
     matrix = topology.mixing_matrix()
     losses = np.array([0.0 if rank == 1 else 1.0 + rank for rank in range(topology.size)])
-    values = matrix @ np.stack([of(rank).numpy() for rank in range(topology.size)])
+    values = matrix @ np.stack([sample(rank).numpy() for rank in range(topology.size)])
     for rank, (y, grad) in enumerate(simulate(topology.size, program)):
         np.testing.assert_allclose(y, values[rank], atol=1e-13)
-        assert grad is not None
-        np.testing.assert_allclose(grad, (matrix.T @ losses)[rank], atol=1e-13)
+        np.testing.assert_allclose(
+            0 if grad is None else grad, (matrix.T @ losses)[rank], atol=1e-13
+        )
 
 
 def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tensor]]:
-    """Return the distances after each step, which are the same on all ranks, and the values."""
+    """Return the consensus distance after each step and the final value on each rank."""
 
     def program(adapter: Adapter) -> tuple[list[float], Tensor]:
         exchange = Exchange(topology, adapter)
-        params = [of(exchange.rank, 0, 6).view(3, 2).t(), of(exchange.rank, 1)]
+        params = [sample(exchange.rank, 0, 6).view(3, 2).t(), sample(exchange.rank, 1)]
         found = [exchange.consensus_distance(params)]
         for step in range(steps):
             exchange.gossip_(params, step)
@@ -137,7 +140,7 @@ def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tens
         return found, params[1]
 
     distances, values = zip(*simulate(size, program), strict=True)
-    assert all(mine == distances[0] for mine in distances)
+    assert all(local == distances[0] for local in distances)
     return distances[0], list(values)
 
 
@@ -150,74 +153,114 @@ def test_ranks_approach_their_mean_at_the_rate_of_the_spectral_gap(topology: Top
     size, rate = topology.size, 1 - topology.spectral_gap()
     distances, values = gossip(topology, size, 12)
     assert all(b <= a * rate * (1 + 1e-9) + 1e-14 for a, b in pairwise(distances))
-    mean = torch.stack([of(rank, 1) for rank in range(size)]).mean(0)
+    mean = torch.stack([sample(rank, 1) for rank in range(size)]).mean(0)
     torch.testing.assert_close(torch.stack(values).mean(0), mean)
 
 
 @pytest.mark.parametrize("size", [1, 2, 4, 8])
 def test_one_peer_exponential_reaches_the_mean_after_log2_steps(size: int) -> None:
     distances, _ = gossip(Schedule.one_peer_exponential, size, size.bit_length() - 1)
-    rows = torch.stack([torch.cat([of(r, 0, 6), of(r, 1)]) for r in range(size)])
+    rows = torch.stack([torch.cat([sample(r, 0, 6), sample(r, 1)]) for r in range(size)])
     first = (rows - rows.mean(0)).square().sum(1).mean().sqrt().item()
     assert distances[0] == pytest.approx(first, rel=1e-12)
     assert distances[-1] <= 1e-14
 
 
 def test_a_model_is_averaged_with_its_running_statistics() -> None:
-    """TsingZ0/PFLlib#269: parameters agreed, and outputs did not."""
+    """Averaging only the parameters leaves the outputs different (TsingZ0/PFLlib#269)."""
 
     def program(adapter: Adapter) -> tuple[Tensor, float]:
         exchange = Exchange(Graph.complete, adapter)
         model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2)).double()
         with torch.no_grad():
             for number, x in enumerate(model.parameters()):
-                x.copy_(of(exchange.rank, number, x.numel()).view(x.shape))
-        model(of(exchange.rank, 9, 12).view(4, 3))
+                x.copy_(sample(exchange.rank, number, x.numel()).view(x.shape))
+        model(sample(exchange.rank, 9, 12).view(4, 3))
         exchange.gossip_(model)
         assert all(x.requires_grad and x.is_leaf for x in model.parameters())
         return model.eval()(torch.ones(1, 3).double()).detach(), exchange.stats()["messages_sent"]
 
     (first, messages), (second, _) = simulate(2, program)
     torch.testing.assert_close(first, second)
-    assert messages == 1  # for each edge and data type
+    assert messages == 1  # One per edge and dtype.
 
 
-def test_ranks_that_average_other_shapes_are_told() -> None:
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("size", SIZES)
+def test_averaging_identical_values_leaves_them_unchanged(size: int, dtype: torch.dtype) -> None:
+    special = torch.tensor([0.7578125, 60000, torch.inf, -torch.inf])
+    values = torch.cat([special, sample(0, size=500)]).to(dtype)
+
+    def program(adapter: Adapter) -> None:
+        exchange, x = Exchange(Ring, adapter), values.clone()
+        exchange.gossip_([x])
+        assert torch.equal(x, values)
+        assert torch.equal(exchange.neighbor_allreduce(x), values)
+
+    simulate(size, program)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("topology", [Ring(3), Graph.complete(6), Graph.exponential(32)], ids=repr)
+def test_half_precision_gossip_is_unbiased(topology: Topology, dtype: torch.dtype) -> None:
+    """With weights of 1/6, one in six averages is a rounding tie."""
+    values = torch.stack([1.5 + 0.02 * sample(r, size=40_000) for r in range(topology.size)])
+    values = values.to(dtype)
+
+    def program(adapter: Adapter) -> Tensor:
+        exchange = Exchange(topology, adapter)
+        x = values[exchange.rank].clone()
+        exchange.gossip_([x])
+        return x
+
+    exact = torch.from_numpy(topology.mixing_matrix()) @ values.double()
+    ulps = (torch.stack(simulate(topology.size, program)) - exact) / torch.finfo(dtype).eps
+    assert ulps.abs().max() <= 0.501
+    assert ulps.mean().abs() < 0.005
+
+
+@pytest.mark.parametrize("operation", ["gossip_", "consensus_distance"])
+def test_different_parameter_shapes_raise_a_mismatch(operation: str) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        exchange.gossip_([torch.ones(2, 3) if exchange.rank else torch.ones(3, 2)])
+        getattr(exchange, operation)([torch.ones(2, 3) if exchange.rank else torch.ones(3, 2)])
 
-    with pytest.raises(ExchangeMismatch, match=r"gossip_\(tensors=1, elements=6, shapes="):
+    with pytest.raises(ExchangeMismatch, match=rf"{operation}\(tensors=1, elements=6, shapes="):
         simulate(2, program)
 
 
 X = torch.ones(2)
-ALONE = Graph(2, [(0, 1), (0, 1)])  # nothing arrives at rank 0, and nothing leaves rank 1
-LEAKY = Graph(2, [(0, 1), (1, 0)], [0.5, 0.5], [0.5, 0.25])
+ONE_WAY = Graph(2, [(0, 1), (0, 1)])
+NOT_STOCHASTIC = Graph(2, [(0, 1), (1, 0)], [0.5, 0.5], [0.5, 0.25])
 with torch.inference_mode():
     INFERENCE = torch.ones(2)
-REFUSALS: list[tuple[Any, Callable[[Any], object], str]] = [
+INVALID_CALLS: list[tuple[Any, Callable[[Any], object], str]] = [
     (Ring, lambda e: e.neighbor_alltoall([X]), "trees must .* expected 2, got 1"),
     (Ring, lambda e: e.neighbor_alltoall(X), "trees must .* expected 2, got Tensor"),
-    (Ring, lambda e: e.neighbor_allgather(X, like=[X] * 3), "like= must .* arrives at a rank"),
+    (Ring, lambda e: e.neighbor_allgather(X, like=[X] * 3), "like= must .* per incoming edge"),
     (Ring, lambda e: e.neighbor_allgather(X, out=[X]), "out= must .* expected 2, got 1"),
-    (ALONE, lambda e: e.neighbor_allgather([X, "x"]), r"got str at tree\[1\]"),
-    (ALONE, lambda e: e.neighbor_alltoall([]), "no edge leaves this rank|expected 2, got 0"),
+    (ONE_WAY, lambda e: e.neighbor_allgather([X, "x"]), r"got str at tree\[1\]"),
+    (ONE_WAY, lambda e: e.neighbor_alltoall([]), "without outgoing edges|expected 2, got 0"),
     (Ring, lambda e: e.neighbor_allgather(X, shapes="any"), "shapes must be 'same'"),
-    (Ring, lambda e: e.neighbor_allgather(X, like=[X] * 2, shapes="discover"), "leave one"),
+    (
+        Ring,
+        lambda e: e.neighbor_allgather(X, like=[X] * 2, shapes="discover"),
+        "cannot be combined",
+    ),
     (Ring, lambda e: e.neighbor_allreduce(X.int()), "only floating-point and complex"),
     (Ring, lambda e: e.neighbor_allreduce(X, [0.5, 0.5]), "weights must be 3 finite numbers"),
     (Ring, lambda e: e.neighbor_allreduce(X, [0, 1, float("inf")]), "3 finite numbers"),
-    (Ring, lambda e: e.gossip_(X), "params must be tensors in a list"),
-    (Ring, lambda e: e.gossip_([]), "params must be tensors in a list"),
-    (Ring, lambda e: e.gossip_({"x": X}), "params must hold tensors .* got str"),
+    (Ring, lambda e: e.neighbor_allreduce(X, torch.ones(3).requires_grad_()), "must be constants"),
+    (Ring, lambda e: e.gossip_(X), "non-empty iterable of tensors"),
+    (Ring, lambda e: e.gossip_([]), "non-empty iterable of tensors"),
+    (Ring, lambda e: e.gossip_({"x": X}), "params must contain tensors .* got str"),
     (Ring, lambda e: e.gossip_([X.int()]), "only floating-point and complex"),
     (Ring, lambda e: e.gossip_([torch.ones(1).expand(3)]), "an expanded tensor"),
     (Ring, lambda e: e.gossip_([INFERENCE]), "an inference tensor"),
     (Ring, lambda e: e.gossip_([X.to_sparse()]), "expected a dense tensor"),
     (Ring, lambda e: e.consensus_distance([X.long()]), "only floating-point and complex"),
-    (LEAKY, lambda e: e.gossip_([X]), "must sum to 1, got 0.75 at rank 1"),
-    (Schedule.one_peer_exponential, lambda e: e.gossip_([X]), "step= is needed"),
+    (NOT_STOCHASTIC, lambda e: e.gossip_([X]), "must sum to 1, got 0.75 at rank 1"),
+    (Schedule.one_peer_exponential, lambda e: e.gossip_([X]), "step= is required"),
     (Schedule.one_peer_exponential, lambda e: e.gossip_([X], -1), "int >= 0, got -1"),
 ]
 
@@ -225,7 +268,7 @@ REFUSALS: list[tuple[Any, Callable[[Any], object], str]] = [
 @pytest.mark.parametrize("size", [1, 2])
 def test_bad_input_is_refused_before_anything_is_sent(size: int) -> None:
     def program(adapter: Adapter) -> None:
-        for topology, call, text in REFUSALS:
+        for topology, call, text in INVALID_CALLS:
             if isinstance(topology, Topology) and topology.size != size:
                 continue
             exchange = Exchange(topology, adapter)
@@ -236,9 +279,9 @@ def test_bad_input_is_refused_before_anything_is_sent(size: int) -> None:
     simulate(size, program)
 
 
-def test_a_graph_that_does_not_keep_the_mean_is_warned_of() -> None:
+def test_gossip_warns_unless_the_graph_is_doubly_stochastic() -> None:
     star = Graph(3, [(0, 1), (1, 0), (0, 2), (2, 0)])
-    with pytest.warns(UserWarning, match=r"will not agree on their mean; use graph\.metropolis"):
+    with pytest.warns(UserWarning, match=r"will not converge to their mean; use graph\.metropolis"):
         gossip(star, 3, 1)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -249,7 +292,7 @@ def test_a_graph_that_does_not_keep_the_mean_is_warned_of() -> None:
 def test_parameters_in_shared_memory_are_refused(
     call: Callable[[Any, Iterable[Tensor]], Any],
 ) -> None:
-    """Lightning-AI/pytorch-lightning#18238: all ranks have the same memory after mp.spawn."""
+    """Ranks share parameter memory after mp.spawn (Lightning-AI/pytorch-lightning#18238)."""
     shared = torch.ones(2).share_memory_()
     simulate(1, lambda adapter: call(Exchange(Ring, adapter), [shared]))
     with pytest.raises(ArgumentError, match=r"is_shared\(\).*clone"):

@@ -1,4 +1,4 @@
-"""shift, exchange, permute and their start_ forms: trees, open ends, meshes, shapes, buffers."""
+"""Tests for shift, exchange, permute and their asynchronous forms."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def full(value: float, *shape: int) -> Tensor:
     return torch.full(shape, float(value))
 
 
-# ---- who gets what -------------------------------------------------------------------------------
+# ---- routing -------------------------------------------------------------------------------------
 
-# What a rank receives of the others' numbers; -1: the fill.
+# Each rank sends its own rank. The list holds the result on each rank; -1 is the fill value.
 MOVES: list[tuple[Any, Callable[[Exchange, Tensor], Tensor], list[int]]] = [
     (line(3), lambda e, x: e.shift(x, fill=-1), [-1, 0, 1]),
     (line(3), lambda e, x: e.shift(x, -2, fill=-1), [2, -1, -1]),
@@ -50,13 +50,13 @@ MOVES: list[tuple[Any, Callable[[Exchange, Tensor], Tensor], list[int]]] = [
 
 
 @pytest.mark.parametrize("tags", [True, False])
-@pytest.mark.parametrize(("topology", "move", "right"), MOVES)
-def test_who_gets_what(topology: Any, move: Any, right: list[int], tags: bool) -> None:
+@pytest.mark.parametrize(("topology", "move", "expected"), MOVES)
+def test_routing(topology: Any, move: Any, expected: list[int], tags: bool) -> None:
     def program(adapter: Adapter) -> object:
         exchange = Exchange(topology, adapter)
         return move(exchange, full(exchange.rank)).item()
 
-    assert Simulation(topology.size, tags=tags).run(program) == right
+    assert Simulation(topology.size, tags=tags).run(program) == expected
 
 
 TOPOLOGIES: list[Cartesian] = [
@@ -70,7 +70,7 @@ TOPOLOGIES: list[Cartesian] = [
 
 @pytest.mark.parametrize("topology", TOPOLOGIES, ids=repr)
 def test_every_backward_is_the_adjoint(topology: Cartesian) -> None:
-    """On unequal shapes, trees and open ends; with uneven rows too."""
+    """Covers pytrees, non-periodic axes, and shapes that differ between ranks."""
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(topology, adapter)
@@ -100,57 +100,57 @@ def test_every_backward_is_the_adjoint(topology: Cartesian) -> None:
 # ---- shapes and buffers --------------------------------------------------------------------------
 
 
-def like_says_what_arrives(exchange: Exchange) -> None:
+def like_sets_incoming_shapes(exchange: Exchange) -> None:
     source = (exchange.rank - 1) % exchange.size
     like = torch.empty(source + 1, dtype=torch.int32)
-    arrived = exchange.shift(torch.arange(exchange.rank + 1, dtype=torch.int32), like=like)
-    assert arrived.tolist() == list(range(source + 1))
+    received = exchange.shift(torch.arange(exchange.rank + 1, dtype=torch.int32), like=like)
+    assert received.tolist() == list(range(source + 1))
 
 
-def senders_say_what_arrives(exchange: Exchange) -> None:
-    """Other data types, numbers of dims and sizes on each rank, on both sides."""
-    kinds = [torch.float64, torch.int32, torch.bool, torch.bfloat16]
+def shapes_are_discovered(exchange: Exchange) -> None:
+    """The dtype, number of dimensions and size differ by rank and by direction."""
+    dtypes = [torch.float64, torch.int32, torch.bool, torch.bfloat16]
 
     def make(rank: int, side: int) -> list[Tensor]:
-        dtype = kinds[(rank + side) % 4]
+        dtype = dtypes[(rank + side) % 4]
         return [torch.ones((rank + side,) * (rank % 3), dtype=dtype), torch.ones(side, dtype=dtype)]
 
     rank, size = exchange.rank, exchange.size
-    mine = {"a": make(rank, 0)}
-    sides = exchange.exchange(to_left=mine, to_right=make(rank, 1), shapes="discover")
+    local = {"a": make(rank, 0)}
+    sides = exchange.exchange(to_left=local, to_right=make(rank, 1), shapes="discover")
     expected = make((rank - 1) % size, 1) + make((rank + 1) % size, 0)
-    for arrived, x in zip([*sides.from_left, *sides.from_right["a"]], expected, strict=True):
-        assert arrived.dtype == x.dtype
-        assert torch.equal(arrived.detach(), x)
+    for received, x in zip([*sides.from_left, *sides.from_right["a"]], expected, strict=True):
+        assert received.dtype == x.dtype
+        assert torch.equal(received.detach(), x)
 
 
-def out_is_received_into(exchange: Exchange) -> None:
+def out_buffers_are_filled(exchange: Exchange) -> None:
     out, source = torch.zeros(4, 2).t(), (exchange.rank - 1) % exchange.size
-    mine = [full(exchange.rank, 2, 4), full(1)]
+    local = [full(exchange.rank, 2, 4), full(1)]
     used = out * torch.ones(2, 4, requires_grad=True)  # saved for backward
-    big, _ = exchange.shift(mine, out=[out, torch.zeros(())])
+    big, _ = exchange.shift(local, out=[out, torch.zeros(())])
     assert big.data_ptr() == out.data_ptr()
     assert out.eq(source).all()
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         used.sum().backward()
-    row = torch.empty(3).as_strided((1, 3), (0, 1))  # as numpy makes it
+    row = torch.empty(3).as_strided((1, 3), (0, 1))  # NumPy produces such strides.
     assert exchange.shift(full(exchange.rank, 1, 3), out=row).eq(source).all()
 
 
 def results_are_contiguous_and_new(exchange: Exchange) -> None:
     x = torch.arange(6.0).view(2, 3).t()
-    for arrived in (exchange.shift(x), exchange.start_shift(x).wait(), exchange.shift([x, x])[1]):
-        assert torch.equal(arrived, x)
-        assert arrived.is_contiguous()
-        assert arrived.untyped_storage().data_ptr() != x.untyped_storage().data_ptr()
+    for received in (exchange.shift(x), exchange.start_shift(x).wait(), exchange.shift([x, x])[1]):
+        assert torch.equal(received, x)
+        assert received.is_contiguous()
+        assert received.untyped_storage().data_ptr() != x.untyped_storage().data_ptr()
 
 
 @pytest.mark.parametrize(
     "program",
     [
-        like_says_what_arrives,
-        senders_say_what_arrives,
-        out_is_received_into,
+        like_sets_incoming_shapes,
+        shapes_are_discovered,
+        out_buffers_are_filled,
         results_are_contiguous_and_new,
     ],
 )
@@ -162,7 +162,7 @@ def test_shapes_and_buffers(size: int, program: Callable[[Exchange], None]) -> N
 
 @pytest.mark.ranks(2, 3)
 def test_shapes_and_buffers_on_real_ranks() -> None:
-    for program in (like_says_what_arrives, senders_say_what_arrives, out_is_received_into):
+    for program in (like_sets_incoming_shapes, shapes_are_discovered, out_buffers_are_filled):
         program(Exchange(Ring, RawDDPAdapter()))
 
 
@@ -177,7 +177,7 @@ HOLDERS: dict[str, Callable[[Tensor], Any]] = {
 @pytest.mark.skipif(sys.platform != "linux", reason="torch.empty is used elsewhere")
 @pytest.mark.parametrize("hold", HOLDERS.values(), ids=HOLDERS)
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_a_large_result_gets_memory_that_nobody_uses(
+def test_large_results_reuse_only_unreferenced_memory(
     size: int, hold: Callable[[Tensor], Any]
 ) -> None:
     large = torch.zeros(2**18)
@@ -195,7 +195,7 @@ def test_a_large_result_gets_memory_that_nobody_uses(
     assert len(set.union(*simulate(size, program))) <= size
 
 
-# ---- started exchanges ---------------------------------------------------------------------------
+# ---- asynchronous exchanges ----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [1, 2])
@@ -204,14 +204,14 @@ def test_backward_overlaps_with_computation_as_forward_does(
 ) -> None:
     events: list[str] = []
 
-    def note(owner: type, name: str) -> None:
+    def record_calls(owner: type, name: str) -> None:
         method = getattr(owner, name)
 
-        def noted(*arguments: object) -> object:
+        def wrapper(*arguments: object) -> object:
             events.append(name)
             return method(*arguments)
 
-        monkeypatch.setattr(owner, name, noted)
+        monkeypatch.setattr(owner, name, wrapper)
 
     def program(adapter: Adapter) -> None:
         exchange, x = Exchange(Ring, adapter), torch.ones(2, requires_grad=True)
@@ -221,14 +221,14 @@ def test_backward_overlaps_with_computation_as_forward_does(
         events.append("compute")
         (pending.wait().sum() + between.sum()).backward()
 
-    note(Communicator, "start")
-    note(Request, "wait")
+    record_calls(Communicator, "start")
+    record_calls(Request, "wait")
     simulate(size, program)
-    alone = ["start", "compute", "wait"] * 2
-    assert events == alone if size == 1 else sorted(events) == sorted(alone * 2)
+    per_rank = ["start", "compute", "wait"] * 2
+    assert events == per_rank if size == 1 else sorted(events) == sorted(per_rank * 2)
 
 
-def on_its_way_during_a_backward(exchange: Exchange) -> None:
+def in_flight_during_backward(exchange: Exchange) -> None:
     x = full(1 + exchange.rank).requires_grad_()
     left, right = (exchange.rank - 1) % exchange.size, (exchange.rank + 1) % exchange.size
     now = exchange.shift(x)
@@ -239,19 +239,19 @@ def on_its_way_during_a_backward(exchange: Exchange) -> None:
     exchange.mark_step()
 
 
-def one_buffer_one_exchange(exchange: Exchange) -> None:
-    out, mine = torch.zeros(2), torch.ones(2)
-    pending = exchange.start_shift(mine, out=out)
+def buffer_in_flight_is_rejected(exchange: Exchange) -> None:
+    out, local = torch.zeros(2), torch.ones(2)
+    pending = exchange.start_shift(local, out=out)
     assert repr(pending).endswith("under way>")
     for again in (exchange.start_shift, exchange.shift):
         with pytest.raises(ArgumentError, match="has not been waited for"):
-            again(2 * mine, out=out)
+            again(2 * local, out=out)
     pending.wait()
     assert repr(pending).endswith("waited for>")
-    assert exchange.shift(3 * mine, out=out).sum() == 6
+    assert exchange.shift(3 * local, out=out).sum() == 6
 
 
-def other_memory_for_out(exchange: Exchange) -> None:
+def replaced_buffer_storage_raises(exchange: Exchange) -> None:
     out = torch.zeros(100_000)
     pending = exchange.start_shift(torch.ones(100_000), out=out)
     out.data = torch.zeros(100_000)
@@ -261,8 +261,8 @@ def other_memory_for_out(exchange: Exchange) -> None:
         pending.wait()
 
 
-def thrown_away(exchange: Exchange) -> None:
-    """Its messages arrive all the same: no peer waits for them."""
+def dropped_handle_raises(exchange: Exchange) -> None:
+    """The messages of a dropped handle are still delivered, so no peer hangs."""
     for grad, call in (
         (False, lambda: exchange.shift(torch.ones(1))),
         (True, exchange.mark_step),
@@ -279,10 +279,15 @@ def thrown_away(exchange: Exchange) -> None:
 
 @pytest.mark.parametrize(
     "program",
-    [on_its_way_during_a_backward, one_buffer_one_exchange, other_memory_for_out, thrown_away],
+    [
+        in_flight_during_backward,
+        buffer_in_flight_is_rejected,
+        replaced_buffer_storage_raises,
+        dropped_handle_raises,
+    ],
 )
 @EVERY_SIZE
-def test_a_started_exchange(size: int, program: Callable[[Exchange], None]) -> None:
+def test_asynchronous_exchange(size: int, program: Callable[[Exchange], None]) -> None:
     simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
 
 
@@ -299,10 +304,10 @@ def test_started_exchanges_are_waited_for_in_any_order() -> None:
     assert simulate(3, program) == [[10 * k + (r - k) % 3 for k in range(4)] for r in range(3)]
 
 
-# ---- explain -------------------------------------------------------------------------------------
+# ---- threads and explain -------------------------------------------------------------------------
 
 
-def test_a_group_belongs_to_one_thread_until_that_has_ended() -> None:
+def test_group_is_owned_by_one_thread_until_it_exits() -> None:
     def program(adapter: Adapter) -> list[str]:
         exchange, errors, end = Exchange(Ring, adapter), list[str](), threading.Event()
 
@@ -318,7 +323,7 @@ def test_a_group_belongs_to_one_thread_until_that_has_ended() -> None:
             thread.join()
 
         use_in_thread()
-        threading.Thread(target=end.wait).start()  # it may get the number of the first
+        threading.Thread(target=end.wait).start()  # This may reuse the first thread's identifier.
         use()
         end.set()
         assert not errors
@@ -329,7 +334,7 @@ def test_a_group_belongs_to_one_thread_until_that_has_ended() -> None:
     assert "this group belongs to thread 'simulated rank 0'" in error
 
 
-def test_explain_says_who_sends_what_to_whom() -> None:
+def test_explain_lists_the_sends_of_each_rank() -> None:
     exchange = Exchange(line(3), RawDDPAdapter())
     assert exchange.explain("exchange").splitlines() == [
         "exchange(axis='ring')",
@@ -338,7 +343,9 @@ def test_explain_says_who_sends_what_to_whom() -> None:
         "rank 2: to_left -> rank 1, to_right -> nobody",
     ]
     marked = simulate(2, lambda adapter: explained(Exchange(Ring, adapter)))
-    assert [text.index("<- this rank") > text.index(f"rank {r}:") for r, text in enumerate(marked)]
+    for rank, text in enumerate(marked):
+        (marked_line,) = [row for row in text.splitlines() if row.endswith("<- this rank")]
+        assert marked_line.startswith(f"rank {rank}:")
 
 
 def explained(exchange: Exchange) -> str:
