@@ -25,7 +25,7 @@ class Reader(nn.Module):
         recent = normalize(self.last_eight(character[0].mT), dim=1).mT[None]
         now, before, value = recent[:, :, 1:], recent[:, :, :-1], character[:, :, 8:]
         # Where did the last eight characters stand before, and what followed them there?
-        followed = ring_attention(100 * now, before, value, self.exchange, causal=True)
+        followed = ring_attention(100 * now, before, value, self.exchange, is_causal=True)
         return cross_entropy(self.guess(now + followed)[0, 0], text[9:], reduction="none") / 0.6931
 
 

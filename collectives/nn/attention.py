@@ -1,12 +1,12 @@
-"""Attention over a sequence that lies on several ranks, one block of keys and values at a time.
+"""Ring attention: exact attention over a sequence that is sharded across ranks.
 
-Forward: torch's kernels return the output ``o_b`` of a block and the log-sum-exp ``l_b`` of its
-scores. Those of all blocks are ``l = log(sum(exp(l_b)))`` and ``o = sum(exp(l_b - l) * o_b)``.
+In forward, a kernel returns the output ``o_t`` of one tile of the attention matrix and the
+log-sum-exp ``lse_t`` of its scores. Tiles are merged by ``lse = log(sum(exp(lse_t)))`` and
+``o = sum(exp(lse_t - lse) * o_t)``.
 
-Backward: the gradient of a score is ``p * (do @ v - do @ o)``, where ``p = exp(score - l)`` is the
-weight of the key and ``do`` the gradient of the output. It depends on other blocks only through
-``o`` and ``l``. So autograd keeps this rank's query, key and value, ``o`` and ``l``; and torch's
-kernels, given this ``o`` and ``l``, return the gradients of one block.
+In backward, the gradient of a score is ``exp(score - lse) * (grad @ v - grad @ o)``, which depends
+on other tiles only through ``o`` and ``lse``. Autograd therefore saves just these two and the local
+query, key and value.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from ..autograd.communicate import start_gradient_exchange
 from ..autograd.token import Link, apply_ordered
+from ..engine.messages import Spec
+from ..engine.plan import find_axis
 from ..errors import ArgumentError
-from ..operations.ring import check_periodic, refuse_create_graph
+from ..operations.ring import Route, check_periodic, refuse_create_graph
 from ..utils.compiler import disable_compile
+from .attention_kernels import Kernel, select_kernel
+from .attention_tiles import Tile, plan_tiles
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from ..engine.plan import Axis
     from ..exchange import Exchange
     from ..operations.p2p import Shapes
-
-aten: Any = torch.ops.aten
 
 
 @disable_compile
@@ -39,82 +42,114 @@ def ring_attention(
     value: Tensor,
     exchange: Exchange,
     *,
-    causal: bool = False,
+    is_causal: bool = False,
+    document_ids: Tensor | None = None,
+    window_size: int | None = None,
     zigzag: bool = False,
     scale: float | None = None,
     axis: Axis = None,
     shapes: Shapes = "same",
 ) -> Tensor:
-    """Return ``scaled_dot_product_attention`` of this rank's queries and the keys of all ranks.
+    """Compute ``scaled_dot_product_attention`` of the local queries with the keys of all ranks.
 
-    Each rank holds a part of the sequence. Keys and values travel round the ring; while one block
-    is attended to, the next is on its way. Memory does not grow with the number of ranks: in
-    backward the blocks travel once more, with their gradients.
+    Each rank holds a shard of the sequence. Key and value blocks are passed around the ring while
+    the previous block is being processed, so memory is linear in the shard length. No mask is
+    materialized, and masked regions are skipped. Partial results and gradients are accumulated in
+    at least float32.
 
-    On a CPU, and for half floats on NVIDIA GPUs, torch's flash attention computes each block.
-    Elsewhere the scores of one block are held in memory.
-
-    Every rank must call it. It needs no ``join`` as long as the loss of each rank depends on the
-    result. Gradient: to query, key and value, but once (no ``create_graph=True``, no
-    ``torch.func``).
+    Every rank must call this function with the same options. Gradients flow to query, key and
+    value; ``join`` is needed only if some rank's loss does not depend on the result. Double
+    backward and ``torch.func`` transforms are not supported.
 
     Args:
-        query: (batch, heads, this rank's positions, width).
-        key: Likewise. It may have fewer heads, of which each serves as many heads of the query.
-        value: Like ``key``; its width is that of the result.
-        exchange: Over the ranks on which the sequence lies.
-        causal: Attend to no later position. The positions of rank 0 come first, then those of rank
-            1, and so on; the first ranks have less to compute than the last.
-        zigzag: With ``causal``: each rank holds the positions that :func:`zigzag` returns, and all
-            ranks have equally much to compute.
-        scale: Factor on the scores; None: 1 / sqrt(width).
-        axis: The mesh axis along which the sequence lies; may be left out where there is only one.
-        shapes: "discover", on every rank: ranks may have different numbers of positions (one more
-            small exchange for each block).
+        query: The local queries, of shape ``(batch_size, num_heads, seq_len, head_dim)``.
+        key: The local keys. Their number of heads must divide ``num_heads`` (grouped-query
+            attention). If any mask option is set, they must have the query's ``seq_len``.
+        value: The local values, shaped like ``key`` except possibly for ``head_dim``.
+        exchange: An Exchange over the ranks that hold the sequence.
+        is_causal: Whether to prevent tokens from attending to later tokens.
+        document_ids: Integers of shape ``(batch_size, seq_len)``, sharded like the query. A token
+            attends only to tokens with the same ID. A negative ID marks padding, which is never
+            attended to and whose output is zero. The IDs are read on the host, so pass a CPU
+            tensor to avoid a device synchronization.
+        window_size: If set, token i attends to token j only if ``abs(i - j) < window_size``.
+        zigzag: Whether the sequence was sharded with :func:`zigzag`, which balances the load of
+            causal attention. By default, the shards are consecutive and in rank order.
+        scale: The factor applied to the scores. Defaults to ``1 / sqrt(head_dim)``.
+        axis: The mesh axis along which the sequence is sharded. It may be omitted if the topology
+            has only one axis.
+        shapes: Pass "discover" if ``seq_len`` differs between ranks.
 
     Returns:
-        (batch, heads, this rank's positions, width of the values).
+        A tensor shaped like ``query``, with the ``head_dim`` of ``value``.
 
     Raises:
-        ArgumentError: Shapes or data types that do not fit together, or an axis with open ends.
-        ExchangeError: An exchange failed; the text says why.
+        ArgumentError: Shapes, dtypes or options are invalid, or the axis is not periodic.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     x = torch.full((1, 1, 1, 8), 1.0 + exchange.rank)  # one position on each rank
-        ...     y = ring_attention(0 * x, x, x, exchange, causal=True)
+        ...     x = torch.full((1, 1, 1, 8), 1.0 + exchange.rank)  # one token per rank
+        ...     y = ring_attention(0 * x, x, x, exchange, is_causal=True)
         ...     return round(y.mean().item(), 4)
-        >>> simulate(3, program)  # the mean of 1; of 1 and 2; of 1, 2 and 3
+        >>> simulate(3, program)  # the running mean of 1, 2, 3
         [1.0, 1.5, 2.0]
 
     Source: Liu et al. 2023, "Ring attention with blockwise transformers for near-infinite context".
     """
-    device = query.device.type
-    if torch.is_autocast_enabled(device) and query.dtype != torch.float64:  # as torch's attention
-        dtype = torch.get_autocast_dtype(device)
+    device_type = query.device.type
+    if torch.is_autocast_enabled(device_type) and query.dtype != torch.float64:
+        dtype = torch.get_autocast_dtype(device_type)
         query, key, value = (x.to(dtype) for x in (query, key, value))
-    _check(query, key, value, exchange, causal=causal)
+    masked = is_causal or document_ids is not None or window_size is not None
+    _check_tensors(query, key, value, exchange, masked=masked)
+    _check_mask(query, document_ids, window_size, exchange)
     check_periodic(exchange, axis, "ring_attention")
-    factor = query.size(3) ** -0.5 if scale is None else scale
-    ring = _Ring(exchange, axis, shapes, causal, zigzag, factor)
-    # The kernels of flash attention take it for granted that the last dim has stride 1.
+    mesh, _ = find_axis(exchange.topology, axis, "ring_attention")
+    ranks = mesh.along(axis, exchange.rank)
+    route = Route(ranks, ranks.index(exchange.rank), periodic=True)
+
+    tiles = [[Tile(slice(None), slice(None), slice(None), "full")]] * len(ranks)
+    if masked:
+        lengths = [query.size(2)] * len(ranks)
+        if document_ids is not None or shapes == "discover":
+            # Without documents, an empty tensor still tells the other ranks the shard length.
+            ids = torch.empty(0, query.size(2)) if document_ids is None else document_ids
+            with torch.no_grad():
+                ids_by_rank = dict(exchange.ring_pass(ids.cpu(), axis=axis, shapes=shapes))
+            lengths = [ids_by_rank[rank].size(1) for rank in ranks]
+            if document_ids is not None:
+                document_ids = torch.cat([ids_by_rank[rank] for rank in ranks], 1)
+        tiles = plan_tiles(
+            lengths,
+            route.position,
+            document_ids,
+            is_causal=is_causal,
+            window_size=window_size,
+            zigzag=zigzag,
+        )
+
+    # Fused kernels assume that the last dimension has stride 1.
     qkv = [x if x.stride(3) == 1 else x.contiguous() for x in (query, key, value)]
+    scale = query.size(3) ** -0.5 if scale is None else scale
+    tiles_by_source = dict(zip(ranks, tiles, strict=True))
+    ring = _Ring(exchange, axis, route, shapes, tiles_by_source, select_kernel(*qkv), scale)
     (output,) = apply_ordered(_RingAttention, exchange.communicator, ring, *qkv)
     return cast("Tensor", output)
 
 
 def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
-    """Return the part of a sequence that a rank holds for ``ring_attention(zigzag=True)``.
+    """Return a rank's shard of a sequence for ``ring_attention(zigzag=True)``.
 
-    The sequence is split into 2 * ``size`` chunks; the part is chunk ``rank`` followed by chunk
-    ``2 * size - 1 - rank``. Split tokens, labels and the positions for embeddings alike.
+    The sequence is split into ``2 * size`` chunks, and the shard is chunk ``rank`` followed by
+    chunk ``2 * size - 1 - rank``. Shard tokens, labels, position IDs and document IDs the same way.
 
     Args:
-        sequence: The whole sequence, the same on all ranks.
-        rank: Position of the rank on the axis along which the sequence lies.
-        size: Number of ranks on it.
-        dim: The dim of the sequence.
+        sequence: The full sequence, identical on all ranks.
+        rank: The rank's coordinate on the mesh axis along which the sequence is sharded.
+        size: The number of ranks along that axis.
+        dim: The sequence dimension.
 
     Example:
         >>> [zigzag(torch.arange(8), rank, 2, dim=0).tolist() for rank in range(2)]
@@ -126,158 +161,151 @@ def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
     return torch.cat([chunks[rank], chunks[-1 - rank]], dim)
 
 
-def _check(query: Tensor, key: Tensor, value: Tensor, exchange: Exchange, *, causal: bool) -> None:
-    fits = (
+def _check_tensors(
+    query: Tensor, key: Tensor, value: Tensor, exchange: Exchange, *, masked: bool
+) -> None:
+    valid = (
         query.dim() == key.dim() == value.dim() == 4
+        and query.is_floating_point()
         and query.dtype == key.dtype == value.dtype
+        and query.device == key.device == value.device
         and (len(query), query.size(3)) == (len(key), key.size(3))
         and key.shape[:3] == value.shape[:3]
+        and key.size(1) > 0
         and query.size(1) % key.size(1) == 0
-        and (not causal or query.size(2) == key.size(2))
+        and (not masked or query.size(2) == key.size(2))
     )
-    if not fits:
-        given = ", ".join(f"{tuple(x.shape)} {x.dtype}" for x in (query, key, value))
+    if not valid:
+        given = ", ".join(f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in (query, key, value))
         raise ArgumentError(
-            "ring_attention: expected query, key and value of (batch, heads, positions, width) and"
-            f" one data type, got {given} {exchange.communicator.here}; the heads of key and value"
-            " must divide those of the query, and causal=True needs as many keys as queries"
+            "ring_attention: expected query, key and value of shape (batch_size, num_heads,"
+            f" seq_len, head_dim) with the same floating-point dtype and device, got {given}"
+            f" {exchange.communicator.here}; the number of key heads must divide the number of"
+            " query heads, and masked attention needs as many keys as queries"
         )
 
 
-# ---- all blocks ----------------------------------------------------------------------------------
+def _check_mask(
+    query: Tensor, document_ids: object, window_size: object, exchange: Exchange
+) -> None:
+    if window_size is not None and (type(window_size) is not int or window_size < 1):
+        raise ArgumentError(
+            f"ring_attention: window_size must be a positive int or None, got {window_size!r}"
+            f" {exchange.communicator.here}"
+        )
+    if document_ids is None:
+        return
+    shape, given = (query.size(0), query.size(2)), type(document_ids).__name__
+    if isinstance(document_ids, Tensor):
+        if document_ids.shape == shape and document_ids.dtype in (torch.int32, torch.int64):
+            return
+        given = f"{tuple(document_ids.shape)} {document_ids.dtype}"
+    raise ArgumentError(
+        f"ring_attention: document_ids must be an int32 or int64 tensor of shape {shape}, got"
+        f" {given} {exchange.communicator.here}; shard it like the query, and mark padding with -1"
+    )
 
 
 class _Ring(NamedTuple):
-    """The arguments of ``ring_attention``."""
+    """The non-tensor state of one call. ``tiles`` is keyed by the rank that owns the keys."""
 
     exchange: Exchange
     axis: Axis
+    route: Route
     shapes: Shapes
-    causal: bool
-    zigzag: bool
+    tiles: dict[int, list[Tile]]
+    kernel: Kernel
     scale: float
 
-    def blocks(
-        self, query: Tensor, key: Tensor, value: Tensor
-    ) -> Iterator[tuple[tuple[Tensor, Tensor], slice, slice, bool]]:
-        """Yield each rank's key and value, which queries see which keys, and if causally masked."""
-        rank = self.exchange.rank
-        blocks = self.exchange.ring_pass((key, value), axis=self.axis, shapes=self.shapes)
-        for source, block in blocks:
-            queries = keys = slice(None)
-            if self.causal and source > rank:  # later than all queries or, zigzag, the first half
-                queries = slice((query.size(2) + 1) // 2 if self.zigzag else query.size(2), None)
-            elif self.causal and self.zigzag and source < rank:
-                keys = slice((block[0].size(2) + 1) // 2)  # the second half is later than all here
-            yield block, queries, keys, self.causal and source == rank
+    def forward(self, query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the attention output and the log-sum-exp of the scores."""
+        dtype = torch.promote_types(query.dtype, torch.float32)
+        if query.size(3) == value.size(3):
+            # Keeping the query's memory layout lets the caller merge the heads without a copy.
+            output = torch.zeros_like(query, dtype=dtype)
+        else:
+            output = query.new_zeros((*query.shape[:3], value.size(3)), dtype=dtype)
+        lse = query.new_full(query.shape[:3], -torch.inf, dtype=dtype)
+        for block, tiles in self._blocks(query, key, value):
+            for tile in tiles:
+                rows = (tile.batch, slice(None), tile.queries)
+                inputs = _tile_inputs(tile, query, block)
+                tile_output, tile_lse = self._run(self.kernel.forward, tile, *inputs)
+                weight = (tile_lse - lse[rows]).sigmoid()  # This is exp(tile_lse - merged lse).
+                output[rows].lerp_(tile_output.to(dtype), weight.unsqueeze(3))
+                lse[rows] = lse[rows].logaddexp(tile_lse)
+        return output.to(query.dtype), lse
+
+    def backward(self, grad: Tensor | None, *saved: Tensor) -> list[Tensor | None]:
+        """Return the gradients of query, key and value. Without ``grad``, only relay gradients."""
+        query, key, value, output, lse = saved
+        grad_query = torch.zeros_like(query, dtype=lse.dtype)
+        grad_kv: Tensor | None = None  # Key and value gradients, concatenated along head_dim.
+        head_dims, sent = [key.size(3), value.size(3)], None
+        plan = self.route.plan("ring_attention", 1)
+        blocks = self._blocks(query, key, value)
+        # Each block's gradient follows it around the ring. The local block is processed last, when
+        # its gradient has visited all other ranks.
+        for block, tiles in chain(blocks, [next(blocks)]):
+            spec, wait = Spec((*block[0].shape[:3], sum(head_dims)), lse.dtype), None
+            if sent is not None:
+                wait = start_gradient_exchange(self.exchange, plan, [grad_kv], [sent], [spec])
+            grad_kv, sent = None, spec
+            if grad is not None:
+                grad_kv = lse.new_zeros(spec.shape)
+                for tile in tiles:
+                    rows = (tile.batch, slice(None), tile.queries)
+                    tile_grad, *results = (x[rows].contiguous() for x in (grad, output, lse))
+                    inputs = _tile_inputs(tile, query, block)
+                    grads = self._run(self.kernel.backward, tile, tile_grad, *inputs, *results)
+                    grad_query[rows].add_(grads[0])
+                    totals = grad_kv[tile.batch, :, tile.keys].split(head_dims, 3)
+                    for total, repeated in zip(totals, grads[1:], strict=True):
+                        total.add_(repeated.unflatten(1, (key.size(1), -1)).sum(2, dtype=lse.dtype))
+            if wait is not None and (received := wait()[0]) is not None:
+                grad_kv = received if grad_kv is None else grad_kv.add_(received)
+        if grad_kv is None:
+            return [None, None, None]
+        grad_key, grad_value = grad_kv.to(query.dtype).split(head_dims, 3)
+        return [None if grad is None else grad_query.to(query.dtype), grad_key, grad_value]
+
+    def _blocks(self, query: Tensor, *kv: Tensor) -> Iterator[tuple[Sequence[Tensor], list[Tile]]]:
+        """Yield the key and value of each rank, starting with this one, and their tiles."""
+        for source, block in self.exchange.ring_pass(kv, axis=self.axis, shapes=self.shapes):
+            yield block, self.tiles[source] if query.numel() and block[0].numel() else []
+
+    def _run(
+        self, kernel: Callable[..., Sequence[Tensor]], tile: Tile, *inputs: Tensor
+    ) -> Sequence[Tensor]:
+        """Run a forward or backward kernel under the mask of a tile."""
+        with torch.autocast(inputs[0].device.type, enabled=False):
+            if tile.mask != "upper":
+                return kernel(*inputs, is_causal=tile.mask == "lower", scale=self.scale)
+            # Reversing both queries and keys turns an upper triangle into a causal mask.
+            outputs = kernel(*(x.flip(2) for x in inputs), is_causal=True, scale=self.scale)
+            return [x.flip(2) for x in outputs]
+
+
+def _tile_inputs(tile: Tile, query: Tensor, block: Sequence[Tensor]) -> list[Tensor]:
+    """Return the query, key and value of a tile, all with the query's number of heads."""
+    repeats = query.size(1) // block[0].size(1)
+    kv = [x[tile.batch, :, tile.keys] for x in block]
+    if repeats > 1:
+        kv = [x.repeat_interleave(repeats, 1) for x in kv]
+    return [query[tile.batch, :, tile.queries], *kv]
 
 
 class _RingAttention(torch.autograd.Function):
-    """The blocks travel round the ring in forward, and again in backward, with their gradients.
-
-    The token makes all ranks run backward, in the same order (``engine/order.py``).
-    """
+    """Connects a ``_Ring`` to autograd. The token orders backward identically on all ranks."""
 
     @staticmethod
-    def forward(ctx: Any, link: Link, _: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
-        query = qkv[0]
-        dtype = torch.promote_types(query.dtype, torch.float32)
-        output = query.new_zeros((*query.shape[:3], qkv[2].size(3)), dtype=dtype)
-        total = query.new_full(query.shape[:3], -torch.inf, dtype=dtype)  # the log-sum-exp
-        for block, queries, keys, causal in ring.blocks(*qkv):
-            part = [query[:, :, queries], *[x[:, :, keys] for x in block]]
-            if all(x.numel() for x in part):
-                new, new_total = _attend(*part, causal=causal, scale=ring.scale)
-                old, old_total = output[:, :, queries], total[:, :, queries]  # views
-                weight = (new_total - old_total).sigmoid()  # exp(new_total - that of both)
-                old.lerp_(new.to(dtype), weight.unsqueeze(3))
-                old_total.copy_(old_total.logaddexp(new_total))
-        output = output.to(query.dtype)
+    def forward(ctx: Any, link: Link, _token: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
         ctx.ring = ring
-        return link.finish_forward(ctx, [output], save=[*qkv, output, total])
+        output, lse = ring.forward(*qkv)
+        return link.finish_forward(ctx, [output], save=[*qkv, output, lse])
 
     @staticmethod
     @disable_compile
-    def backward(ctx: Any, _: Tensor, grad: Tensor) -> tuple[Tensor | None, ...]:
-        ring: _Ring = ctx.ring
-        exchange, axis = ring.exchange, ring.axis
-        refuse_create_graph("ring_attention", exchange)
-        query, key, value, output, total = ctx.link.begin_backward(ctx)
-        grad = torch.zeros_like(output) if grad is None else grad
-        grad_query = torch.zeros_like(query)
-        grads: list[Tensor] = []
-        blocks = ring.blocks(query, key, value)
-        # Our own block comes last: by then its gradients have visited all other ranks.
-        for block, queries, keys, causal in chain(blocks, [next(blocks)]):
-            # The gradients of the previous block follow it, and those of this one arrive.
-            arriving = exchange.start_shift(grads, like=list(block), axis=axis) if grads else None
-            new = [torch.zeros_like(x) for x in block]
-            part = [x[:, :, queries].contiguous() for x in (grad, output, total)]
-            part += [query[:, :, queries], *[x[:, :, keys] for x in block]]
-            if all(x.numel() for x in part):
-                of_query, *of_block = _attend_backward(*part, causal=causal, scale=ring.scale)
-                grad_query[:, :, queries] += of_query
-                for x, y in zip(new, of_block, strict=True):
-                    x[:, :, keys] = y.unflatten(1, (x.size(1), -1)).sum(2)  # over repeated heads
-            grads = [x + y for x, y in zip(new, arriving.wait(), strict=True)] if arriving else new
-        return None, None, None, grad_query, *grads
-
-
-# ---- one block -----------------------------------------------------------------------------------
-
-
-def _has_flash(query: Tensor, value: Tensor) -> bool:
-    """Return whether torch's flash attention takes them."""
-    width = query.size(3)
-    if width != value.size(3) or not query.is_cuda:
-        return width == value.size(3) and query.device.type == "cpu"
-    fits = query.dtype in (torch.float16, torch.bfloat16) and width % 8 == 0 and width <= 256
-    return fits and torch.cuda.get_device_capability(query.device) >= (8, 0)
-
-
-def _repeat_heads(query: Tensor, *tensors: Tensor) -> list[Tensor]:
-    """Return keys and values with as many heads as the query."""
-    times = query.size(1) // tensors[0].size(1)
-    return [x if times == 1 else x.repeat_interleave(times, 1) for x in tensors]
-
-
-def _attend(
-    query: Tensor, key: Tensor, value: Tensor, *, causal: bool, scale: float
-) -> tuple[Tensor, Tensor]:
-    """Return the attention to one block, and the log-sum-exp of its scores."""
-    key, value = _repeat_heads(query, key, value)
-    if _has_flash(query, value):
-        name = "_scaled_dot_product_flash_attention" + ("" if query.is_cuda else "_for_cpu")
-        output, total, *_ = getattr(aten, name)(query, key, value, 0.0, causal, scale=scale)
-        return output, total
-    scores = _scores(query, key, causal=causal, scale=scale)
-    total = scores.logsumexp(3)
-    return (scores - total.unsqueeze(3)).exp().to(value.dtype) @ value, total
-
-
-def _attend_backward(
-    grad: Tensor, output: Tensor, total: Tensor, query: Tensor, key: Tensor, value: Tensor,
-    *, causal: bool, scale: float,
-) -> tuple[Tensor, Tensor, Tensor]:  # fmt: skip
-    """Return the gradients of one block, with the query's heads, given the result of all blocks."""
-    key, value = _repeat_heads(query, key, value)
-    if _has_flash(query, value):
-        given: tuple[Any, ...] = (grad, query, key, value, output, total)
-        backward = aten._scaled_dot_product_flash_attention_for_cpu_backward
-        options: tuple[Any, ...] = (0.0, causal)
-        if query.is_cuda:
-            backward = aten._scaled_dot_product_flash_attention_backward
-            seed = torch.zeros((), dtype=torch.int64, device=query.device)  # of dropout: it is off
-            options = (None, None, query.size(2), key.size(2), *options, seed, seed)
-        of_query, of_key, of_value = backward(*given, *options, scale=scale)
-        return of_query, of_key, of_value
-    weights = (_scores(query, key, causal=causal, scale=scale) - total.unsqueeze(3)).exp()
-    change = grad @ value.mT - (grad * output).sum(3, keepdim=True)
-    scores = (weights * change * scale).to(query.dtype)
-    return scores @ key, scores.mT @ query, weights.to(grad.dtype).mT @ grad
-
-
-def _scores(query: Tensor, key: Tensor, *, causal: bool, scale: float) -> Tensor:
-    scores = (query @ key.mT).to(torch.promote_types(query.dtype, torch.float32)) * scale
-    later = torch.ones(scores.shape[2:], dtype=torch.bool, device=scores.device).triu(1)
-    return scores.masked_fill(later, -torch.inf) if causal else scores
+    def backward(ctx: Any, _token: None, grad: Tensor | None) -> tuple[Tensor | None, ...]:
+        refuse_create_graph("ring_attention", ctx.ring.exchange)
+        return None, None, None, *ctx.ring.backward(grad, *ctx.link.begin_backward(ctx))

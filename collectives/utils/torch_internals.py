@@ -84,6 +84,20 @@ pytree = _pytree
 # ---- attention kernels ---------------------------------------------------------------------------
 
 
+def sdpa_operators(backend: str) -> list[Callable[..., tuple[Tensor, ...]]]:
+    """Return the forward and backward operator of the "cpu", "flash" or "efficient" backend.
+
+    Ring attention merges blocks by their log-sum-exp, which ``scaled_dot_product_attention``
+    neither returns nor accepts.
+    """
+    name = {
+        "cpu": "_scaled_dot_product_flash_attention_for_cpu",
+        "flash": "_scaled_dot_product_flash_attention",
+        "efficient": "_scaled_dot_product_efficient_attention",
+    }[backend]
+    return [getattr(torch.ops.aten, name), getattr(torch.ops.aten, f"{name}_backward")]
+
+
 # ---- dispatch modes and profiling ----------------------------------------------------------------
 
 

@@ -111,7 +111,7 @@ def test_ring_attention_by_the_flash_kernels(causal: bool) -> None:
     found, expected = [
         (y.detach(), *torch.autograd.grad(y.float().square().sum(), x))
         for y in (
-            ring_attention(q, k, v, ring, causal=causal),
+            ring_attention(q, k, v, ring, is_causal=causal),
             scaled_dot_product_attention(q, k, v, is_causal=causal),
         )
     ]

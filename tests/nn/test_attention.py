@@ -1,131 +1,262 @@
-"""Attention over a sequence on several ranks is that of one process, values and gradients."""
+"""Tests that compare ring attention with scaled_dot_product_attention in a single process."""
 
 from __future__ import annotations
 
+import random
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
+from torch._subclasses import FakeTensorMode
 from torch.nn.functional import scaled_dot_product_attention
+from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import checkpoint
 
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError
 from collectives.nn import ring_attention, zigzag
+from collectives.nn.attention_kernels import select_kernel
+from collectives.nn.attention_tiles import plan_tiles
 from collectives.testing import simulate
 
 SIZES = [1, 2, 3, 5]
 
 
-def whole(length: int, heads: int = 4, width: int = 3) -> list[Tensor]:
-    """Query, key and value of two sequences, and weights of the loss.
-
-    The query has four heads of width 3; the others may have fewer heads, the value another width.
-    """
-    generator = torch.Generator().manual_seed(length)
+def make_inputs(seq_len: int, kv_heads: int = 4, value_dim: int = 8) -> list[Tensor]:
+    """Return query, key, value and the gradient of the output."""
+    generator = torch.Generator().manual_seed(seq_len)
     return [
-        3 * torch.randn(2, *shape, dtype=torch.float64, generator=generator)
-        for shape in [
-            (4, length, 3), (heads, length, 3), (heads, length, width), (4, length, width)
-        ]
-    ]  # fmt: skip
+        torch.randn(2, heads, seq_len, dim, dtype=torch.float64, generator=generator)
+        for heads, dim in [(4, 8), (kv_heads, 8), (kv_heads, value_dim), (4, value_dim)]
+    ]
 
 
-def results(attend: Any, given: list[Tensor]) -> list[Tensor]:
-    """The attention and its gradients."""
-    *qkv, weights = [x.clone().requires_grad_() for x in given]
-    y = attend(*qkv)
-    (y * weights).sum().backward()
-    return [y.detach(), *[x.grad for x in qkv if x.grad is not None]]
+def output_and_grads(attend: Any, inputs: list[Tensor]) -> list[Tensor]:
+    qkv = [x.clone().requires_grad_() for x in inputs[:3]]
+    output = attend(*qkv)
+    return [output.detach(), *torch.autograd.grad(output, qkv, inputs[3])]
 
 
-def check_equal(size: int, length: int, *, heads: int = 4, width: int = 3, **options: Any) -> None:
-    """Compare with torch; a sequence that does not divide lies unevenly."""
-    given, causal = whole(length, heads, width), options.get("causal", False)
-    options |= {"shapes": "discover"} if length % (2 * size) else {}
-    positions = [torch.arange(length).tensor_split(size)[rank] for rank in range(size)]
+def dense_mask(seq_len: int, document_ids: Tensor | None = None, **options: Any) -> Tensor:
+    distance = torch.arange(seq_len)[:, None] - torch.arange(seq_len)
+    mask = distance.abs() < (options.get("window_size") or seq_len)
+    if options.get("is_causal"):
+        mask &= distance >= 0
+    if document_ids is not None:
+        same = document_ids[:, :, None] == document_ids[:, None]
+        mask = mask & same & (document_ids[:, None] >= 0)
+    return mask.expand(2, seq_len, seq_len)
+
+
+def shard_positions(seq_len: int, size: int, **options: Any) -> list[Tensor]:
     if options.get("zigzag"):
-        positions = [zigzag(torch.arange(length), rank, size, dim=0) for rank in range(size)]
+        return [zigzag(torch.arange(seq_len), rank, size, dim=0) for rank in range(size)]
+    return list(torch.arange(seq_len).tensor_split(size))
+
+
+def run_reference(inputs: list[Tensor], scale: float | None = None, **options: Any) -> list[Tensor]:
+    mask = dense_mask(inputs[0].size(2), **options)[:, None]
+    attend = partial(scaled_dot_product_attention, attn_mask=mask, scale=scale, enable_gqa=True)
+    return output_and_grads(attend, inputs)
+
+
+def run_sharded(
+    size: int, inputs: list[Tensor], document_ids: Tensor | None = None, **options: Any
+) -> list[Tensor]:
+    seq_len = inputs[0].size(2)
+    positions = shard_positions(seq_len, size, **options)
+    options["shapes"] = "discover" if seq_len % (2 * size) else "same"
 
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
-        mine = [x[:, :, positions[exchange.rank]] for x in given]
-        return results(lambda q, k, v: ring_attention(q, k, v, exchange, **options), mine)
+        local = positions[exchange.rank]
+        ids = None if document_ids is None else document_ids[:, local]
+        attend = partial(ring_attention, exchange=exchange, document_ids=ids, **options)
+        return output_and_grads(attend, [x[:, :, local] for x in inputs])
 
-    parts = zip(*simulate(size, program), strict=True)
-    found = [torch.cat(x, 2)[:, :, torch.cat(positions).argsort()] for x in parts]
-
-    def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        k, v = [x.repeat_interleave(4 // heads, 1) for x in (k, v)]
-        return scaled_dot_product_attention(q, k, v, is_causal=causal, scale=options.get("scale"))
-
-    torch.testing.assert_close(found, results(attend, given), rtol=1e-12, atol=1e-12)
+    shards = zip(*simulate(size, program), strict=True)
+    return [torch.cat(x, 2)[:, :, torch.cat(positions).argsort()] for x in shards]
 
 
-@pytest.mark.parametrize("size", SIZES)
-@pytest.mark.parametrize("length", [30, 60])  # uneven, and even
-@pytest.mark.parametrize("options", [{}, {"causal": True}, {"causal": True, "zigzag": True}])
-def test_it_is_the_attention_of_one_process(size: int, length: int, options: Any) -> None:
-    check_equal(size, length, **options)
-
-
-@pytest.mark.parametrize("length", [1, 3, 12])  # ranks without any position, too
-@pytest.mark.parametrize("options", [{}, {"causal": True}, {"causal": True, "zigzag": True}])
-def test_fewer_heads_of_keys_other_widths_and_scales(length: int, options: Any) -> None:
-    check_equal(3, length, heads=2, scale=0.2, **options)
-    check_equal(3, length, heads=1, width=5, **options)  # which flash attention does not take
-
-
-def test_tensors_of_any_strides() -> None:
-    def program(adapter: Adapter) -> None:
-        def attend(*qkv: Tensor) -> Tensor:
-            return ring_attention(*qkv, exchange=exchange)  # type: ignore[arg-type, misc]
-
-        exchange, given = Exchange(Ring, adapter), whole(4)
-        found = results(lambda *qkv: attend(*[x.mT.contiguous().mT for x in qkv]), given)
-        torch.testing.assert_close(found, results(attend, given))
-
-    simulate(2, program)
+def check_exact(size: int, inputs: list[Tensor], **options: Any) -> None:
+    actual, expected = run_sharded(size, inputs, **options), run_reference(inputs, **options)
+    torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_inside_a_checkpoint(size: int) -> None:
+@pytest.mark.parametrize("is_causal", [False, True])
+@pytest.mark.parametrize("zigzag", [False, True])
+def test_matches_a_single_process(size: int, is_causal: bool, zigzag: bool) -> None:
+    check = partial(check_exact, size, is_causal=is_causal, zigzag=zigzag)
+    ids = torch.tensor([[-1] * 9 + [4] * 17 + [2] * 5, [0] * 3 + [1] + [0] * 23 + [-1] * 4])
+    check(make_inputs(60))
+    check(make_inputs(60), window_size=14)
+    check(make_inputs(31), document_ids=ids)
+    check(make_inputs(31, kv_heads=2, value_dim=5), document_ids=ids, window_size=6)
+
+
+@pytest.mark.parametrize("seq_len", [1, 3, 300])
+@pytest.mark.parametrize("options", [{}, {"is_causal": True}, {"is_causal": True, "zigzag": True}])
+def test_grouped_queries_scale_and_empty_shards(seq_len: int, options: Any) -> None:
+    check_exact(3, make_inputs(seq_len, kv_heads=2), scale=0.2, **options)
+    # A different value dimension selects the unfused kernel.
+    check_exact(2, make_inputs(seq_len, kv_heads=1, value_dim=5), **options)
+
+
+def test_tiles_cover_each_unmasked_pair_once_and_nothing_else() -> None:
+    rng = random.Random(0)
+    for _ in range(300):
+        size, seq_len = rng.choice(SIZES), rng.randint(1, 40)
+        options: dict[str, Any] = {
+            "is_causal": rng.random() < 0.5,
+            "zigzag": rng.random() < 0.5,
+            "window_size": rng.choice([None, 1, 2, rng.randint(1, 9), rng.randint(1, 45)]),
+        }
+        starts = torch.tensor(rng.choices([0, 1], [9, 1], k=2 * seq_len)).view(2, seq_len)
+        ids = starts.cumsum(1) % 3 - 1
+        document_ids = rng.choice([None, ids, ids[[0, 0]]])
+        positions, rank = shard_positions(seq_len, size, **options), rng.randrange(size)
+        gathered = None if document_ids is None else document_ids[:, torch.cat(positions)]
+        plan = plan_tiles([len(x) for x in positions], rank, gathered, **options)
+        mask = dense_mask(seq_len, document_ids, **options)[:, positions[rank]].float()
+        for keys, tiles in zip(positions, plan, strict=True):
+            remaining = mask[:, :, keys]
+            for tile in tiles:
+                region = remaining[tile.batch, tile.queries, tile.keys]
+                assert region.numel()
+                assert tile.mask == "full" or region.size(1) == region.size(2)
+                ones = torch.ones_like(region)
+                region -= {"full": ones, "lower": ones.tril(), "upper": ones.triu()}[tile.mask]
+            assert not remaining.any()
+
+
+@pytest.mark.parametrize("size", [2, 3, 8, pytest.param(32, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_half_precision_is_unbiased_and_close_to_torch(size: int, dtype: torch.dtype) -> None:
+    inputs = [x.to(dtype) for x in make_inputs(192)]
+    exact = run_reference([x.double() for x in inputs], is_causal=True)
+    single = run_reference(inputs, is_causal=True)
+    sharded = run_sharded(size, inputs, is_causal=True, zigzag=True)
+    for actual, baseline, expected in zip(sharded, single, exact, strict=True):
+        error = actual - expected
+        assert actual.dtype == dtype
+        assert error.norm() <= 1.5 * (baseline - expected).norm()
+        assert (error * expected.sign()).mean().abs() < 0.1 * error.abs().mean()
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("value_dim", [1, 64])
+def test_fp16_scores_do_not_overflow(size: int, value_dim: int) -> None:
+    large = torch.full((1, 1, 12, 64), 32, dtype=torch.float16)
+    ones = large.new_ones(1, 1, 12, value_dim)
+    actual = run_sharded(size, [large, large, ones, ones])
+    torch.testing.assert_close(actual, [ones, 0 * large, 0 * large, ones])
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_unused_output_leaves_gradients_none(size: int) -> None:
+    inputs = make_inputs(2 * size)
+    inputs[3][:, :, 2:] = 0
+    expected = run_reference(inputs)[1:]
+
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
+        q, k, v, grad = (x.chunk(size, 2)[exchange.rank].clone().requires_grad_() for x in inputs)
+        ring_attention(q, k, v, exchange)
+        exchange.join(grad.sum()).backward()
+        assert [q.grad, k.grad, v.grad] == [None, None, None]
 
-        def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-            return ring_attention(q, k, v, exchange, causal=True).sin()
-
-        def recomputed(*qkv: Tensor) -> Tensor:
-            y: Tensor = checkpoint(attend, *qkv, use_reentrant=False)
-            return y
-
-        given = whole(4)
-        torch.testing.assert_close(results(recomputed, given), results(attend, given))
+        # If only rank 0 uses its output, the other ranks still get key and value gradients.
+        output = ring_attention(q, k, v, exchange)
+        exchange.join(grad.sum() if exchange.rank else (output * grad).sum()).backward()
+        grad_q, *grad_kv = (x.chunk(size, 2)[exchange.rank] for x in expected)
+        torch.testing.assert_close(q.grad, None if exchange.rank else grad_q)
+        torch.testing.assert_close([k.grad, v.grad], grad_kv)
 
     simulate(size, program)
 
 
-def test_what_autograd_keeps_does_not_grow_with_the_number_of_ranks() -> None:
-    def program(adapter: Adapter) -> int:
-        exchange, kept = Exchange(Ring, adapter), dict[int, int]()
+class CallRecorder(TorchFunctionMode):
+    """Records the names of the torch functions called and the size of the largest result."""
 
-        def note(x: Tensor) -> Tensor:
-            kept[x.untyped_storage().data_ptr()] = x.untyped_storage().nbytes()
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+        self.max_numel = 0
+
+    def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **kwargs or {})
+        self.names.add(func.__name__)
+        if isinstance(result, Tensor):
+            self.max_numel = max(self.max_numel, result.numel())
+        return result
+
+
+@pytest.mark.parametrize("backend", ["flash", "efficient"])
+def test_cuda_operators_accept_our_arguments(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fake tensors check the signatures and shapes; no CUDA kernel runs."""
+    cuda = torch.backends.cuda
+    monkeypatch.setattr(cuda, "can_use_flash_attention", lambda _: backend == "flash")
+    monkeypatch.setattr(cuda, "can_use_efficient_attention", lambda _: True)
+    with FakeTensorMode(), CallRecorder() as calls:
+        qkv = [torch.empty(2, 4, n, 64, dtype=torch.float16, device="cuda") for n in (50, 70, 70)]
+        kernel = select_kernel(*qkv)
+        output, lse = kernel.forward(*qkv, is_causal=False, scale=0.1)
+        grads = kernel.backward(output, *qkv, output, lse, is_causal=False, scale=0.1)
+    assert f"_scaled_dot_product_{backend}_attention_backward" in calls.names
+    assert (output.shape, lse.shape, lse.dtype) == (qkv[0].shape, (2, 4, 50), torch.float32)
+    assert [x.shape for x in grads] == [x.shape for x in qkv]
+
+
+def test_unfused_kernel_uses_memory_linear_in_the_sequence_length() -> None:
+    def largest_tensor(seq_len: int) -> int:
+        *qkv, grad = make_inputs(seq_len, value_dim=5)
+        kernel = select_kernel(*qkv)
+        with CallRecorder() as calls:
+            results = kernel.forward(*qkv, is_causal=True, scale=1.0)
+            kernel.backward(grad, *qkv, *results, is_causal=True, scale=1.0)
+        return calls.max_numel
+
+    assert largest_tensor(512) == 2 * largest_tensor(256)
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_checkpointing_and_non_contiguous_inputs(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange, inputs = Exchange(Ring, adapter), make_inputs(4)
+
+        def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+            return ring_attention(q, k, v, exchange, is_causal=True).sin()
+
+        expected = output_and_grads(attend, inputs)
+        checkpointed = partial(checkpoint, attend, use_reentrant=False)
+        torch.testing.assert_close(output_and_grads(checkpointed, inputs), expected)
+        transposed = [x.mT.contiguous().mT for x in inputs]
+        torch.testing.assert_close(output_and_grads(attend, transposed), expected)
+
+    simulate(size, program)
+
+
+def test_saved_tensors_do_not_grow_with_the_number_of_ranks() -> None:
+    def program(adapter: Adapter) -> int:
+        exchange, saved = Exchange(Ring, adapter), dict[int, int]()
+
+        def pack(x: Tensor) -> Tensor:
+            saved[x.untyped_storage().data_ptr()] = x.untyped_storage().nbytes()
             return x
 
-        query, key, value = [x.requires_grad_() for x in whole(64)[:3]]
-        with torch.autograd.graph.saved_tensors_hooks(note, lambda x: x):
-            y = ring_attention(query, key, value, exchange)
-        assert y.requires_grad
-        return sum(kept.values())
+        query, key, value = [x.requires_grad_() for x in make_inputs(64)[:3]]
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda x: x):
+            output = ring_attention(query, key, value, exchange)
+        assert output.requires_grad
+        return sum(saved.values())
 
     assert simulate(5, program) == simulate(1, program) * 5
 
 
-def test_autocast_does_what_it_does_to_the_attention_of_torch() -> None:
-    x = torch.randn(1, 2, 3, 8)
+def test_autocast_matches_torch() -> None:
+    x = make_inputs(3)[0].float()
 
     def program(adapter: Adapter) -> Tensor:
         with torch.autocast("cpu", torch.bfloat16):
@@ -136,23 +267,24 @@ def test_autocast_does_what_it_does_to_the_attention_of_torch() -> None:
     torch.testing.assert_close(simulate(1, program), [expected])
 
 
-def test_refusals() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     def program(adapter: Adapter) -> None:
-        exchange, (q, k, v, _) = Exchange(Ring, adapter), whole(4)
-        for wrong in (
-            (q, k[0], v),
-            (q, k[:, :3], v[:, :3]),
-            (q, k.float(), v),
-            (q, k, v[:, :, 1:]),
-        ):
+        exchange, (q, k, v, _) = Exchange(Ring, adapter), make_inputs(4)
+        for key, value in [(k[0], v), (k[:, :3], v[:, :3]), (k.float(), v), (k, v[:, :, 1:])]:
             with pytest.raises(ArgumentError, match="expected query, key and value of"):
-                ring_attention(*wrong, exchange)
+                ring_attention(q, key, value, exchange)
         with pytest.raises(ArgumentError, match="as many keys as queries"):
-            ring_attention(q[:, :, 1:], k, v, exchange, causal=True)
-        with pytest.raises(ArgumentError, match="ring_attention: needs a periodic axis"):
+            ring_attention(q[:, :, 1:], k, v, exchange, is_causal=True)
+        with pytest.raises(ArgumentError, match="window_size must be"):
+            ring_attention(q, k, v, exchange, window_size=0)
+        for ids in (torch.zeros(2, 8).long(), torch.zeros(2, 4).bool()):
+            with pytest.raises(ArgumentError, match="document_ids must be"):
+                ring_attention(q, k, v, exchange, document_ids=ids)
+        with pytest.raises(ArgumentError, match=r"ring_attention: .* periodic axis"):
             ring_attention(q, k, v, Exchange(Ring(2, periodic=False), adapter))
-        y = ring_attention(q.requires_grad_(), k, v, exchange)
-        with pytest.raises(ArgumentError, match="cannot be differentiated twice"):
-            torch.autograd.grad(y.sum(), q, create_graph=True)
+        assert exchange.stats()["exchanges"] == 0
+        output = ring_attention(q.requires_grad_(), k, v, exchange)
+        with pytest.raises(ArgumentError, match="create_graph=True"):
+            torch.autograd.grad(output.sum(), q, create_graph=True)
 
     simulate(2, program)
