@@ -1,1 +1,1 @@
-"""Examples: `make examples`, `make demo`, and a notebook."""
+"""Runnable examples. See `make demo` and `make examples`."""

@@ -1,9 +1,9 @@
-"""Train one model in Lightning, Fabric and torchrun, and compare each step with one process.
+"""Train one model in Lightning, Fabric and torchrun, and compare each run with a single process.
 
-``make demo``; RANKS=3 and PRECISION=32 in the environment.
+The model learns to match the upper half of a handwritten digit to its lower half, with a SigLIP
+loss over the global batch. Run ``make demo``, or for example ``make demo RANKS=3 PRECISION=32``.
 """
 
-import logging
 import os
 import subprocess
 import sys
@@ -11,11 +11,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-import lightning as L  # noqa: N812 - as Lightning's own documents spell it
+import lightning as L
 import torch
 from matplotlib import pyplot
+from sklearn.datasets import load_digits
 from torch import Tensor, nn
-from torch.nn.functional import logsigmoid
+from torch.nn.functional import gelu, logsigmoid, normalize
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -25,33 +26,52 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import SigLipLoss
 
-from .siglip import DIGITS, Halves
-
-RANKS, PRECISION = int(os.environ.get("RANKS") or 2), os.environ.get("PRECISION") or "64"
+RANKS = int(os.environ.get("RANKS") or 2)
+PRECISION = os.environ.get("PRECISION") or "64"
 DTYPE, TOLERANCE = {"64": (torch.float64, 1e-9), "32": (torch.float32, 1e-3)}[PRECISION]
-STEPS, BATCH = 100, 120
+STEPS = 100
+BATCH_SIZE = 120
+DIGITS = torch.from_numpy(load_digits().images) / 16  # The shape is (1797, 8, 8).
 
 
-def new_model() -> tuple[Halves, torch.optim.Optimizer]:
-    torch.manual_seed(0)  # the same on every rank
-    model = Halves().to(DTYPE)
+class TwoTowers(nn.Module):
+    """Embeds both halves of each digit, and returns the arguments of ``SigLipLoss``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.upper = nn.Linear(32, 256)
+        self.lower = nn.Linear(32, 256)
+        self.project = nn.Linear(256, 64)
+        self.log_scale = nn.Parameter(torch.tensor(2.0))
+        self.bias = nn.Parameter(torch.tensor(-5.0))
+
+    def forward(self, digits: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+        upper = self.project(gelu(self.upper(digits[:, :4].flatten(1))))
+        lower = self.project(gelu(self.lower(digits[:, 4:].flatten(1))))
+        return normalize(upper), normalize(lower), self.log_scale.exp(), self.bias
+
+
+def new_model() -> tuple[TwoTowers, torch.optim.Optimizer]:
+    torch.manual_seed(0)  # Every run starts from the same weights.
+    model = TwoTowers().to(DTYPE)
     return model, torch.optim.AdamW(model.parameters())
 
 
 def batches(rank: int = 0, size: int = 1) -> DataLoader[Tensor]:
-    """Return this rank's part of every batch."""
-    rows = torch.randint(1500, (STEPS, BATCH), generator=torch.Generator().manual_seed(0))
-    batches = DIGITS[rows.chunk(size, 1)[rank]].to(DTYPE)
+    """Return this rank's shard of every global batch."""
+    rows = torch.randint(1500, (STEPS, BATCH_SIZE), generator=torch.Generator().manual_seed(0))
+    batches = DIGITS[rows.tensor_split(size, 1)[rank]].to(DTYPE)
     return DataLoader(batches, batch_size=None)  # type: ignore[arg-type]
 
 
-def in_one_process() -> tuple[Halves, list[Tensor]]:
-    """Train with the whole batch, by plain torch."""
-    (model, optimizer), losses = new_model(), []
+def train_single_process() -> tuple[TwoTowers, list[Tensor]]:
+    """Train on the global batch with plain PyTorch. This run is the reference."""
+    model, optimizer = new_model()
+    losses = []
     for batch in batches():
         upper, lower, scale, bias = model(batch)
         logits = scale * upper @ lower.T + bias
-        loss = -logsigmoid((2 * torch.eye(BATCH, dtype=DTYPE) - 1) * logits).sum() / BATCH
+        loss = -logsigmoid((2 * torch.eye(BATCH_SIZE, dtype=DTYPE) - 1) * logits).sum() / BATCH_SIZE
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -64,7 +84,8 @@ class Module(L.LightningModule):
         super().__init__()
         self.model, self.optimizer = new_model()
         self.exchange = Exchange(Ring, LightningAdapter(self))
-        self.loss_of, self.losses = SigLipLoss(self.exchange), list[Tensor]()
+        self.criterion = SigLipLoss(self.exchange)
+        self.losses: list[Tensor] = []
 
     def train_dataloader(self) -> DataLoader[Tensor]:
         return batches(self.exchange.rank, self.exchange.size)
@@ -73,91 +94,118 @@ class Module(L.LightningModule):
         return self.optimizer
 
     def training_step(self, batch: Tensor) -> Tensor:
-        loss: Tensor = self.loss_of(*self.model(batch))
+        loss: Tensor = self.criterion(*self.model(batch))
         self.losses.append(loss.detach())
         return loss
 
 
-def in_lightning() -> tuple[Halves, list[Tensor]]:
+def train_lightning() -> tuple[TwoTowers, list[Tensor]]:
     module = Module()
     L.Trainer(
-        accelerator="cpu", devices=RANKS, strategy="ddp", max_epochs=1, logger=False,
-        use_distributed_sampler=False,  # each rank has its part already
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
-    ).fit(module)  # fmt: skip
+        accelerator="cpu",
+        devices=RANKS,
+        strategy="ddp",
+        max_epochs=1,
+        logger=False,
+        use_distributed_sampler=False,  # The batches are already sharded.
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    ).fit(module)
     return module.model, module.losses
 
 
-def in_fabric() -> tuple[Halves, list[Tensor]]:
+def train_fabric() -> tuple[TwoTowers, list[Tensor]]:
     fabric = L.Fabric(accelerator="cpu", devices=RANKS, strategy="ddp")
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric))
     model, optimizer = new_model()
     ddp, optimizer = fabric.setup(model, optimizer)
-    return model, loop(exchange, ddp, optimizer, fabric.backward)
+    return model, train_loop(exchange, ddp, optimizer, fabric.backward)
 
 
-def in_torchrun() -> tuple[Halves, list[Tensor]]:
+def train_torchrun() -> tuple[TwoTowers, list[Tensor]]:
     with RawDDPAdapter(device="cpu") as adapter:
         model, optimizer = new_model()
         ddp = DistributedDataParallel(model)
-        return model, loop(Exchange(Ring, adapter), ddp, optimizer, Tensor.backward)
+        return model, train_loop(Exchange(Ring, adapter), ddp, optimizer, Tensor.backward)
 
 
-def loop(
+def train_loop(
     exchange: Exchange,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     backward: Callable[[Tensor], None],
 ) -> list[Tensor]:
-    losses, loss_of = [], SigLipLoss(exchange)
+    criterion = SigLipLoss(exchange)
+    losses = []
     for batch in batches(exchange.rank, exchange.size):
-        loss = loss_of(*model(batch))
+        loss = criterion(*model(batch))
         optimizer.zero_grad()
-        backward(loss)
+        backward(exchange.join(loss))
         optimizer.step()
         losses.append(loss.detach())
     return losses
 
 
 RUNS = {
-    "one process": in_one_process,
-    "Lightning": in_lightning,
-    "Fabric": in_fabric,
-    "torchrun": in_torchrun,
+    "Lightning": train_lightning,
+    "Fabric": train_fabric,
+    "torchrun": train_torchrun,
 }
 
 
+def launch(run: str) -> tuple[Tensor, Tensor]:
+    """Start a run in new processes, and return the losses and final weights of each rank."""
+    command = [sys.executable]
+    if run == "torchrun":
+        command += ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"]
+    with tempfile.TemporaryDirectory() as directory:
+        command += ["-m", "examples.demo", run, directory]
+        environment = {"OMP_NUM_THREADS": "1", **os.environ}
+        # The frameworks' output is shown only if the run fails.
+        result = subprocess.run(
+            command, env=environment, capture_output=True, text=True, check=False
+        )
+        if result.returncode != 0:
+            sys.exit(f"The {run} run failed:\n{result.stdout}{result.stderr}")
+        losses, weights = zip(*map(torch.load, Path(directory).iterdir()), strict=True)
+    return torch.stack(losses), torch.stack(weights)
+
+
+def print_row(run: str, ranks: int, losses: Tensor, difference: str) -> None:
+    print(f"{run:<12}{ranks:>6}{losses[0]:>12.4f}{losses[-1]:>12.4f}{difference:>16}", flush=True)
+
+
 def compare() -> None:
-    """Start all runs as a user would, and compare what their ranks have saved."""
-    expected: list[Tensor] = []
-    for number, run in enumerate(RUNS):
-        torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"]
-        with tempfile.TemporaryDirectory() as folder:
-            launcher = torchrun if run == "torchrun" else []
-            command = [sys.executable, *launcher, "-m", "examples.demo", run, folder]
-            subprocess.run(command, check=True, env={"OMP_NUM_THREADS": "1", **os.environ})
-            saved = [torch.load(path) for path in Path(folder).iterdir()]
-        losses, weights = (torch.stack(x) for x in zip(*saved, strict=True))
-        expected = expected or [losses[0], weights[0]]
-        differences = losses.mean(0) - expected[0], weights - expected[1]
-        apart = max(x.abs().max().item() for x in differences)
-        start, end = losses.mean(0)[[0, -1]]
-        print(f"{run}, {len(saved)} rank(s): loss {start:.2f} -> {end:.2f}, {apart:.0e} apart")
-        if len(saved) != (RANKS if number else 1) or not apart <= TOLERANCE:
-            sys.exit(f"{run} disagrees with one process: expected at most {TOLERANCE:.0e}")
-        pyplot.plot(losses.mean(0), label=run, linewidth=8 - 2 * number)
-    pyplot.gca().set(xlabel="step", ylabel="SigLIP loss of the whole batch", ylim=(0, None))
-    pyplot.legend(title=f"{RANKS} ranks in each runtime")
+    """Compare every runtime with the reference, print a table and plot the loss curves."""
+    print(f"SigLIP on handwritten digits: {STEPS} steps, batch {BATCH_SIZE}, float{PRECISION}\n")
+    print("runtime      ranks  first loss   last loss  max difference")
+    expected_losses, expected_weights = to_tensors(*train_single_process())
+    print_row("one process", 1, expected_losses, "reference")
+    pyplot.plot(expected_losses, label="one process", linewidth=8)
+    for index, run in enumerate(RUNS):
+        rank_losses, weights = launch(run)
+        losses = rank_losses.mean(0)
+        errors = torch.cat([losses - expected_losses, (weights - expected_weights).flatten()])
+        difference = errors.abs().max().item()
+        print_row(run, len(weights), losses, f"{difference:.0e}")
+        if len(weights) != RANKS or not difference <= TOLERANCE:
+            sys.exit(f"{run}: expected {RANKS} ranks and a difference of at most {TOLERANCE:.0e}")
+        pyplot.plot(losses, label=f"{run}, {RANKS} ranks", linewidth=5 - 2 * index)
+    pyplot.gca().set(xlabel="step", ylabel="SigLIP loss of the global batch", ylim=(0, None))
+    pyplot.legend()
     pyplot.savefig("demo.png", dpi=120)
-    print(f"Losses and weights agree at each of {STEPS} steps, to {TOLERANCE:.0e}: demo.png")
+    print(f"\nAll losses and the final weights agree within {TOLERANCE:.0e}. Plot: demo.png")
+
+
+def to_tensors(model: TwoTowers, losses: list[Tensor]) -> tuple[Tensor, Tensor]:
+    return torch.stack(losses), nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
 if __name__ == "__main__":
     if len(sys.argv) == 1:
         compare()
     else:
-        logging.getLogger("lightning").setLevel(logging.ERROR)
-        model, losses = RUNS[sys.argv[1]]()
-        weights = nn.utils.parameters_to_vector(model.parameters()).detach()
-        torch.save((torch.stack(losses), weights), f"{sys.argv[2]}/{os.getpid()}.pt")
+        run, directory = sys.argv[1:]
+        torch.save(to_tensors(*RUNS[run]()), Path(directory, f"{os.getpid()}.pt"))

@@ -1,4 +1,4 @@
-"""Names of open_clip and of ring-attention code: right at every size."""
+"""Tests for the drop-in replacements of open_clip's functions and RingComm."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collectives.errors import ArgumentError, ContextError, ExchangeError
 
 
 @pytest.mark.ranks(1, 2, 3, 5)
-def test_open_clips_functions_keep_the_sides_apart(rank: int, world_size: int) -> None:
+def test_bidir_exchange_does_not_swap_sides(rank: int, world_size: int) -> None:
     left, right = (rank - 1) % world_size, (rank + 1) % world_size
     sides = torch.tensor([10.0 * rank]), torch.tensor([10.0 * rank + 1])
     from_right, from_left = compat.neighbour_exchange_bidir(left, right, *sides)
@@ -23,7 +23,7 @@ def test_open_clips_functions_keep_the_sides_apart(rank: int, world_size: int) -
 
 
 @pytest.mark.ranks(1, 2, 3)
-def test_gradients_come_back_from_the_right_sides(rank: int, world_size: int) -> None:
+def test_gradients_return_to_the_sender(rank: int, world_size: int) -> None:
     left, right = (rank - 1) % world_size, (rank + 1) % world_size
     to_left, to_right, onward = (torch.ones(2, requires_grad=True) for _ in range(3))
     from_right, from_left = compat.neighbour_exchange_bidir_with_grad(
@@ -31,7 +31,7 @@ def test_gradients_come_back_from_the_right_sides(rank: int, world_size: int) ->
     )
     passed = compat.neighbour_exchange_with_grad(left, right, onward)
     loss = (rank + 1) * from_right.sum() + 100 * (rank + 1) * from_left.sum() + passed.sum()
-    # Rank 0 drops everything: join makes it take part all the same.
+    # Rank 0 detaches its loss, so only join makes it run backward.
     compat.join(loss.detach() if rank == 0 else loss).backward()
     weights = [0.0, *(float(r + 1) for r in range(1, world_size))]
     expected = [weights[left], 100 * weights[right], float(right != 0)]
@@ -40,9 +40,9 @@ def test_gradients_come_back_from_the_right_sides(rank: int, world_size: int) ->
         assert x.grad.tolist() == [weight] * 2
 
 
-def test_a_loss_of_what_has_no_gradient_says_which_function_has() -> None:
+def test_non_differentiable_loss_error_names_the_with_grad_variant() -> None:
     mine = torch.ones(2, requires_grad=True)
-    compat.join(torch.zeros((), requires_grad=True))  # what other tests have left in this process
+    compat.join(torch.zeros((), requires_grad=True))  # Clear exchanges left by other tests.
     loss = compat.join(compat.neighbour_exchange(0, 0, mine).sum())
     assert loss.item() == 2
     with pytest.raises(ArgumentError, match="use neighbour_exchange_with_grad"):
@@ -50,7 +50,7 @@ def test_a_loss_of_what_has_no_gradient_says_which_function_has() -> None:
 
 
 @pytest.mark.ranks(4)
-def test_ranks_are_global_in_a_subgroup_too(rank: int) -> None:
+def test_subgroups_use_global_ranks(rank: int) -> None:
     groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     group, peer = groups[rank % 2], (rank + 2) % 4
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
@@ -68,8 +68,8 @@ def test_ranks_are_global_in_a_subgroup_too(rank: int) -> None:
 
 
 @pytest.mark.ranks(1, 2, 3)
-def test_a_loop_of_key_and_value_sees_every_block(rank: int, world_size: int) -> None:
-    """The loop of ring_flash_attn, with the two buffers that it swaps."""
+def test_ring_comm_visits_every_block(rank: int, world_size: int) -> None:
+    """This is ring_flash_attn's double-buffered loop."""
     comm = compat.RingComm()
     k, v = torch.full((2,), float(rank), requires_grad=True), torch.full((2,), -float(rank))
     seen = []
@@ -85,15 +85,15 @@ def test_a_loop_of_key_and_value_sees_every_block(rank: int, world_size: int) ->
 
 
 @pytest.mark.ranks(1, 2)
-def test_calls_in_the_wrong_order_are_named() -> None:
+def test_ring_comm_rejects_out_of_order_calls() -> None:
     comm, x = compat.RingComm(), torch.ones(2)
     with pytest.raises(ExchangeError, match="commit: there is nothing to send"):
         comm.commit()
-    with pytest.raises(ExchangeError, match="wait: nothing is on its way"):
+    with pytest.raises(ExchangeError, match="wait: nothing is in flight"):
         comm.wait()
     comm.send_recv(x)
     comm.commit()
-    with pytest.raises(ExchangeError, match=r"send_recv: .* still on its way"):
+    with pytest.raises(ExchangeError, match=r"send_recv: .* is in flight"):
         comm.send_recv(x)
     x.add_(1)
     with pytest.raises(ExchangeError, match=r"RingComm.*modified in place between"):
