@@ -206,7 +206,7 @@ class RingComm:
         self._check_not_in_flight("commit")
         if not self._sends:
             raise ExchangeError(
-                f"RingComm.commit: there is nothing to send {self._rank_label}; call send_recv first"
+                f"RingComm.commit: nothing is queued {self._rank_label}; call send_recv first"
             )
         sends, buffers, self._sends, self._buffers = self._sends, self._buffers, [], []
         exchange = _exchange_for(self._group, sends[0].device)

@@ -87,7 +87,7 @@ def test_ring_comm_visits_every_block(rank: int, world_size: int) -> None:
 @pytest.mark.ranks(1, 2)
 def test_ring_comm_rejects_out_of_order_calls() -> None:
     comm, x = compat.RingComm(), torch.ones(2)
-    with pytest.raises(ExchangeError, match="commit: there is nothing to send"):
+    with pytest.raises(ExchangeError, match="commit: nothing is queued"):
         comm.commit()
     with pytest.raises(ExchangeError, match="wait: nothing is in flight"):
         comm.wait()

@@ -1,11 +1,10 @@
-"""What is written for people is true: CONTRIBUTING.md and docstrings."""
+"""Tests for the docstring examples, the recipe in CONTRIBUTING.md and import side effects."""
 
 from __future__ import annotations
 
 import doctest
 import importlib
 import pkgutil
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -15,13 +14,11 @@ import pytest
 import torch
 
 import collectives
-from collectives import Exchange, testing
+from collectives import Adapter, Exchange, Ring, testing
 from collectives.operations import p2p
-from collectives.testing import Simulation
-from tests.operations.test_laws import SIZES, check
 from tests.support import operations
+from tests.support.docs import ROOT, blocks
 
-ROOT = Path(__file__).parents[1]
 MODULES = [
     importlib.import_module(info.name)
     for info in pkgutil.walk_packages(collectives.__path__, "collectives.")
@@ -29,35 +26,60 @@ MODULES = [
 ]
 
 
-def code_blocks(name: str) -> list[str]:
-    """Return the Python code of a document."""
-    text = (ROOT / name).read_text()
-    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
-@pytest.mark.parametrize("size", SIZES)
-def test_an_operation_is_added_as_contributing_says(
-    size: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    function, line, row = code_blocks("CONTRIBUTING.md")
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_contributing_recipe_adds_an_operation(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    function, line, row = (code for kind, code in blocks("CONTRIBUTING.md") if kind == "python")
     names = {**vars(p2p), "Exchange": Exchange, "p2p": ModuleType("p2p")}
     exec(f"from __future__ import annotations\n{function}", names)
     monkeypatch.setattr(Exchange, line.split()[0], names["neighbor_sum"], raising=False)
-    added = eval(f"{{{row}}}", vars(operations))
-    monkeypatch.setitem(operations.OPERATIONS, "neighbor_sum", added["neighbor_sum"])
-    Simulation(size).run(check, "neighbor_sum")
+    operation = eval(f"{{{row}}}", vars(operations))["neighbor_sum"]
+    inputs = list(torch.randn(size, 3, dtype=torch.float64))
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x = inputs[exchange.rank]
+        expected = operation.reference(inputs, exchange.rank)
+        torch.testing.assert_close(operation.call(exchange, x), expected)
+        testing.check_adjoint(exchange, lambda x: operation.call(exchange, x), x)
+
+    testing.simulate(size, program)
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
-def test_the_examples_in_docstrings_are_right(module: ModuleType) -> None:
+def test_docstring_examples(module: ModuleType) -> None:
     names = {"torch": torch, **vars(collectives), **vars(testing)}
     assert doctest.testmod(module, extraglobs=names).failed == 0
 
 
 def test_no_framework_is_imported() -> None:
     program = """
-import sys, collectives, collectives.testing, adapters.fabric, adapters.lightning, adapters.raw_ddp
+import sys, collectives.nn, collectives.parallel, collectives.testing
+import adapters.fabric, adapters.lightning, adapters.raw_ddp
 roots = {name.split(".")[0] for name in sys.modules}
 assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytest"}, roots
+assert "transformers" not in roots
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
+    allowed = {
+        "collectives/utils/torch_internals.py": "import torch._C",
+        "collectives/own.py": "self._cache = {}; other._cache.clear()",
+        "tests/test_good.py": "from tests.support import docs",
+    }
+    forbidden = {
+        "collectives/a.py": "from torch.utils import _pytree",
+        "collectives/b.py": "tensor._version",
+        "adapters/c.py": "getattr(group, '_get_backend')",
+        "tests/test_d.py": "from . import test_good",
+        "tests/test_e.py": "import benchmarks.jobs",
+        "benchmarks/f.py": "from tests.support import docs",
+    }
+    for name, source in (allowed | forbidden).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    command = [sys.executable, str(ROOT / ".ci/check_boundaries.py")]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert {line.split(":")[0] for line in result.stderr.splitlines()} == set(forbidden)

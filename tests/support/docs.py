@@ -1,0 +1,90 @@
+"""Runs the code blocks of Markdown pages and checks their output.
+
+A Python block that starts with a file name (``# train.py``) is saved under that name, and console
+lines that mention the file are executed. Other Python blocks share one namespace, like notebook
+cells. Their output must match the comments after their ``print`` calls, or else the next block.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import warnings
+from contextlib import redirect_stdout, suppress
+from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
+from io import StringIO
+from itertools import pairwise
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PAGES = ["README.md", *sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md"))]
+FILE_NAME = re.compile(r"# (\w+\.py)\n")
+_BLOCK = re.compile(
+    r"^(?:```|<!-- )(python|console|text)\n(.*?)^(?:```|-->)$", re.MULTILINE | re.DOTALL
+)
+_EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")
+
+
+def blocks(page: str) -> list[tuple[str, str]]:
+    """Return the language and the code of each block of a page."""
+    return _BLOCK.findall((ROOT / page).read_text(encoding="utf-8"))
+
+
+def pages_with_code() -> list[str]:
+    """Return the English pages that contain Python code."""
+    return [page for page in PAGES if "python" in dict(blocks(page)) and "/zh/" not in page]
+
+
+def run_page(page: str, *, commands: bool = True) -> None:
+    """Run a page in the current directory. With ``commands=False``, scripts are only saved."""
+    namespace: dict[str, object] = {"__name__": "__main__"}
+    for (language, code), (_, next_block) in pairwise([*blocks(page), ("", "")]):
+        if language == "console" and commands:
+            for line in code.splitlines():
+                if any(path.name in line.split() for path in Path().glob("*.py")):
+                    run_command(line)
+        elif language == "python" and (name := FILE_NAME.match(code)):
+            Path(name[1]).write_text(code)
+        elif language == "python":
+            with warnings.catch_warnings(), redirect_stdout(StringIO()) as output:
+                warnings.simplefilter("ignore")
+                exec(compile(code, page, "exec"), namespace)
+            if "print(" in code:
+                check_output(code, output.getvalue(), next_block)
+
+
+def check_output(code: str, output: str, default: str = "") -> None:
+    """Compare the output of a block with the comments after its ``print`` calls."""
+    expected = "\n".join(_EXPECTED_OUTPUT.findall(code)) or default
+    assert OutputChecker().check_output(expected, output, ELLIPSIS | NORMALIZE_WHITESPACE), output
+
+
+def run_command(line: str, bin_directory: Path = Path(sys.executable).parent) -> str:
+    """Run a shell command with ``bin_directory`` first on the path, and return its stdout."""
+    environment = {
+        **os.environ,
+        "PATH": f"{bin_directory}:{os.environ['PATH']}",
+        "PYTHONPATH": str(ROOT),
+        "PYTHONWARNINGS": "ignore",
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
+    }
+    with subprocess.Popen(
+        line,
+        shell=True,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            stdout, stderr = process.communicate(timeout=240)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGTERM)  # Stop ranks that outlive a failure.
+    assert process.returncode == 0, stdout + stderr
+    return stdout
