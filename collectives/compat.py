@@ -115,8 +115,8 @@ def join(loss: Tensor, group: ProcessGroup | None = None) -> Tensor:
     joined = exchange.join(loss)
     if joined.requires_grad or not torch.is_grad_enabled():
         return joined
-    first = exchange.communicator.order.first
-    return cast("Tensor", _RaiseInBackward.apply(joined, first))  # type: ignore[no-untyped-call]
+    token = exchange.communicator.order.root_token
+    return cast("Tensor", _RaiseInBackward.apply(joined, token))  # type: ignore[no-untyped-call]
 
 
 class _RaiseInBackward(torch.autograd.Function):
