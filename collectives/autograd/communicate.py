@@ -223,7 +223,7 @@ class _Start(torch.autograd.Function):
         buffers = state.start(tensors)
         configure_outputs(ctx, buffers)
         # The empty tensor connects this node to _Wait even on a rank that receives nothing.
-        return torch.empty(0, device="cpu"), *buffers
+        return torch.empty(0, device=(*tensors, *buffers)[0].device), *buffers
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor | None) -> tuple[Any, ...]:

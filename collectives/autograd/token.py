@@ -133,7 +133,8 @@ class Link:
                 f" graph {self._communicator.here}. A backward pass covers every exchange since the"
                 " previous join, even through detach(). Join a tensor that is backpropagated later"
                 " where you compute it, as in fake = exchange.join(generator(x)), or pass"
-                " retain_graph=True to the earlier backward()"
+                " retain_graph=True to the earlier backward(). Exchange constants that are reused"
+                " across steps under torch.no_grad()"
             )
         token, *saved = ctx.saved_tensors
         sequence_number = 0 if self._entry is None else self._entry.number

@@ -1,7 +1,8 @@
-"""Gradients wherever torch can take them, and the order of exchanges in backward."""
+"""Exchanges under checkpointing, double backward, torch.func, forward-mode AD and torch.compile."""
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -22,7 +23,9 @@ from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,
 )
+from collectives.nn import HaloConv1d
 from collectives.testing import Simulation, simulate
+from tests.support import accelerator
 
 SIZES = (1, 2, 3, 5)
 Program = Callable[[Exchange], None]
@@ -36,7 +39,7 @@ def check(adapter: Adapter, program: Program) -> None:
     exchange = Exchange(Ring, adapter)
     program(exchange)
     exchange.mark_step()
-    exchange.shift(torch.ones(1))  # all ranks are in the same exchange
+    exchange.shift(torch.ones(1))  # This fails if the ranks are out of step.
 
 
 def close(found: object, expected: object) -> None:
@@ -63,8 +66,8 @@ def checkpoints_repeat_their_exchanges(exchange: Exchange) -> None:
         close(x.grad, expected)
 
 
-def a_skipped_checkpoint_is_computed_again(exchange: Exchange) -> None:
-    """As in causal ring attention: rank 0 does not use the block, whose exchanges others need."""
+def unused_checkpoint_is_recomputed(exchange: Exchange) -> None:
+    """Rank 0 ignores the checkpoint's output, but its peers need the recomputed exchange."""
     x, rank, size = leaf(exchange), exchange.rank, exchange.size
     y: Any = checkpoint(lambda x: exchange.shift(x * x) * x.detach(), x, use_reentrant=False)
     exchange.join(0 * x.sum() if rank == 0 else y.sum()).backward()
@@ -73,7 +76,7 @@ def a_skipped_checkpoint_is_computed_again(exchange: Exchange) -> None:
     close(x.grad, expected.detach())
 
 
-def a_pending_may_leave_its_checkpoint(exchange: Exchange) -> None:
+def wait_outside_the_checkpoint(exchange: Exchange) -> None:
     x = leaf(exchange)
     pending: Any
     for _ in range(2):
@@ -83,7 +86,7 @@ def a_pending_may_leave_its_checkpoint(exchange: Exchange) -> None:
     close(x.grad, 2 * x.cos().detach())
 
 
-# ---- other ways to a gradient --------------------------------------------------------------------
+# ---- other differentiation APIs ------------------------------------------------------------------
 
 
 def cube(exchange: Exchange, x: Tensor) -> Tensor:
@@ -104,7 +107,7 @@ def functional_transforms(exchange: Exchange) -> None:
     x, weight = leaf(exchange).detach(), (exchange.rank + 1) % exchange.size
 
     def loss(x: Tensor) -> Tensor:
-        return exchange.join(cube(exchange, x).sum())  # join has nothing to do here
+        return exchange.join(cube(exchange, x).sum())  # join is a no-op inside a transform.
 
     expected, rows = 3 * weight * x**2, torch.stack([x, x])
     close(torch.func.grad(loss)(x), expected)
@@ -117,8 +120,8 @@ def functional_transforms(exchange: Exchange) -> None:
         torch.autograd.functional.jacobian(lambda x: cube(exchange, x), x, vectorize=True)
 
 
-def a_tensor_may_leave_its_transform(exchange: Exchange) -> None:
-    """torch leaves a wrapper without memory around it."""
+def tensor_that_escaped_a_transform(exchange: Exchange) -> None:
+    """Such a tensor keeps a wrapper that has no storage."""
     carried: list[Tensor] = []
 
     def loss(x: Tensor) -> Tensor:
@@ -135,7 +138,7 @@ def inference_mode(exchange: Exchange) -> None:
     assert frozen.is_inference()
     weight = torch.ones(2, requires_grad=True)
     arrived = exchange.shift(frozen)
-    (arrived * weight).sum().backward()  # an ordinary tensor, which can be saved
+    (arrived * weight).sum().backward()  # An inference tensor could not be saved here.
     close(weight.grad, torch.ones(2))
     with torch.no_grad():
         assert not exchange.shift(weight).requires_grad
@@ -144,33 +147,33 @@ def inference_mode(exchange: Exchange) -> None:
 # ---- the order in backward -----------------------------------------------------------------------
 
 
-def legal_code_raises_no_alarm(exchange: Exchange) -> None:
+def valid_programs_do_not_raise(exchange: Exchange) -> None:
     x, other = leaf(exchange), Exchange(Ring, exchange._adapter, name="other")
-    for _ in range(2):  # gradient accumulation, everything used: join may be left out
+    for _ in range(2):  # join is optional when every result is used.
         exchange.shift(x).sum().backward()
     exchange.mark_step()
-    first = exchange.join(exchange.shift(x).sum())  # several losses, joined one by one
+    first = exchange.join(exchange.shift(x).sum())  # Each loss is joined separately.
     second = exchange.join(exchange.shift(x, -1).sum())
     first.backward()
     exchange.mark_step()
     second.backward()
     exchange.mark_step()
-    exchange.shift(x)  # a metric under grad, of which nothing runs backward
+    exchange.shift(x)  # This result is never differentiated.
     loss = exchange.shift(x).sum()
     exchange.shift(x.detach())
     exchange.mark_step()
     loss.backward()
     exchange.mark_step()
-    other.join(other.shift(exchange.shift(x)).sum()).backward()  # two Exchanges, one order
+    other.join(other.shift(exchange.shift(x)).sum()).backward()  # Both share one token chain.
     kept = exchange.join(exchange.shift(x).sum())
     kept.backward(retain_graph=True)
     kept.backward()
-    exchange.join(x.sum()).backward()  # a loss without any exchange
+    exchange.join(x.sum()).backward()  # This loss involves no exchange.
     close(x.grad, torch.full_like(x, 9))
 
 
-def a_penalty_does_not_end_the_order(exchange: Exchange) -> None:
-    """A gradient with ``create_graph``, then one more exchange: join ties both."""
+def create_graph_keeps_the_chain_open(exchange: Exchange) -> None:
+    """``join`` covers the exchanges both before and after a gradient penalty."""
     x = leaf(exchange)
     first = exchange.shift(x)
     torch.autograd.grad((first**2).sum(), x, create_graph=True)
@@ -182,7 +185,7 @@ def a_penalty_does_not_end_the_order(exchange: Exchange) -> None:
     close(x.grad, torch.full_like(x, 3 if right == 0 else 13))
 
 
-def a_skipped_exchange_is_named_once(exchange: Exchange) -> None:
+def skipped_backward_is_reported_once(exchange: Exchange) -> None:
     x = leaf(exchange)
     used = exchange.shift(x)
     exchange.shift(3 * x, -1)
@@ -191,7 +194,7 @@ def a_skipped_exchange_is_named_once(exchange: Exchange) -> None:
         exchange.mark_step()
 
 
-def losses_run_one_by_one_are_joined_one_by_one(exchange: Exchange) -> None:
+def separate_backward_passes_need_separate_joins(exchange: Exchange) -> None:
     x = leaf(exchange)
     first, second = exchange.shift(x).sum(), exchange.shift(x * 2).sum()
     first.backward()
@@ -199,18 +202,49 @@ def losses_run_one_by_one_are_joined_one_by_one(exchange: Exchange) -> None:
         second.backward()
 
 
+def penalty_that_only_rank_0_uses(exchange: Exchange) -> None:
+    x = leaf(exchange)
+    inner = exchange.join(exchange.start_shift(x).wait().pow(3).sum())
+    (grad,) = torch.autograd.grad(inner, x, create_graph=True)
+    exchange.join(grad.sum() if exchange.rank == 0 else x.sum()).backward()
+    close(x.grad, 6 * x.detach() if exchange.rank == 0 else torch.ones_like(x))
+
+
+def gradient_of_some_inputs_completes_every_exchange(exchange: Exchange) -> None:
+    x, other = leaf(exchange), leaf(exchange)
+    pending = exchange.start_shift(other)
+    loss = exchange.shift(x).sum() + pending.wait().sum()
+    close(torch.autograd.grad(exchange.join(loss), x)[0], torch.ones_like(x))
+    loss = exchange.ring_fold(lambda _, block: (block + x).sum(), other)
+    close(torch.autograd.grad(loss, x)[0], torch.full_like(x, exchange.size))
+    assert all(entry.finished for entry in exchange.flight_record().entries)
+
+
+def vmap_with_a_constant_gradient_on_rank_0(exchange: Exchange) -> None:
+    def loss(x: Tensor) -> Tensor:
+        received = exchange.shift(x)
+        return received.sum() if exchange.rank == 0 else received.square().sum()
+
+    batch = leaf(exchange).detach().expand(3, 2)
+    expected = torch.ones_like(batch) if exchange.rank == exchange.size - 1 else 2 * batch
+    close(torch.func.vmap(torch.func.grad(loss))(batch), expected)
+
+
 PROGRAMS: list[Program] = [
+    penalty_that_only_rank_0_uses,
+    gradient_of_some_inputs_completes_every_exchange,
+    vmap_with_a_constant_gradient_on_rank_0,
     checkpoints_repeat_their_exchanges,
-    a_skipped_checkpoint_is_computed_again,
-    a_pending_may_leave_its_checkpoint,
+    unused_checkpoint_is_recomputed,
+    wait_outside_the_checkpoint,
     double_backward,
     functional_transforms,
-    a_tensor_may_leave_its_transform,
+    tensor_that_escaped_a_transform,
     inference_mode,
-    legal_code_raises_no_alarm,
-    a_penalty_does_not_end_the_order,
-    a_skipped_exchange_is_named_once,
-    losses_run_one_by_one_are_joined_one_by_one,
+    valid_programs_do_not_raise,
+    create_graph_keeps_the_chain_open,
+    skipped_backward_is_reported_once,
+    separate_backward_passes_need_separate_joins,
 ]
 
 
@@ -227,8 +261,35 @@ def test_autograd_on_real_ranks() -> None:
         check(RawDDPAdapter(), program)
 
 
+@accelerator.ranks(2, 3)
+def test_double_backward_order_does_not_depend_on_autograd_sequence_numbers() -> None:
+    """The main thread and the device thread number their autograd nodes independently."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x, w = (torch.ones(2, device=exchange.device, requires_grad=True) for _ in range(2))
+
+    def create_nodes(*_: Tensor) -> None:
+        with torch.enable_grad():
+            for _index in range(1000):
+                w.sin()
+
+    # Advance the counter of the main thread on rank 0, and of the device thread on the others.
+    if exchange.rank == 0:
+        create_nodes()
+    else:
+        y = x.sum()
+        y.register_hook(create_nodes)
+        y.backward()
+    for _ in range(3):
+        hidden, data = exchange.shift(x * w), exchange.shift(3 * w)
+        (grad,) = torch.autograd.grad(hidden.square().sum(), x, create_graph=True)
+        loss = exchange.join((grad + data).sum())
+        assert torch.autograd.grad(loss, w)[0].tolist() == [7, 7]
+        phases = [entry.description.phase for entry in exchange.flight_record().entries]
+        assert phases[-3:] == ["backward of backward", "backward", "backward"]
+
+
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_rank_that_forgets_join_is_told_so(size: int) -> None:
+def test_missing_join_is_reported_on_the_responsible_rank(size: int) -> None:
     def program(adapter: Adapter) -> str:
         exchange = Exchange(Ring, adapter)
         x = leaf(exchange)
@@ -242,7 +303,7 @@ def test_a_rank_that_forgets_join_is_told_so(size: int) -> None:
     assert not any("This rank never ran" in text for text in others)
 
 
-def test_metrics_under_grad_without_an_end_are_warned_of_once(
+def test_long_chain_without_backward_warns_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(order, "_LONG_CHAIN", 10)
@@ -256,11 +317,11 @@ def test_metrics_under_grad_without_an_end_are_warned_of_once(
     assert "torch.no_grad()" in str(caught[0].message)
 
 
-# ---- what torch has once a process: real ranks only ----------------------------------------------
+# ---- process-wide autograd state, which needs real ranks -----------------------------------------
 
 
 @pytest.mark.ranks(1, 2, 3)
-def test_forward_mode_sends_the_tangents_along() -> None:
+def test_forward_mode_exchanges_tangents() -> None:
     exchange = Exchange(lambda size: Ring(size, periodic=False), RawDDPAdapter())
     x = leaf(exchange).detach()
     tangent = 5 * x
@@ -277,6 +338,14 @@ def test_forward_mode_sends_the_tangents_along() -> None:
             close(forward_ad.unpack_dual(right).tangent, expected.from_right)
 
 
+@pytest.mark.ranks(5, timeout=90)
+def test_jvp_of_a_strided_halo_layer() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    layer = HaloConv1d(1, 1, 3, 2, 1, bias=False, exchange=exchange, dims={2: "ring"}).double()
+    x, tangent = torch.randn(2, 1, 1, 5, dtype=torch.float64)
+    close(torch.func.jvp(layer, (x,), (tangent,))[1], layer(tangent))
+
+
 @pytest.mark.ranks(1, 2)
 def test_autocast_and_anomaly_mode_change_nothing() -> None:
     exchange, layer = Exchange(Ring, RawDDPAdapter()), torch.nn.Linear(2, 2)
@@ -289,12 +358,12 @@ def test_autocast_and_anomaly_mode_change_nothing() -> None:
     assert layer.weight.grad.eq(1).all()
 
 
-# ---- torch.compile: what ends a graph (test_laws.py: what stands in one) -------------------------
+# ---- torch.compile (test_laws.py covers fullgraph=True for every operation) ----------------------
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo looks at .grad of what is no leaf
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo reads .grad of non-leaf tensors.
 @pytest.mark.ranks(1, 2, timeout=120)
-def test_what_cannot_stand_in_a_graph_ends_it() -> None:
+def test_untraceable_operations_cause_graph_breaks() -> None:
     exchange, out = Exchange(Ring, RawDDPAdapter()), torch.empty(2, dtype=torch.float64)
 
     def loss(x: Tensor) -> Tensor:
@@ -310,7 +379,7 @@ def test_what_cannot_stand_in_a_graph_ends_it() -> None:
     close((found, out), expected)
 
 
-def test_a_graph_fills_with_what_eager_mode_does() -> None:
+def test_compiled_fill_values_match_eager_mode() -> None:
     exchange, x = Exchange(partial(Ring, periodic=False), RawDDPAdapter()), torch.ones(2)
     for fill in (1, float("inf"), float("nan")):
         shift = torch.compile(lambda x, f=fill: exchange.shift(x, fill=f), backend="eager")
@@ -318,7 +387,16 @@ def test_a_graph_fills_with_what_eager_mode_does() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"timeout": 0}, {"fill": 300}])
-def test_wrong_options_are_refused_in_a_graph_too(wrong: dict[str, Any]) -> None:
+def test_compiled_code_rejects_invalid_options(wrong: dict[str, Any]) -> None:
     exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(2, dtype=torch.uint8)
     with pytest.raises(ArgumentError, match=next(iter(wrong))):
         torch.compile(lambda x: exchange.shift(x, **wrong), backend="eager", fullgraph=True)(x)
+
+
+def test_operator_does_not_evaluate_its_string_argument() -> None:
+    with pytest.raises(json.JSONDecodeError):
+        torch.ops.collectives.communicate([], None, torch.zeros(1), [], "1 / 0")
+
+
+def test_operator_is_excluded_from_cuda_graphs() -> None:
+    assert torch.Tag.cudagraph_unsafe in torch.ops.collectives.communicate.default.tags

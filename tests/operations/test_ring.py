@@ -22,6 +22,7 @@ from collectives.engine.plan import check_plans
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
 from collectives.operations.ring import Route
 from collectives.testing import check_adjoint, simulate
+from tests.support import accelerator
 
 SIZES = (1, 2, 3, 5)
 
@@ -51,7 +52,7 @@ CASES = [
 
 class Block(NamedTuple):
     vectors: Tensor
-    number: Tensor  # an integer, which has no gradient
+    number: Tensor  # This integer leaf has no gradient.
 
 
 def route(mesh: Ring | Mesh, axis: str, rank: int) -> Route:
@@ -60,7 +61,7 @@ def route(mesh: Ring | Mesh, axis: str, rank: int) -> Route:
 
 
 @pytest.mark.parametrize(("mesh", "axis"), CASES, ids=repr)
-def test_the_hops_of_all_ranks_fit_together(mesh: Ring | Mesh, axis: str) -> None:
+def test_plans_of_all_ranks_match(mesh: Ring | Mesh, axis: str) -> None:
     routes = [route(mesh, axis, rank) for rank in range(mesh.size)]
     for hop in range(1, len(routes[0].ranks)):
         check_plans([x.plan("hop", hop) for x in routes])
@@ -104,8 +105,8 @@ def test_each_loop_equals_one_process(mesh: Ring | Mesh, axis: str, how: str, sk
         number = torch.tensor(exchange.rank + 2)
         value = total(exchange, how, axis, Block(block, number), weight, skip)
         loss = value.square().sum()
-        (exchange.join(loss) if how == "pass" else loss).backward()  # the others need no join
-        exchange.mark_step()  # every backward has run
+        (exchange.join(loss) if how == "pass" else loss).backward()  # Fold and scan need no join.
+        exchange.mark_step()  # This raises if a backward was skipped.
         return [value.detach(), *gradients(block, weight)]
 
     blocks = [random(rank, 3, 2) for rank in range(mesh.size)]
@@ -166,7 +167,7 @@ def test_causal_ring_attention_equals_one_process(size: int) -> None:
             source: int, carry: tuple[Tensor, Tensor], block: tuple[Tensor, Tensor]
         ) -> tuple[Tensor, Tensor]:
             if source > exchange.rank:
-                return carry  # all keys there come after the queries here
+                return carry  # The causal mask hides this whole block.
             scores = query @ block[0].transpose(1, 2) * 3**-0.5
             later = torch.ones(4, 4, dtype=torch.bool).triu(1) & (source == exchange.rank)
             scores = scores.masked_fill(later, -torch.inf)
@@ -186,11 +187,11 @@ def test_causal_ring_attention_equals_one_process(size: int) -> None:
     assert_equal(parts, [out.detach(), *gradients(*whole)])
 
 
-# ---- what is computed again ----------------------------------------------------------------------
+# ---- recomputation -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_all_that_the_function_uses_gets_its_gradient(size: int) -> None:
+def test_arguments_and_captured_tensors_get_gradients(size: int) -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
         leaf, base, layer = random(1, 3), random(2, 3), nn.Linear(3, 1, bias=False).double()
@@ -224,8 +225,8 @@ def test_backward_draws_the_same_random_numbers(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_other_values_in_backward_are_an_error(size: int) -> None:
-    """zhuzilin/ring-flash-attention#36: nobody can repeat a generator of the user's own."""
+def test_differing_recomputation_raises(size: int) -> None:
+    """zhuzilin/ring-flash-attention#36: the state of a custom generator is not restored."""
 
     def program(adapter: Adapter) -> None:
         exchange, own = Exchange(Ring, adapter), torch.Generator().manual_seed(0)
@@ -242,23 +243,24 @@ def test_backward_runs_under_the_autocast_of_forward(size: int) -> None:
         exchange, layer, seen = Exchange(Ring, adapter), nn.Linear(4, 4), []
 
         def fn(_: int, block: Tensor) -> Tensor:
-            with torch.autocast("cpu", dtype=torch.bfloat16):  # simulated ranks share the thread's
-                seen.append(layer(block).dtype)
-            total: Tensor = layer(block).float().sum()
-            return total
+            output: Tensor = layer(block)
+            seen.append(output.dtype)
+            return output.float().sum()
 
-        exchange.ring_fold(fn, torch.ones(2, 4)).backward()
+        with torch.autocast("cpu", dtype=torch.bfloat16):
+            loss = exchange.ring_fold(fn, torch.ones(2, 4))
+        loss.backward()
         return seen
 
     assert simulate(size, program) == [[torch.bfloat16] * 2 * size] * size
 
 
-def test_what_a_fold_keeps_for_backward_does_not_grow_with_the_number_of_ranks() -> None:
+def test_fold_saves_neither_blocks_nor_activations() -> None:
     def program(adapter: Adapter) -> int:
         exchange, seen = Exchange(Ring, adapter), []
 
         def fn(source: int, block: Tensor) -> Tensor:
-            computed = block.exp()  # autograd wants it for backward
+            computed = block.exp()  # Autograd would normally save this result.
             if source != exchange.rank:
                 seen.append(weakref.ref(block.untyped_storage()))
                 seen.append(weakref.ref(computed.untyped_storage()))
@@ -289,6 +291,8 @@ def test_inside_a_checkpoint_and_inside_torch_func(how: str, size: int) -> None:
         (expected,) = torch.autograd.grad(exchange.join(loss(x)), x)
         again = exchange.join(checkpoint(loss, x, use_reentrant=False))
         assert_equal(torch.autograd.grad(again, x)[0], expected)
+        exchange.join(checkpoint(loss, x, use_reentrant=True)).backward()
+        assert_equal(x.grad, expected)
         assert_equal(torch.func.grad(loss)(x.detach()), expected)
 
     simulate(size, program)
@@ -299,7 +303,7 @@ def test_ranks_without_a_gradient_or_a_loss_take_part(size: int) -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
         x = torch.ones(2, requires_grad=exchange.rank > 0)
-        for _ in range(2):  # accumulates
+        for _ in range(2):  # The gradients accumulate.
             value = exchange.ring_fold(lambda _, block: block.square().sum(), x)
             unused = torch.zeros((), requires_grad=True) * 1
             exchange.join(unused if exchange.rank == size - 1 else value).backward()
@@ -307,6 +311,83 @@ def test_ranks_without_a_gradient_or_a_loss_take_part(size: int) -> None:
 
     expected = torch.full((2,), 4.0 * (size - 1))
     assert_equal(simulate(size, program), [[], *[[expected]] * (size - 1)])
+
+
+@pytest.mark.parametrize("periodic", [True, False])
+def test_fold_over_blocks_of_different_sizes(periodic: bool) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring(3, periodic=periodic), adapter)
+        x = random(0, 1 + exchange.rank)
+        exchange.ring_fold(lambda _, block: block.exp().sum(), x, shapes="discover").backward()
+        assert_equal(x.grad, (3 if periodic else 3 - exchange.rank) * x.exp())
+
+    simulate(3, program)
+
+
+@accelerator.ranks(2)
+def test_accelerator_verifies_recomputation_only_in_the_first_step() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(2, device=exchange.device, requires_grad=True)
+    for step in range(3):
+        with accelerator.host_syncs() as syncs:
+            exchange.ring_fold(lambda _, block: block.exp().sum(), x).backward()
+            exchange.ring_scan(lambda _, carry, block: carry * block, x, x).sum().backward()
+        assert step == 0 or syncs == []
+    factors = iter(range(1, 9))
+    loss = exchange.ring_fold(lambda _, block: (block * next(factors)).exp().sum(), x)
+    with pytest.raises(ArgumentError, match="different result when it was recomputed"):
+        loss.backward()
+
+
+# ---- fp16 and bf16 -------------------------------------------------------------------------------
+
+
+def half_precision_inputs(size: int, dtype: torch.dtype) -> Tensor:
+    """Return the blocks and the weights of all ranks."""
+    return (random(0, 2, size, 512).detach() + 1).to(dtype)
+
+
+def fold_of_products(adapter: Adapter, inputs: Tensor) -> Tensor:
+    """Return the result of a fold, and the gradients of its block and its argument."""
+    exchange = Exchange(Ring, adapter)
+    block, weight = (x.to(exchange.device).requires_grad_() for x in inputs[:, exchange.rank])
+    result = exchange.ring_fold(lambda _, block, weight: block * weight, block, weight)
+    result.sum().backward()
+    assert result.dtype == inputs.dtype
+    return torch.stack([result.detach(), *gradients(block, weight)]).cpu()
+
+
+def assert_as_accurate_as_torch(found: Tensor, inputs: Tensor, rank: int) -> None:
+    def reference(inputs: Tensor) -> Tensor:
+        blocks, weights = (x.clone().requires_grad_() for x in inputs)
+        result = (blocks * weights[:, None]).sum(1)
+        result.sum().backward()
+        return torch.stack([result.detach(), *gradients(blocks, weights)])[:, rank]
+
+    exact = reference(inputs.double())
+    ratio = (found - exact).norm(dim=1) / (reference(inputs) - exact).norm(dim=1)
+    assert ratio.max() <= 1.05
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("size", [2, 3, 8, pytest.param(32, marks=pytest.mark.matrix)])
+def test_half_precision_fold_is_as_accurate_as_torch(size: int, dtype: torch.dtype) -> None:
+    inputs = half_precision_inputs(size, dtype)
+    for rank, found in enumerate(simulate(size, fold_of_products, inputs)):
+        assert_as_accurate_as_torch(found, inputs, rank)
+
+
+@accelerator.ranks(3)
+def test_half_precision_fold_on_the_accelerator(rank: int, world_size: int) -> None:
+    for dtype in (torch.bfloat16, torch.float16):
+        inputs = half_precision_inputs(world_size, dtype)
+        assert_as_accurate_as_torch(fold_of_products(RawDDPAdapter(), inputs), inputs, rank)
+
+
+def test_fp16_partial_sums_do_not_overflow() -> None:
+    blocks = torch.tensor([[40000], [40000], [-40000]], dtype=torch.float16)
+    for found in simulate(3, fold_of_products, torch.stack([blocks, torch.ones_like(blocks)])):
+        assert found.flatten().tolist() == [40000, 3, 40000]
 
 
 # ---- leaving early -------------------------------------------------------------------------------
@@ -336,7 +417,7 @@ def test_ranks_may_leave_the_loop_at_different_blocks(size: int, how: str) -> No
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_an_error_in_the_function_takes_no_block_from_other_ranks(size: int) -> None:
+def test_blocks_are_forwarded_after_the_function_raises(size: int) -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
         found = []
@@ -349,7 +430,7 @@ def test_an_error_in_the_function_takes_no_block_from_other_ranks(size: int) -> 
     assert_equal(simulate(size, program)[:2], [[], *expected])
 
 
-def test_writing_to_a_block_and_leaving_is_named_by_the_next_call() -> None:
+def test_in_place_write_before_break_is_reported_by_the_next_call() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         for _, block in exchange.ring_pass(torch.ones(3)):
@@ -361,14 +442,14 @@ def test_writing_to_a_block_and_leaving_is_named_by_the_next_call() -> None:
     simulate(2, program)
 
 
-# ---- the next block is on its way ----------------------------------------------------------------
+# ---- overlap -------------------------------------------------------------------------------------
 
 
 @pytest.mark.ranks(3)
-def test_blocks_and_gradients_travel_while_the_caller_computes() -> None:
+def test_communication_overlaps_with_computation() -> None:
     exchange, found = Exchange(Ring, RawDDPAdapter()), []
 
-    def noted(what: str, inner: Callable[..., object]) -> Callable[..., object]:
+    def traced(what: str, inner: Callable[..., object]) -> Callable[..., object]:
         def call(*args: object, **named: object) -> object:
             found.append(what)
             return inner(*args, **named)
@@ -380,15 +461,14 @@ def test_blocks_and_gradients_travel_while_the_caller_computes() -> None:
         return block.exp().sum()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Communicator, "start", noted("start", Communicator.start))
-        patch.setattr(Request, "wait", noted("wait", Request.wait))
+        patch.setattr(Communicator, "start", traced("start", Communicator.start))
+        patch.setattr(Request, "wait", traced("wait", Request.wait))
         loss = exchange.ring_fold(fn, random(0, 3))
         forward = found.copy()
         found.clear()
         loss.backward()
     assert forward == ["start", "compute", "wait", "start", "compute", "wait", "compute"]
-    # The last block comes first; then each block, and the gradient of the one before, are on their
-    # way while a round is computed.
+    # Each recomputation overlaps with receiving the next block and sending the previous gradient.
     assert found == [
         *("start", "wait", "start", "compute"),
         *("start", "wait", "compute", "wait"),
@@ -396,10 +476,10 @@ def test_blocks_and_gradients_travel_while_the_caller_computes() -> None:
     ]
 
 
-# ---- refusals ------------------------------------------------------------------------------------
+# ---- invalid arguments ---------------------------------------------------------------------------
 
 X = torch.ones(2)
-REFUSED: list[tuple[type[Exception], str, Callable[[Exchange], object]]] = [
+INVALID_CALLS: list[tuple[type[Exception], str, Callable[[Exchange], object]]] = [
     (ArgumentError, "got int at tree", lambda e: e.ring_pass([X, 3])),
     (ArgumentError, "meta tensor", lambda e: e.ring_pass(X.to("meta"))),
     (ArgumentError, "shapes must be", lambda e: e.ring_pass(X, shapes="any")),  # type: ignore[arg-type]
@@ -415,8 +495,8 @@ REFUSED: list[tuple[type[Exception], str, Callable[[Exchange], object]]] = [
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-@pytest.mark.parametrize(("error", "text", "call"), REFUSED)
-def test_refusals(
+@pytest.mark.parametrize(("error", "text", "call"), INVALID_CALLS)
+def test_invalid_calls_raise(
     error: type[Exception], text: str, call: Callable[[Exchange], object], size: int
 ) -> None:
     def program(adapter: Adapter) -> None:
@@ -424,12 +504,12 @@ def test_refusals(
         with pytest.raises(error, match=text):
             call(exchange)
         if "in place" not in text:
-            assert exchange.shift(torch.tensor(7)) == 7  # nothing is left behind
+            assert exchange.shift(torch.tensor(7)) == 7  # The Exchange is still usable.
 
     simulate(size, program)
 
 
-def test_terms_must_be_alike_and_a_graph_has_no_axis() -> None:
+def test_fold_rejects_inconsistent_terms_and_graph_topologies() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         for other, text in ((lambda b: b[:1], "same shapes"), (lambda b: (b, b), "same pytree")):
@@ -442,7 +522,7 @@ def test_terms_must_be_alike_and_a_graph_has_no_axis() -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_fold_cannot_be_differentiated_twice(size: int) -> None:
+def test_fold_rejects_double_backward(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange, x = Exchange(Ring, adapter), random(0, 3)
         loss = exchange.ring_fold(lambda _, block: block.square().sum(), x)
