@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, cast
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
-from collectives.engine.communicator import PROFILERS
 from collectives.errors import (
     ArgumentError,
     CollectivesError,
@@ -171,6 +170,9 @@ def _look_after(exchanges: list[Exchange], trainer: Any) -> None:
     callback.logged += _total(
         exchange for exchange in exchanges if exchange not in callback.exchanges
     )
+    if _NOT_TOLD.isdisjoint(kind.__name__ for kind in type(trainer.profiler).__mro__):
+        for exchange in exchanges:
+            exchange.communicator.set_profiler(trainer.profiler.profile)
     callback.exchanges.update(dict.fromkeys(exchanges))
 
 
@@ -188,8 +190,6 @@ class _Callback:
         self._begin = trainer.global_step
         self.logged: Counter[str] = Counter()
         self._profile = trainer.profiler.profile
-        if _NOT_TOLD.isdisjoint(kind.__name__ for kind in type(trainer.profiler).__mro__):
-            PROFILERS.append(self._profile)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -247,7 +247,9 @@ class _Callback:
     def teardown(self, trainer: Any, *_: object, **__: object) -> None:
         """Leave the Trainer; the first exchange of the next stage comes with a new callback."""
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
-        PROFILERS[:] = [profile for profile in PROFILERS if profile != self._profile]
+        for exchange in self.exchanges:
+            with suppress(CollectivesError):
+                exchange.communicator.set_profiler(None)
 
 
 def _total(exchanges: Iterable[Exchange]) -> Counter[str]:

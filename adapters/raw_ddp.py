@@ -20,9 +20,9 @@ from torch.distributed import (  # type: ignore[attr-defined]  # documented, but
     TCPStore,
 )
 
-from collectives.engine.communicator import known_cause, leave_all, release
-from collectives.engine.handshake import greet
-from collectives.errors import ArgumentError, CollectivesError, ContextError, PeerLost
+from collectives.engine.registry import registry
+from collectives.engine.rendezvous import Rendezvous
+from collectives.errors import ArgumentError, CollectivesError, ContextError
 from collectives.runtime.bind import (
     GroupChoice,
     GroupOrFunction,
@@ -32,7 +32,6 @@ from collectives.runtime.bind import (
 )
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
-from collectives.transport.process_group import meet_at_end, store_of
 from collectives.utils.settings import check_timeout
 from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
 
@@ -145,24 +144,16 @@ class RawDDPAdapter:
         """
         made, self._made = self._made, None
         if isinstance(error, SystemExit) and not error.code:
-            leave_all("has ended")
+            registry.leave_all("exited")
         elif error is not None:
-            leave_all(f"raised {type(error).__name__}: {error}", failed=True)
+            registry.leave_all(f"raised {type(error).__name__}: {error}", failed=True)
         if made is None or error is not None or default_group() is not made:
             return
-        leave_all("is at the end of its block (if it had fewer batches, use even_steps)")
-        try:
-            # A rank that leaves at once closes connections that others still read.
-            meet_at_end(made, self._timeout)
-        except RuntimeError as failure:
-            cause = known_cause(made) or "one of the ranks ended or failed before; see its output"
-            raise PeerLost(
-                f"RawDDPAdapter: at the end of the block (rank {made.rank()} of {made.size()}):"
-                f" {cause}"
-            ) from failure
+        reason = "reached the end of its block (if it had fewer batches, use even_steps)"
+        registry.shut_down(made, reason, self._timeout)
         _ended.append(made)
         dist.destroy_process_group()
-        release(made)
+        registry.release_destroyed()
         del made
         _let_go()
 
@@ -223,9 +214,6 @@ class RawDDPAdapter:
                 timeout=timedelta(seconds=self._timeout),
                 device_id=None if device.type == "cpu" else device,  # torch refuses the CPU
             )
-            group = dist.group.WORLD
-            if group is not None and launch.size > 1:  # connect while rank 0 is there
-                store_of(group)
 
         here = f"(rank {launch.rank} of {launch.size})"
         backend = self._backend or "gloo"
@@ -281,7 +269,7 @@ def _meet(launch: Launch, seconds: float) -> Store:
             " --master-port and MASTER_PORT out or choose another, and see the output of rank 0"
         ) from error
     notes = PrefixStore("RawDDPAdapter", store)
-    meeting = greet(notes, launch.rank, launch.size, {}, seconds)
+    meeting = Rendezvous(notes, launch.rank, launch.size).run(seconds)
     return PrefixStore(meeting.run, notes)
 
 

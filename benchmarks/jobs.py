@@ -24,7 +24,7 @@ from torch.nn.functional import logsigmoid, normalize
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives.nn import SigLipLoss
-from collectives.tools.bench import in_words, race
+from collectives.tools.bench import format_ranks, race
 from tests.nn.test_losses import OPEN_CLIP, open_clip_losses
 
 USUAL, AGAIN = "usual code", "again (A/A)"
@@ -71,7 +71,7 @@ def main(file: str) -> None:
                 torch.testing.assert_close(call(), expected)
             samples[job.title] = times = race(ways[SAME_HOST], calls, seconds=0.05)
             cells = [faster(times, name) for name in (AGAIN, SAME_HOST, OVER_GLOO, BARE, MPI)]
-            say(job.title, in_words(median(times[USUAL])), *cells)
+            say(job.title, format_ranks(median(times[USUAL])), *cells)
             if dist.get_rank() == 0:
                 Path(file).write_text(json.dumps(samples))
 

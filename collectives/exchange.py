@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import zlib
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
@@ -11,13 +10,12 @@ import torch
 
 from .autograd import compile as compiled
 from .autograd.join import join
-from .engine.communicator import Communicator, communicator_of
 from .engine.messages import Identity, differentiable
-from .engine.prepared import PreparedCall, Statistics, Verify
+from .engine.prepared import CallCache, Statistics, Verify
+from .engine.registry import registry
 from .errors import ArgumentError, CollectivesError, ContextError, ExchangeClosed, TopologyError
 from .operations import collective, halo, neighborhood, p2p, ring
 from .topology import Mesh, Topology
-from .transport.process_group import transport_for
 from .utils.compiler import assume_constant_result, disable_compile
 from .utils.settings import check_settings, check_timeout
 
@@ -27,9 +25,10 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from .engine.communicator import Communicator
     from .engine.flight_recorder import FlightRecord
     from .engine.plan import Axis
-    from .runtime.context import Adapter, Context
+    from .runtime.context import Adapter
 
 E = TypeVar("E", bound="Exchange")
 
@@ -117,7 +116,7 @@ class Exchange:
         self.identity = Identity(name or "", "", verify)
         self.timeout = check_timeout(timeout)
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
-        self.calls: dict[object, PreparedCall] = {}
+        self.calls = CallCache()
         self.handle = compiled.register(self)
         self.read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
         self._topology_source, self._adapter = topology, adapter
@@ -125,7 +124,6 @@ class Exchange:
         self._communicator: Communicator | None = None
         self._last_size = 0
         self._closed = False
-        self.owner = 0  # its number among those of the group; given at its first exchange
 
     # ---- binding: from the adapter's context to the communicator of the group --------------------
 
@@ -145,7 +143,7 @@ class Exchange:
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; make a new one")
         check_settings()
-        self._communicator, self.owner, self.calls = None, 0, {}
+        self._communicator, self.calls = None, CallCache()
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
@@ -157,7 +155,7 @@ class Exchange:
         text = repr(self._topology)
         digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"  # a graph of many edges is long
         self.identity = self.identity._replace(topology=text if len(text) < 1000 else digest)
-        self._communicator = _communicator_for(context)
+        self._communicator = registry.get(context)
         self._last_size = context.size
         attach = getattr(self._adapter, "attach", None)
         if attach is not None:
@@ -220,8 +218,8 @@ class Exchange:
         if any(type(n) is not int for n in numbers):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
         communicator = self.communicator
-        communicator.get_ready()
-        communicator.marks, communicator.marked = numbers, True
+        communicator.check_ready()
+        communicator.set_step(numbers)
         communicator.order.check()
 
     # ---- what it has done ------------------------------------------------------------------------
@@ -236,9 +234,9 @@ class Exchange:
             as ``shift/bytes``. Copies within the rank are not counted.
         """
         self.communicator  # noqa: B018 - binds
-        total: defaultdict[str, float] = defaultdict(float, Statistics().as_numbers())
+        total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
         for operation, counted in list(self.statistics.items()):
-            for name, value in counted.as_numbers().items():
+            for name, value in counted.as_dict().items():
                 total[name] += value
                 total[f"{operation}/{name}"] = value
         return dict(total)
@@ -311,7 +309,7 @@ class Exchange:
             "_communicator": None,
             "statistics": None,
             "read_step": None,
-            "calls": {},
+            "calls": CallCache(),
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -354,21 +352,3 @@ def _resolve(made_by: Topology | Callable[[int], Topology], size: int | None) ->
             f" {topology.size} processes, or let the size decide: Exchange(Ring, adapter)"
         )
     return topology
-
-
-_alone = threading.local()  # a process without a group: each thread is alone
-
-
-def _communicator_for(context: Context) -> Communicator:
-    """Return the communicator that all Exchanges over one group share."""
-    transport, group, device = context.transport, context.group, context.device
-    if transport is not None:
-        return communicator_of(transport, lambda: Communicator(transport, device))
-    if group is not None:
-        return communicator_of(
-            group, lambda: Communicator(transport_for(group, device), device, group)
-        )
-    found: Communicator | None = getattr(_alone, "communicator", None)
-    if found is None or not found.usable() or found.device != device:
-        found = _alone.communicator = Communicator(None, device)
-    return found

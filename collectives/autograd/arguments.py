@@ -31,6 +31,7 @@ def make_call(
     fill: float,
     out: Sequence[Tensor] | None,
     timeout: float | None,
+    device: torch.device | None = None,
 ) -> tuple[PreparedCall, Options, list[Tensor]]:
     """Validate a forward exchange, and return its prepared call, options and plain tensors.
 
@@ -41,12 +42,29 @@ def make_call(
         check_timeout(timeout)
     tensors = [checked(communicator, plan.operation, x) for x in tensors]
     shapes = tuple([(x.shape, x.dtype) for x in tensors])
-    call = prepare_call(exchange, plan, shapes, expected, grad=torch.is_grad_enabled())
+    device = device or common_device(communicator, plan.operation, tensors)
+    call = prepare_call(
+        exchange, plan, shapes, expected, device=device, grad=torch.is_grad_enabled()
+    )
     if type(fill) is not int or fill != 0:
         check_fill(communicator, plan, call.expected, fill)
     if out is not None:
-        _check_out(communicator, plan, call.expected, out, tensors)
+        _check_out(communicator, call, out, tensors)
     return call, Options(0, fill, out, timeout or 0), tensors
+
+
+def common_device(
+    communicator: Communicator, operation: str, tensors: Sequence[Tensor]
+) -> torch.device:
+    """Return the device that all tensors are on, or that of the communicator if there are none."""
+    device = tensors[0].device if tensors else communicator.device
+    for x in tensors:
+        if x.device != device:
+            raise ArgumentError(
+                f"{operation}: expected all tensors on one device, got {device} and {x.device}"
+                f" {communicator.here}; move them, or exchange them in separate calls"
+            )
+    return device
 
 
 def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -99,7 +117,7 @@ def send_tangents(
     """Send the tangents of the inputs along the same plan, and return those of the outputs."""
     communicator, tangents = call.exchange.communicator, drop_integers(call.sent, tangents)
     check_not_vectorized(communicator, call.plan, tangents)
-    filled = zeros_for_absent(communicator.device, call.tangent.sent, tangents)
+    filled = zeros_for_absent(call.device, call.tangent.sent, tangents)
     return none_for_integers(call.expected, run(call.tangent, filled))
 
 
@@ -119,7 +137,7 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     device, plain = communicator.device, type(x) in _PLAIN_CLASSES
     if (
         plain
-        and x.device == device
+        and (x.is_cpu or x.device == device)
         and x.layout is torch.strided
         and x.dtype in _COMMON_DTYPES
         and not x.is_nested
@@ -137,7 +155,7 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
         problem = f"expected a dense tensor, got layout {x.layout}; exchange its indices and values"
     elif x.is_meta:
         problem = "a meta tensor has no data to send; give shapes through like="
-    elif x.device != device:
+    elif not x.is_cpu and x.device != device:
         problem = f"expected a tensor on {device}, got one on {x.device}; move it: x.to('{device}')"
     elif x.dtype in _QUANTIZED:
         problem = "a quantized tensor loses its scale; exchange x.int_repr() and the scale"
@@ -175,21 +193,20 @@ def _can_hold(dtype: torch.dtype, number: complex) -> bool:
 
 def _check_out(
     communicator: Communicator,
-    plan: Plan,
-    specs: Sequence[Spec],
+    call: PreparedCall,
     out: Sequence[Tensor],
     tensors: Sequence[Tensor],
 ) -> None:
     """Reject ``out`` buffers that do not match the received tensors or that share memory."""
     used = {x.untyped_storage().data_ptr() for x in tensors} | communicator.receiving
-    for buffer, spec in zip(out, specs, strict=True):
+    for buffer, spec in zip(out, call.expected, strict=True):
         memory = buffer.untyped_storage().data_ptr()
         problem = ""
         if (buffer.shape, buffer.dtype) != spec:
             problem = f"must hold a {spec}, got {Spec(tuple(buffer.shape), buffer.dtype)}"
-        elif buffer.device != communicator.device or buffer.requires_grad:
+        elif buffer.device != call.device or buffer.requires_grad:
             problem = (
-                f"must be a plain buffer on {communicator.device} that needs no gradient, got one"
+                f"must be a plain buffer on {call.device} that needs no gradient, got one"
                 f" on {buffer.device} with requires_grad={buffer.requires_grad}"
             )
         elif any(stride == 0 and n > 1 for stride, n in zip(buffer.stride(), buffer.shape)):  # noqa: B905
@@ -202,5 +219,5 @@ def _check_out(
                 " exchange that has not been waited for; allocate a separate buffer"
             )
         if problem:
-            raise ArgumentError(f"{plan.operation}: out= {problem} {communicator.here}")
+            raise ArgumentError(f"{call.plan.operation}: out= {problem} {communicator.here}")
         used.add(memory)

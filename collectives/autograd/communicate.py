@@ -21,18 +21,17 @@ from .arguments import (
     make_call,
     none_for_integers,
     send_tangents,
-    zeros_for_absent,
 )
 from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.communicator import Request
     from ..engine.flight_recorder import Entry
     from ..engine.messages import Spec
     from ..engine.plan import Plan
     from ..engine.prepared import ExchangeLike, PreparedCall
+    from ..engine.request import Request
 
 
 def communicate(
@@ -44,6 +43,7 @@ def communicate(
     fill: float = 0,
     out: Sequence[Tensor] | None = None,
     timeout: float | None = None,
+    device: torch.device | None = None,
 ) -> Sequence[Tensor]:
     """Send one tensor per send of the plan, and return one tensor per receive.
 
@@ -55,6 +55,7 @@ def communicate(
         fill: The value of results that have no source rank.
         out: Buffers to receive into.
         timeout: The timeout in seconds. Defaults to that of the Exchange.
+        device: The device of the results, needed only if ``tensors`` may be empty.
 
     Raises:
         ArgumentError: If an argument is invalid. Nothing has been sent in that case.
@@ -64,7 +65,7 @@ def communicate(
         return compiled.communicate(exchange, plan, tensors, expected, fill, timeout)
     communicator = exchange.communicator
     call, options, tensors = make_call(
-        communicator, exchange, plan, tensors, expected, fill, out, timeout
+        communicator, exchange, plan, tensors, expected, fill, out, timeout, device
     )
     if transforms_active():
         return transforms.communicate(call, options, tensors)
@@ -113,6 +114,7 @@ def start_gradient_exchange(
     sent: Sequence[Spec],
     expected: Sequence[Spec],
     *,
+    device: torch.device,
     timeout: float | None = None,
 ) -> Callable[[], Sequence[Tensor | None]]:
     """Start sending gradients from a hand-written backward, and return a function that waits.
@@ -120,8 +122,9 @@ def start_gradient_exchange(
     ``sent`` and ``expected`` describe the sends and receives of the plan. A gradient that is
     ``None``, or that has no source rank, arrives as ``None``. The caller must always wait.
     """
-    call = prepare_call(exchange, plan, tuple(sent), expected, grad=False, phase="backward")
-    gradients = zeros_for_absent(exchange.communicator.device, sent, gradients)
+    call = prepare_call(
+        exchange, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
+    )
     return exchange.communicator.start(call, gradients, Options(timeout=timeout or 0)).wait
 
 
@@ -170,10 +173,13 @@ class _ExchangeState:
     def start_backward(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
         """Start sending the gradients of the received tensors back to their source ranks."""
         call = self.call.gradient
-        options = Options(self.entry.number, timeout=self._options.timeout)
+        options = Options(
+            self.entry.sequence_number,
+            timeout=self._options.timeout,
+            call_site=self.entry.call_site,
+        )
         gradients = drop_integers(self.call.expected, grad_outputs)
         check_not_vectorized(self.communicator, call.plan, gradients)
-        gradients = zeros_for_absent(self.communicator.device, call.sent, gradients)
         if torch.is_grad_enabled():  # create_graph=True
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received

@@ -26,7 +26,7 @@ from ..errors import ArgumentError, ContextError
 from ..utils.compiler import assume_constant_result
 from ..utils.settings import check_timeout
 from ..utils.torch_internals import inside_backward
-from .arguments import check_fill, drop_integers, none_for_integers, zeros_for_absent
+from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,6 +60,7 @@ class _Constants(NamedTuple):
     exchange: str
     plan: Plan
     outputs: Sequence[tuple[str, int]]  # The dtype name and ndim of each received tensor.
+    device: str
     grad: bool
     phase: str
     fill: float
@@ -75,7 +76,7 @@ def _serialize(*constants: object) -> str:
 def _encode_value(value: object) -> object:
     if isinstance(value, complex):
         return {"real": value.real, "imag": value.imag}
-    return str(value).removeprefix("torch.")  # A dtype.
+    return str(value).removeprefix("torch.")  # A dtype or a device.
 
 
 @lru_cache(maxsize=4096)
@@ -107,7 +108,10 @@ def communicate(
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     linked = grad and any(d.is_floating_point or d.is_complex for d, _ in outputs)
-    text = _serialize(exchange.handle, _as_tuples(plan), outputs, grad, "forward", fill, timeout)
+    device = common_device(exchange.communicator, plan.operation, tensors)
+    text = _serialize(
+        exchange.handle, _as_tuples(plan), outputs, device, grad, "forward", fill, timeout
+    )
     sizes = [size for shape, _ in specs for size in shape]
     token = order.token if linked else None
     received: list[Tensor]
@@ -149,7 +153,8 @@ def _run(
     number = int(sequence_number) if backward else 0
     call = prepare_call(
         exchange, constants.plan, tuple([(x.shape, x.dtype) for x in tensors]),
-        _specs(constants, sizes), grad=constants.grad, phase=constants.phase,
+        _specs(constants, sizes), device=torch.device(constants.device), grad=constants.grad,
+        phase=constants.phase,
     )  # fmt: skip
     if constants.fill != 0:
         check_fill(exchange.communicator, constants.plan, call.expected, constants.fill)
@@ -159,11 +164,11 @@ def _run(
     if backward:
         order.record_backward(order.find_chain(number), number)
     entry, received = exchange.communicator.run(call, tensors, options)
-    received = zeros_for_absent(exchange.communicator.device, call.expected, received)
+    received = zeros_for_absent(call.device, call.expected, received)
     if not backward and token is not None and not inside_backward():
         order.open_chain().add(entry, needs_gradient=False)
     with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
-        new_sequence_number = torch.tensor([entry.number], device="cpu")
+        new_sequence_number = torch.tensor([entry.sequence_number], device="cpu")
         return [torch.empty(0, device="cpu"), new_sequence_number, *received]
 
 
@@ -175,7 +180,7 @@ def _fake(
     text: str,
 ) -> list[Tensor]:
     constants = _deserialize(text)
-    device = _exchanges[constants.exchange].communicator.device
+    device = torch.device(constants.device)
     received = [
         torch.empty(shape, dtype=dtype, device=device) for shape, dtype in _specs(constants, sizes)
     ]
@@ -204,12 +209,12 @@ def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
     constants = _deserialize(ctx.text)
     plan, specs = constants.plan, _specs(constants, ctx.sizes)
     linear, sent, arriving = only_differentiable(plan.reverse(), specs, ctx.sent)
-    device = _exchanges[constants.exchange].communicator.device
+    device = torch.device(constants.device)
     filled = zeros_for_absent(device, sent, drop_integers(specs, gradients[2:]))
     outputs = [(dtype, len(shape)) for shape, dtype in arriving]
     phase = phase_of_gradient(constants.phase)
     text = _serialize(
-        constants.exchange, linear, outputs, constants.grad, phase, 0, constants.timeout
+        constants.exchange, linear, outputs, device, constants.grad, phase, 0, constants.timeout
     )
     sizes = [size for shape, _ in arriving for size in shape]
     token, _, *received = torch.ops.collectives.communicate(

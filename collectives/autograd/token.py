@@ -85,7 +85,7 @@ class Link:
     ) -> None:
         self.needs_gradient = needs_gradient
         self._communicator, self._chain = communicator, chain
-        self._previous_sequence_number = communicator.number
+        self._previous_sequence_number = communicator.sequence_number
         self._entry: Entry | None = None
 
     def finish_forward(
@@ -105,7 +105,7 @@ class Link:
             entry: The exchange to name in error messages. Defaults to the last one that
                 ``forward`` started.
         """
-        if entry is None and self._communicator.number > self._previous_sequence_number:
+        if entry is None and self._communicator.sequence_number > self._previous_sequence_number:
             entry = self._communicator.recorder.entries[-1]
         if entry is not None and self._chain is not None:
             self._chain.add(entry, needs_gradient=self.needs_gradient)
@@ -137,7 +137,7 @@ class Link:
                 " across steps under torch.no_grad()"
             )
         token, *saved = ctx.saved_tensors
-        sequence_number = 0 if self._entry is None else self._entry.number
+        sequence_number = 0 if self._entry is None else self._entry.sequence_number
         self._communicator.order.record_backward(self._chain, sequence_number)
         return token, saved
 

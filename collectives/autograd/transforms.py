@@ -51,7 +51,7 @@ class _Transformed(torch.autograd.Function):
         communicator = call.exchange.communicator
         received = communicator.run(call, tensors, options)[1]
         marker = torch.empty(0, dtype=torch.bool, device="cpu")
-        return marker, *zeros_for_absent(communicator.device, call.expected, received)
+        return marker, *zeros_for_absent(call.device, call.expected, received)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, ...]) -> None:
@@ -64,7 +64,7 @@ class _Transformed(torch.autograd.Function):
     def backward(ctx: Any, _: None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         call: PreparedCall = ctx.call
         gradients = drop_integers(call.expected, grad_outputs)
-        filled = zeros_for_absent(call.exchange.communicator.device, call.gradient.sent, gradients)
+        filled = zeros_for_absent(call.device, call.gradient.sent, gradients)
         received = communicate(call.gradient, Options(), filled, *ctx.saved_tensors)
         return None, None, None, *none_for_integers(call.sent, received)
 
@@ -87,7 +87,13 @@ class _Transformed(torch.autograd.Function):
         size = info.batch_size
         sent, expected = _batched(call.sent, size), _batched(call.expected, size)
         batched_call = prepare_call(
-            call.exchange, call.plan, sent, expected, grad=call.grad, phase=call.phase
+            call.exchange,
+            call.plan,
+            sent,
+            expected,
+            device=call.device,
+            grad=call.grad,
+            phase=call.phase,
         )
         batches = [
             x.expand(size, *x.shape) if dim is None else x.movedim(dim, 0)

@@ -1,11 +1,15 @@
-"""From who sends what to whom to messages that have arrived, and to an error where they have not.
+"""Executes plans, and diagnoses exchanges that do not complete.
 
-``plan``             who sends what to whom in one operation
-``messages``         which messages that is for given shapes
-``prepared``         both together, made once and run many times
-``communicator``     posts messages and waits for them; one for each process group
-``order``            the order of exchanges in backward
-``handshake``        all ranks meet before their first exchange
-``watchdog``         finds out why a rank waits
-``flight_recorder``  what each rank has exchanged, and how two ranks differ
+``plan``             which tensors each rank sends and receives in an operation
+``messages``         buckets those tensors into tagged messages
+``prepared``         caches the messages per plan and input signature
+``communicator``     the state of one process group: sequence numbers, transports, failures
+``request``          one exchange in flight
+``headers``          verifies that peers are in the same exchange before the payload is posted
+``order``            the order of exchanges in the backward pass
+``rendezvous``       the startup handshake through the store
+``registry``         the communicators of this process and their lifetime
+``watchdog``         diagnoses stalls and propagates failures
+``signals``          makes waits interruptible
+``flight_recorder``  the recent exchanges of each rank
 """

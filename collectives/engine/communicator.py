@@ -1,448 +1,440 @@
-"""Runs plans over one group: posts all messages of an exchange, then waits for all of them."""
+"""The state that all Exchange objects on one process group and device share."""
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
-import time
+import warnings
 import weakref
 from contextlib import ExitStack, nullcontext
-from datetime import timedelta
-from functools import lru_cache
-from typing import TYPE_CHECKING, NoReturn
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.autograd import profiler
-from torch.autograd.graph import increment_version
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
-from torch.utils._python_dispatch import _disable_current_modes
 
-from ..errors import ArgumentError, ExchangeError, PendingDropped
-from ..transport import Message
-from ..transport.process_group import ProcessGroupTransport
+from ..errors import (
+    ArgumentError,
+    CollectivesError,
+    ExchangeError,
+    ExchangeTimeout,
+    PeerLost,
+    PendingDropped,
+)
+from ..transport.device import DeviceTransport, StagedTransport
+from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
-from ..utils.memory import LARGE, allocate
-from ..utils.torch_internals import inside_backward
-from . import handshake
-from .flight_recorder import Entry, FlightRecorder, at_step
-from .messages import checksum
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
+from ..utils.torch_internals import (
+    disable_dispatch_modes,
+    dispatch_modes_active,
+    inside_backward,
+    profiler_enabled,
+)
+from .flight_recorder import Description, Entry, FlightRecorder, at_step
 from .order import BackwardOrder
-from .watchdog import describe
+from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
+from .request import Request
+from .watchdog import Watchdog, describe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
-    from torch.distributed import ProcessGroup
 
-    from ..transport import Transport, Work
+    from ..transport import PayloadTransport, Transport
     from .flight_recorder import FlightRecord
-    from .messages import Bucket
+    from .messages import Identity
     from .prepared import ExchangeLike, Options, PreparedCall
-    from .watchdog import Watchdog
 
-# Called with the name of each exchange, beside torch's own profiler (Lightning's profilers).
-PROFILERS: list[Callable[[str], AbstractContextManager[object]]] = []
+    Profiler = Callable[[str], AbstractContextManager[object]]
 
+T = TypeVar("T")
 
-_generation = [0]  # how many forks lie between this process and the first
-
-
-def _after_fork() -> None:
-    _generation[0] += 1
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows, which does not fork
-    os.register_at_fork(after_in_child=_after_fork)
+_GRACE = 2.0  # extra seconds for a setup step to report its own, more specific timeout
+# Timeouts are enforced on the headers, so NCCL's own timeout is only a backstop.
+_MIN_PAYLOAD_TIMEOUT = 1800.0
+_NULL_CONTEXT = nullcontext()
 
 
 class Communicator:
-    """All exchanges over one group on this rank, in the order that its ranks agree on.
+    """Numbers, runs and monitors the exchanges of one group on this rank.
 
     Args:
-        transport: Moves the bytes; None: this process is alone.
-        device: Where exchanged tensors live.
-        group: The process group, if there is one.
+        transport: The control-plane transport, or ``None`` in single-process mode.
+        device: The device of this rank.
     """
 
-    def __init__(
-        self, transport: Transport | None, device: torch.device, group: ProcessGroup | None = None
-    ) -> None:
-        self.transport, self.device, self.group = transport, device, group
+    def __init__(self, transport: Transport | None, device: torch.device) -> None:
+        self.device = device
         self.rank, self.size = (transport.rank, transport.size) if transport else (0, 1)
         self.here = f"(rank {self.rank} of {self.size})"
-        self.number = 0
-        self.marks: tuple[int, ...] = ()  # where the training loop stands
-        self.marked = False  # set by mark_step, which takes precedence over the runtime
-        self.loop: tuple[int, ...] = ()  # position in a loop of even_steps
-        # Started exchanges that were thrown away: what they are, and how to finish them.
-        self.dropped: list[tuple[str, Callable[[], object]]] = []
+        self.sequence_number = 0
         self.order = BackwardOrder()
         self.recorder = FlightRecorder()
-        self.watchdog: Watchdog | None = None
-        self.headers = handshake.Headers(device, self.recorder)
-        self.receiving: set[int] = set()  # memory that started exchanges will write to
-        self.failure = ""  # why nothing can be exchanged any more
-        self._owners = 0
-        self._handshake_done = self.size == 1 or group is None
-        self._handshake_started = False  # if it then fails, it tells the others by itself
-        self._generation = _generation[0]
-        self._initialized = dist.is_initialized()
-        self._thread: threading.Thread | None = None  # the one that exchanges
+        self.receiving: set[int] = set()  # storages that pending exchanges will write to
+        self.failure = ""  # why the communicator can no longer be used
+        self._transport = transport
+        self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
+        self.has_device_backend = (
+            self._host is not None
+            and device.type != "cpu"
+            and backend_name(self._host.group, device.type) not in (None, "gloo")
+        )
+        self._device_transport: PayloadTransport | None = None
+        self._rendezvous: RendezvousResult | None = None
+        self._watchdog: Watchdog | None = None
+        self._step: tuple[int, ...] | None = None
+        self._runtime_step: tuple[int, ...] = ()
+        self.loop: tuple[int, ...] = ()
+        self._deferred: list[tuple[Callable[[], object], str]] = []
+        self._failed_requests: list[Request] = []  # a transport may still write to their buffers
+        self._exchange_ids: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
+        self._next_exchange_id = count(1)
+        self._profiler: Profiler | None = None
+        self._was_initialized = dist.is_initialized()
+        self._released = False
+        self._release_lock = threading.Lock()
+
+    # ---- exchanges -------------------------------------------------------------------------------
 
     def run(
-        self, call: PreparedCall, tensors: Sequence[Tensor], options: Options
+        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
     ) -> tuple[Entry, list[Tensor]]:
-        """Send tensors and return what arrives, one tensor for each receive of the plan.
+        """Run an exchange, and return its entry and one tensor per receive of the plan.
+
+        In a backward phase, ``None`` stands for an absent gradient in both inputs and results.
 
         Raises:
-            ExchangeError: The exchange failed, or an earlier one did.
+            ExchangeError: This exchange or an earlier one failed.
         """
-        with _surroundings(call, ""):
-            request = self._begin(call, tensors, options)
+        with self.profiling_context(call, ""):
+            request = self._start(call, tensors, options)
             return request.entry, request.finish()
 
-    def start(self, call: PreparedCall, tensors: Sequence[Tensor], options: Options) -> Request:
-        """Post all messages of an exchange; ``wait()`` on the result returns what arrives."""
-        with _surroundings(call, "post"):
-            return self._begin(call, tensors, options)
+    def start(
+        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
+    ) -> Request:
+        """Post an exchange without waiting for its payload."""
+        with self.profiling_context(call, "post"):
+            return self._start(call, tensors, options)
 
-    def _begin(self, call: PreparedCall, tensors: Sequence[Tensor], options: Options) -> Request:
+    def _start(
+        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
+    ) -> Request:
         exchange = call.exchange
-        self.get_ready()
-        if not self._handshake_done:
-            self._meet(call, options.timeout)
+        timeout = options.timeout or exchange.timeout
+        self.check_ready()
+        if self._host is not None and not self._host.is_open:
+            self._connect(self._host, call, timeout)
         if exchange.read_step is not None:
-            marks = exchange.read_step()  # after mark_step() too: it also looks for a new Trainer
-            self.marks = self.marks if self.marked else marks
-        if not exchange.owner:
-            self._owners += 1
-            exchange.owner = self._owners
-        number = options.number
-        if not number:
-            self.number = number = self.number + 1
-        description = at_step(call.messages.description, self.marks + self.loop)
-        place = find_call_site(sys._getframe(3))  # frames 0 to 2 are always our own functions
-        entry = self.recorder.start(
-            Entry(number, description, call.messages.peers, place, exchange.owner)
+            self._runtime_step = exchange.read_step()
+        if not options.sequence_number:
+            self.sequence_number += 1
+        step = self._runtime_step if self._step is None else self._step
+        entry = Entry(
+            options.sequence_number or self.sequence_number,
+            at_step(call.messages.description, step, self.loop),
+            call.messages.peers,
+            options.call_site or find_call_site(),
+            call.exchange_id,
+            call.name,
         )
-        return Request(self, call, tensors, entry, options, options.timeout or exchange.timeout)
+        return Request(self, call, tensors, self.recorder.start(entry), options, timeout)
 
-    def usable(self) -> bool:
-        """Return whether this process may use it: the group exists, and no fork came in between.
-
-        One of a process alone is looked up again once there is a default group.
-        """
-        if self._generation != _generation[0]:
-            return False
-        if self.transport is None:
-            return self._initialized == dist.is_initialized()
-        return self.transport.alive()
-
-    def get_ready(self) -> None:
-        """Raise what earlier exchanges of the group left behind.
+    def check_ready(self) -> None:
+        """Raise any error left behind by an earlier exchange.
 
         Raises:
-            ExchangeError: One of them failed, or another thread exchanges over the group.
-            PendingDropped: A started exchange was thrown away; its messages are finished first.
+            ExchangeError: An earlier exchange failed, or another thread uses this group.
+            PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure:
             raise ExchangeError(
-                f"this group cannot be used any more {self.here}, because {self.failure}. Start"
-                " the processes again from the last checkpoint, or make a new process group and a"
-                " new Exchange"
+                f"this group can no longer be used for exchanges {self.here}, because"
+                f" {self.failure}. Restart from the last checkpoint, or create a new process group"
+                " and a new Exchange"
             )
-        thread = threading.current_thread()
-        if self._thread is not thread and not inside_backward():
-            if self._thread is not None and self._thread.is_alive():
+        thread, owner = threading.current_thread(), self.recorder.thread
+        if owner is not thread and not inside_backward():
+            if owner is not None and owner.is_alive():
                 raise ExchangeError(
-                    f"exchange in thread {thread.name!r}: this group belongs to thread"
-                    f" {self._thread.name!r}, which exchanged over it first {self.here}; two"
-                    " threads would mix up their messages: exchange in one, or give each a process"
-                    " group"
+                    f"exchange in thread {thread.name!r}: this group is already used by thread"
+                    f" {owner.name!r} {self.here}; exchange from a single thread, or give each"
+                    " thread its own process group"
                 )
-            self._thread = thread
-        if self.dropped:
-            dropped, self.dropped[:] = list(self.dropped), []
-            for _, finish in dropped:
-                finish()
-            labels = [label for label, _ in dropped if label]
-            if labels:
+            self.recorder.set_thread(thread)
+        if self._deferred:
+            deferred, self._deferred = self._deferred, []
+            for function, _ in deferred:
+                function()
+            if dropped := next((label for _, label in deferred if label), ""):
                 raise PendingDropped(
-                    f"{labels[0]}: the Pending was thrown away {self.here}; keep it and call wait()"
-                    " on every rank, or use the operation without start_"
+                    f"{dropped}: the Pending was discarded without wait() {self.here}; call wait()"
+                    " on every rank, or use the blocking operation"
                 )
 
-    def _meet(self, call: PreparedCall, timeout: float) -> None:
-        """Meet all ranks before the first exchange of the group."""
-        assert isinstance(self.transport, ProcessGroupTransport)
-        self._handshake_started = True
-        self.watchdog = handshake.meet(
-            self.transport,
-            self.recorder,
-            topology=call.exchange.identity.topology,
-            verify=call.exchange.identity.verify,
-            timeout=timeout or call.exchange.timeout,
-            place=str(find_call_site()),
-        )
-        self._handshake_done = True
+    def profiling_context(self, call: PreparedCall, suffix: str) -> AbstractContextManager[object]:
+        """Return a context that labels an exchange for profilers and disables dispatch modes.
 
-    def fail(self, entry: Entry, error: BaseException, timeout: float) -> BaseException:
-        """Return what to raise for an error of the transport; the group is broken after it."""
-        if self.watchdog is not None:
-            error = self.watchdog.explain(entry, error, timeout)
-        known = str(error).splitlines()[0] if isinstance(error, ExchangeError) else ""
-        self.failure = self.failure or known or f"{entry} failed: {describe(error)}"
-        backward = entry.description.phase.startswith("backward")
-        skipped = self.order.skipped(entry.number if backward else 0)
+        Selective checkpointing, for example, would otherwise cache and replay our buffers.
+        """
+        if not (self._profiler or profiler_enabled() or dispatch_modes_active()):
+            return _NULL_CONTEXT
+        if get_proxy_mode() is not None:
+            raise ArgumentError(
+                f"{call.plan.operation}: make_fx would record the received tensors as constants;"
+                " trace the code without its exchanges, or use torch.compile"
+            )
+        stack, label = ExitStack(), f"{call.profiler_label} {suffix}".rstrip()
+        stack.enter_context(disable_dispatch_modes())
+        if self._profiler is not None:
+            stack.enter_context(self._profiler(label))
+        stack.enter_context(torch.profiler.record_function(label))
+        return stack
+
+    # ---- state set by the layers above -----------------------------------------------------------
+
+    def set_step(self, step: tuple[int, ...]) -> None:
+        """Set the training step. From then on, the step reported by the adapter is ignored."""
+        self._step = step
+
+    def set_loop(self, loop: tuple[int, ...]) -> None:
+        """Set the iteration of the enclosing ``even_steps`` loop, or ``()`` outside of one."""
+        self.loop = loop
+
+    def set_profiler(self, profiler: Profiler | None) -> None:
+        """Report exchanges to a framework's profiler, in addition to ``torch.profiler``."""
+        self._profiler = profiler
+
+    def defer(self, function: Callable[[], object], dropped: str = "") -> None:
+        """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
+
+        Args:
+            function: The function to call.
+            dropped: The label of a discarded exchange to report as ``PendingDropped`` afterward.
+        """
+        self._deferred.append((function, dropped))
+
+    def lock_buffers(self, storages: set[int]) -> None:
+        """Mark the storages at these addresses as receive buffers of a pending exchange."""
+        self.receiving |= storages
+
+    def unlock_buffers(self, storages: set[int]) -> None:
+        """Undo :meth:`lock_buffers`."""
+        self.receiving -= storages
+
+    def exchange_id(self, exchange: ExchangeLike) -> int:
+        """Return the 1-based index of an Exchange, in order of first use."""
+        if exchange not in self._exchange_ids:
+            self._exchange_ids[exchange] = next(self._next_exchange_id)
+        return self._exchange_ids[exchange]
+
+    # ---- transports ------------------------------------------------------------------------------
+
+    @property
+    def control(self) -> Transport:
+        """The transport for control messages and CPU tensors."""
+        assert self._transport is not None
+        return self._transport
+
+    def payload_transport(self, device: torch.device) -> PayloadTransport:
+        """Return the transport for tensors on ``device``."""
+        if self._device_transport is None or device != self.device:
+            return self.control
+        return self._device_transport
+
+    def connect_peers(self, peers: Iterable[int], timeout: float) -> None:
+        """Make sure that the control plane is connected to ``peers``."""
+        if self._host is not None:
+            self._host.connect_peers(peers, timeout)
+
+    def _connect(self, host: HostTransport, call: PreparedCall, timeout: float) -> None:
+        """Create the transports that ``call`` needs and that do not exist yet."""
+        identity = call.exchange.identity
+        unchecked = identity.verify == "off"
+        try:
+            if self._rendezvous is None:
+                self._rendezvous = self._run_rendezvous(host, identity, timeout)
+            if not (unchecked and self.has_device_backend and call.device == self.device):
+                self._open_host(host, self._rendezvous, timeout)
+            if self._device_transport is None and self.device.type != "cpu":
+                backstop = call.exchange.timeout if unchecked else _MIN_PAYLOAD_TIMEOUT
+                self._device_transport = self._open_device(host, max(timeout, backstop))
+        except BaseException as error:
+            if isinstance(error, CollectivesError) and self._watchdog is None:
+                self.failure = describe(error)  # the rendezvous has informed the other ranks
+            else:
+                self.leave(f"raised {type(error).__name__}: {error}", failed=True)
+            raise
+
+    def _run_rendezvous(
+        self, host: HostTransport, identity: Identity, timeout: float
+    ) -> RendezvousResult:
+        settings = {**identity._asdict(), "device": self.device.type}
+        purpose = f"the first exchange of this group ({find_call_site()})"
+        result = self._wait_for_ranks(host, "start", settings, purpose, timeout)
+        store = PrefixStore(result.run, group_store(host.group))
+        on_destroyed = partial(self.release, "destroyed its process group")
+        self._watchdog = Watchdog(host, self.recorder, store, result.run, on_destroyed)
+        return result
+
+    def _wait_for_ranks(
+        self,
+        host: HostTransport,
+        stage: str,
+        settings: dict[str, str],
+        purpose: str,
+        timeout: float,
+    ) -> RendezvousResult:
+        store, has_exited = group_store(host.group, stage), partial(peer_has_exited, host.group)
+        name = host.group.group_name
+        rendezvous = Rendezvous(store, self.rank, self.size, settings, name, has_exited)
+        try:
+            return self._run_blocking(partial(rendezvous.run, timeout, purpose), timeout)
+        except CallTimeoutError as error:
+            raise ExchangeTimeout(
+                f"{purpose}: the rendezvous store did not respond within {timeout:g} s {self.here};"
+                " its host is suspended or unreachable, so restart all ranks"
+            ) from error
+        finally:
+            rendezvous.cancel()
+
+    def _open_host(self, host: HostTransport, rendezvous: RendezvousResult, timeout: float) -> None:
+        store = PrefixStore(rendezvous.run, group_store(host.group))
+        try:
+            self._run_blocking(partial(host.open, store, rendezvous.hosts, timeout), timeout)
+        except CallTimeoutError as error:
+            raise host.connection_error(error) from error
+
+    def _open_device(self, host: HostTransport, timeout: float) -> PayloadTransport:
+        if self.has_device_backend:
+            return DeviceTransport(host.group, self.device, timeout)
+        if self.rank == 0:
+            warnings.warn(
+                f"tensors on {self.device} are staged through host memory because their process"
+                " group uses gloo; with one GPU per rank, NCCL is faster",
+                stacklevel=2,
+            )
+        return StagedTransport(host)
+
+    def _run_blocking(self, function: Callable[[], T], timeout: float) -> T:
+        """Run a setup step on a helper thread, so that signals and failures can end the wait."""
+        entry = Entry(0, Description("rendezvous"), {}, find_call_site())
+        self.recorder.begin_wait(entry)
+        earlier_failure = self.failure
+
+        def check() -> None:
+            if self.failure != earlier_failure:
+                raise PeerLost(f"{self.failure} {self.here}")
+            if self._watchdog is not None and self._watchdog.cause is not None:
+                raise PeerLost(f"{self._watchdog.cause.text} {self.here}")
+
+        try:
+            return call_with_timeout(function, timeout + _GRACE, check)
+        except dist.DistError as error:
+            raise PeerLost(
+                f"lost the connection to the rendezvous store {self.here}: its host, usually rank"
+                " 0, has exited; check its logs and restart all ranks"
+            ) from error
+        finally:
+            entry.finish()
+
+    # ---- failure and shutdown --------------------------------------------------------------------
+
+    def fail(self, request: Request, error: BaseException, timeout: float) -> BaseException:
+        """Mark the communicator as failed, and return the exception to raise for ``error``."""
+        self._failed_requests.append(request)
+        entry = request.entry
+        if self._watchdog is not None:
+            error = self._watchdog.explain(entry, error, timeout)
+        self.recorder.end_wait()
+        summary = str(error).splitlines()[0] if isinstance(error, ExchangeError) else ""
+        self.failure = self.failure or summary or f"{entry} failed: {describe(error)}"
+        skipped = self.order.skipped(entry.sequence_number if entry.is_backward else 0)
         if skipped is not None and isinstance(error, ExchangeError):
-            # Copied, since the simulator raises one error in all ranks.
             return type(error)(
-                f"{error}\nThis rank never ran the backward of {skipped}: its loss does not depend"
-                " on it, and other ranks wait there. Tie all exchanges to the loss: loss ="
-                " exchange.join(loss)"
+                f"{error}\nThis rank never ran the backward of {skipped} because its loss does not"
+                " depend on it, and other ranks are waiting there. Use loss = exchange.join(loss)"
             )
         return error
 
     def leave(self, reason: str, *, failed: bool = False) -> None:
-        """Exchange no more, and tell the other ranks why.
+        """Stop exchanging, and tell the other ranks why. This may be called from any thread.
 
         Args:
-            reason: What this rank did: "is at the end of its block", "raised ValueError: ...".
-            failed: Whether the others are to fail at once, and not only where they wait for it.
+            reason: The predicate of a sentence about this rank, such as "raised ValueError".
+            failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
         """
-        self.failure = self.failure or f"this rank {reason}"
-        if self.watchdog is not None:
-            self.watchdog.leave(reason, failed=failed)
-        elif not self._handshake_done and self.group is not None and self.transport is not None:
-            if not self._handshake_started:
-                handshake.stay_away([self.group], reason)
+        if (watchdog := self._watchdog) is not None:
             if failed:
-                self.transport.abort()
+                watchdog.abort(reason)
+            watchdog.announce_exit(reason)
+        elif self._host is not None and not self.failure and self._host.alive():
+            announce_exit([self._host.group], reason)
+        self.failure = self.failure or f"this rank {reason}"
 
-    def close(self, exchange: ExchangeLike) -> None:
-        """Tell the other ranks that one Exchange of the group is closed."""
-        if self.watchdog is not None:
-            self.watchdog.close(exchange.owner)
-        if self.dropped:
-            self.get_ready()
-
-    def flight_record(self) -> FlightRecord:
-        """Return the last exchanges of this rank."""
-        if self.watchdog is not None:
-            return self.watchdog.record(failure=self.failure)
-        return self.recorder.take(self.rank, self.size, failure=self.failure)
-
-
-class Request:
-    """An exchange that has been posted. Keep it until ``wait`` has returned.
-
-    gloo loses a message whose handle is dropped, and writes into memory that was freed.
-    """
-
-    __slots__ = (
-        "_copies", "_messages", "_works", "call", "communicator", "entry", "options", "results",
-        "timeout",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        communicator: Communicator,
-        call: PreparedCall,
-        tensors: Sequence[Tensor],
-        entry: Entry,
-        options: Options,
-        timeout: float,
-    ) -> None:
-        self.communicator, self.call, self.entry = communicator, call, entry
-        self.options, self.timeout = options, timeout
-        self.results: list[Tensor] = []
-        self._messages: list[Message] = []
-        self._works: Sequence[Work] = ()
-        self._copies: list[Callable[[], object]] = []  # copy received buckets to the results
-        try:
-            self._start(tensors)
-        except BaseException as error:  # noqa: BLE001 - raised again
-            self._fail(error)
-
-    def _start(self, tensors: Sequence[Tensor]) -> None:
-        call, plan, options, entry = self.call, self.call.messages, self.options, self.entry
-        communicator = self.communicator
-        transport, device = communicator.transport, communicator.device
-        new = torch.empty if plan.bytes_received < LARGE else allocate
-        self.results = results = (
-            [new(size=shape, dtype=dtype, device=device) for shape, dtype in call.expected]
-            if options.out is None
-            else list(options.out)
-        )
-        for i, j in plan.copies:
-            results[j].copy_(tensors[i])
-        for j in plan.fills:
-            # Some data types (float4, bits) can be zeroed and not filled.
-            results[j].fill_(options.fill) if options.fill else results[j].zero_()
-        # Part of all tags. Multiplying by an odd number maps different numbers to different bits.
-        mix = (entry.number * 0x9E3779B1 ^ checksum(entry.description.step)) & 0x7FFFFFFF
-        self._messages = messages = [
-            Message(
-                self._buffer_for(bucket) if bucket.receive else _pack(tensors, bucket.indices),
-                bucket.peer,
-                bucket.digest ^ mix,
-                bucket.receive,
-            )
-            for bucket in plan.buckets
-        ]
-        if transport is not None and messages:
-            if not transport.tagged or entry.description.verify == "always":
-                communicator.headers.compare(transport, entry, self.timeout)
-            self._works = transport.post(messages, entry)
-
-    def wait(self) -> list[Tensor]:
-        """Return what has arrived, one tensor for each receive of the plan. Call it once.
+    def exit_barrier(self, timeout: float) -> None:
+        """Wait until all ranks are done, so that none closes a connection that is still in use.
 
         Raises:
-            ExchangeError: A message did not come in time, or a connection is lost.
+            PeerLost: Another rank failed or did not reach the barrier within ``timeout`` seconds.
         """
-        with _surroundings(self.call, "wait"):
-            results = self.finish()
-        # A result that needs a gradient keeps its graph alive, and the graph keeps this object.
-        self.results, self._works, self._messages, self._copies = [], (), [], []
-        return results
-
-    def finish(self) -> list[Tensor]:
-        """Wait for all messages, and copy what came in buckets to the results."""
-        entry = self.entry
-        begun = self.communicator.recorder.wait(entry)
-        limit = _seconds(self.timeout)
+        if (host := self._host) is None:
+            return
         try:
-            for work in self._works:
-                work.wait(limit)
-                waited = time.monotonic() - begun
-                if waited > 0.1:  # after shorter waits a new limit is not worth the time it takes
-                    limit = _seconds(max(0.001, round(self.timeout - waited, 1)))
-            for copy in self._copies:
-                copy()
-        except BaseException as error:  # noqa: BLE001 - raised again
-            self._fail(error)
-        for buffer in self.options.out or ():
-            if not buffer.is_inference():
-                increment_version(buffer)  # it was written to behind autograd's back
-        self._count(entry.finish(), begun)
-        return self.results
+            if host.is_open:
+                call_with_timeout(partial(host.barrier, timeout), timeout)
+            else:
+                self._wait_for_ranks(host, "exit", {}, "shutdown", timeout)
+        except (RuntimeError, CallTimeoutError) as error:
+            cause = self._watchdog.read_cause() if self._watchdog is not None else None
+            host.abort()  # other ranks may be waiting for this one
+            reason = cause.text if cause else str(error) or "timed out"
+            raise PeerLost(
+                f"not all ranks reached the exit barrier {self.here}: {reason}"
+            ) from error
 
-    def _fail(self, error: BaseException) -> NoReturn:
-        if not self._messages:  # this rank alone has failed, such as out of memory
-            if self.communicator.size > 1:
-                self.communicator.leave(f"raised {describe(error)}", failed=True)
-            raise error
-        _abandoned.append(self)  # the transport may still write to its tensors
-        failure = self.communicator.fail(self.entry, error, self.timeout)
-        self.communicator.recorder.give_up()
-        if failure is error:
-            raise error
-        raise failure from error
+    def close(self, exchange: ExchangeLike) -> None:
+        """Tell the other ranks that one Exchange on this group has been closed."""
+        if self._watchdog is not None and exchange in self._exchange_ids:
+            self._watchdog.announce_close(self._exchange_ids[exchange])
+        if self._deferred:
+            self.check_ready()
 
-    def _count(self, now: float, begun: float) -> None:
-        counted, plan = self.call.statistics, self.call.messages
-        counted.exchanges += 1
-        if plan.peers:
-            counted.messages_sent += plan.messages_sent
-            counted.bytes_sent += plan.bytes_sent
-            counted.bytes_received += plan.bytes_received
-            counted.seconds += now - self.entry.begun
-            counted.waited += now - begun
+    def release(self, reason: str) -> None:
+        """Free all threads and sockets. The next exchange on the group gets a new communicator."""
+        if not self._release_lock.acquire(blocking=False):
+            return
+        self.invalidate()
+        self.failure = self.failure or f"this rank {reason}"
+        if self._watchdog is not None:
+            self._watchdog.announce_exit(reason)
+            self._watchdog.stop()
+        if self._host is not None:
+            self._host.close()
+        self._watchdog = None
+        self._failed_requests.clear()
+        self.order = BackwardOrder()  # the last token's graph refers back to this object
 
-    def _buffer_for(self, bucket: Bucket) -> Tensor:
-        """Return where to receive a message; note the copy that is then to be made."""
-        first = self.results[bucket.indices[0]]
-        if len(bucket.indices) == 1 and (self.options.out is None or first.is_contiguous()):
-            return first
-        results = [self.results[i] for i in bucket.indices]
-        buffer = torch.empty(sum(bucket.sizes), dtype=first.dtype, device=first.device)
-        pieces = buffer.split_with_sizes(bucket.sizes)
-        views = [piece.view_as(x) for piece, x in zip(pieces, results, strict=True)]
-        self._copies.append(lambda: torch._foreach_copy_(results, views))
-        return buffer
+    def invalidate(self) -> None:
+        """Mark the communicator as unusable without touching its resources, as after a fork."""
+        self._released = True
 
+    def usable(self) -> bool:
+        """Return whether this communicator still represents the caller's group."""
+        if self._released:
+            return False
+        if self._transport is None:
+            return self._was_initialized == dist.is_initialized()
+        return self._transport.alive()
 
-@lru_cache(maxsize=1024)
-def _seconds(number: float) -> timedelta:
-    return timedelta(seconds=number)
-
-
-_abandoned: list[Request] = []
-
-
-def _pack(tensors: Sequence[Tensor], indices: Sequence[int]) -> Tensor:
-    """Return one contiguous tensor with the data of the tensors at these positions."""
-    if len(indices) == 1:
-        x = tensors[indices[0]]
-        return (x.resolve_conj() if x.is_complex() else x).resolve_neg().contiguous()
-    return torch.cat([tensors[i].flatten() for i in indices])
-
-
-def _surroundings(call: PreparedCall, part: str) -> AbstractContextManager[object]:
-    """Return what is entered around a part of an exchange.
-
-    It shows profilers a range, and hides the operators used here from dispatch modes, such as the
-    policy of a selective checkpoint, which would replay their results.
-    """
-    watched = profiler._is_profiler_enabled or PROFILERS
-    if not watched and not torch._C._len_torch_dispatch_stack():
-        return _NOTHING
-    if get_proxy_mode() is not None:
-        raise ArgumentError(
-            f"{call.plan.operation}: make_fx would record what arrives now as constants; trace the"
-            " code without its exchanges, or compile it with torch.compile"
-        )
-    entered = ExitStack()
-    if watched:
-        text = f"{call.range} {part}".rstrip()
-        for profile in PROFILERS:
-            entered.enter_context(profile(text))
-        if profiler._is_profiler_enabled:
-            entered.enter_context(profiler.record_function(text))
-    entered.enter_context(_disable_current_modes())
-    return entered
-
-
-_NOTHING = nullcontext()
-_communicators: weakref.WeakKeyDictionary[object, Communicator] = weakref.WeakKeyDictionary()
-
-
-def communicator_of(
-    owner: ProcessGroup | Transport, make: Callable[[], Communicator]
-) -> Communicator:
-    """Return the communicator of a process group, or of the simulator's transport."""
-    found = _communicators.get(owner)
-    if found is None:
-        found = _communicators[owner] = make()
-    return found
-
-
-def leave_all(reason: str, *, failed: bool = False) -> None:
-    """Leave all groups of this process: see :meth:`Communicator.leave`; takes seconds at most."""
-    for communicator in list(_communicators.values()):
-        if communicator.usable():
-            communicator.leave(reason, failed=failed)
-    groups: list[ProcessGroup] = list(dist.distributed_c10d._world.pg_map)
-    others = [group for group in groups if group not in _communicators and group.size() > 1]
-    handshake.stay_away(others, reason)
-
-
-def known_cause(group: ProcessGroup) -> str:
-    """Return why exchanges over a group have failed, if a rank has said so."""
-    communicator = _communicators.get(group)
-    watchdog = None if communicator is None else communicator.watchdog
-    return "" if watchdog is None else watchdog.known_cause()
-
-
-def release(group: ProcessGroup) -> None:
-    """Let go of all that is kept for a group that was destroyed."""
-    communicator = _communicators.pop(group, None)
-    if communicator is not None:
-        communicator.order = BackwardOrder()  # the last token's graph refers to the communicator
-        if communicator.watchdog is not None:
-            communicator.watchdog.stop()
+    def flight_record(self) -> FlightRecord:
+        """Return the recent exchanges of this rank."""
+        if self._watchdog is not None:
+            return self._watchdog.record(self.failure)
+        run = self._rendezvous.run if self._rendezvous else ""
+        return self.recorder.snapshot(self.rank, self.size, run, failure=self.failure)

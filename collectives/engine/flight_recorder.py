@@ -1,8 +1,7 @@
-"""What this rank has exchanged lately, and how the exchanges of two ranks differ.
+"""Records the recent exchanges of a rank, and diagnoses how two ranks diverged.
 
-Everything that compares ranks uses the one description, the one comparison and the one judgement
-of this module: the watchdog, headers, error texts, and ``python -m collectives flight-record``.
-Records hold names, shapes and times, never what was in a tensor.
+The watchdog, the header check and ``python -m collectives flight-record`` share this diagnosis.
+Records contain names, shapes and timestamps, but never tensor values.
 """
 
 from __future__ import annotations
@@ -29,158 +28,168 @@ from ..utils.settings import flight_record_folder
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-_KEPT = 64  # exchanges
-_LONGEST = 300  # characters of a text in a record
+_MAX_ENTRIES = 64
+_MAX_TEXT_LENGTH = 300
+_TIMESTAMPS = ("started", "waited", "finished")
+BACKWARD_PHASES = ("backward", "backward of backward")
 
 
 class Description(NamedTuple):
-    """What all ranks must say alike of the exchange with the same number.
+    """The properties of an exchange that all ranks must agree on, in readable form.
 
     Args:
-        operation: With its arguments, such as ``shift(offset=1, axis='ring')``.
+        operation: The operation and its arguments, such as ``shift(offset=1, axis='ring')``.
         name: The name of the Exchange.
-        topology: Its repr.
-        phase: "forward", "tangent", "backward", or "backward of backward".
-        grad: "grad", "no grad", or "" where nothing that travels is differentiable.
-        step: Where the training loop stands, if it says so.
-        tensors: Data types and shapes of what travels.
-        verify: Option of the Exchange.
+        topology: The ``repr`` of the topology.
+        phase: "forward", "tangent", "backward" or "backward of backward".
+        grad: "grad", "no grad", or "" if no tensor is differentiable.
+        step: The training step, if known.
+        loop: The iteration of the enclosing ``even_steps`` loop, if any.
+        verify: The ``verify`` option of the Exchange.
+        tensors: The dtypes, shapes and device type of the tensors.
     """
 
     operation: str
-    name: str
-    topology: str
-    phase: str
-    grad: str
-    step: tuple[int, ...]
-    tensors: str
-    verify: str
+    name: str = ""
+    topology: str = ""
+    phase: str = ""
+    grad: str = ""
+    step: str = ""
+    loop: str = ""
+    verify: str = ""
+    tensors: str = ""
+
+    @property
+    def is_backward(self) -> bool:
+        """Whether the exchange carries gradients."""
+        return self.phase in BACKWARD_PHASES
 
 
 @lru_cache
-def at_step(description: Description, step: tuple[int, ...]) -> Description:
-    """Return the description of an exchange in a step of the training loop."""
-    return description._replace(step=step)
+def at_step(description: Description, step: tuple[int, ...], loop: tuple[int, ...]) -> Description:
+    """Return ``description`` with the training step and the loop iteration filled in."""
+    return description._replace(step="/".join(map(str, step)), loop="/".join(map(str, loop)))
 
 
-def difference(mine: Description, theirs: Description) -> str:
-    """Return what two ranks say differently of one exchange, mine first; "" if nothing."""
-    found: list[str] = []
-    for name, a, b in zip(Description._fields, mine, theirs, strict=True):
+def difference(local: Description, remote: Description) -> str:
+    """List the fields in which two descriptions differ, or return "" if there are none."""
+    differences: list[str] = []
+    for name, a, b in zip(Description._fields, local, remote, strict=True):
         if name == "grad" and not (a and b):
-            continue  # without anything differentiable, either grad mode is right
-        if name == "tensors" and found:
-            continue  # another operation has other tensors
+            continue  # grad mode is irrelevant without differentiable tensors
+        if name == "tensors" and differences:
+            continue  # different calls are expected to have different tensors
         if a != b:
-            found.append(f"{name}: {a!r} / {b!r}")
-    return "; ".join(found)
+            differences.append(f"{name}: {a!r} / {b!r}")
+    return "; ".join(differences)
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class Entry:
-    """One exchange of one rank.
+    """One exchange on one rank. Timestamps come from ``time.monotonic()``.
 
     Args:
-        number: Counts the exchanges of the group; a backward has the number of its forward.
-        description: Compared with other ranks.
-        peers: By rank, a digest of what goes there and one of what comes from there.
-        place: ``file:line`` of the caller.
-        owner: The number of its Exchange in the group, counted from 1.
-        begun: When, by ``time.monotonic()``.
-        waited: Since when this rank waits for it, by the same clock; 0: it does not.
-        finished: Likewise; 0 while it is under way.
+        sequence_number: The position among the group's exchanges. A backward exchange reuses the
+            sequence number of its forward exchange.
+        description: The properties that are compared between ranks.
+        peers: For each peer, the digests of the tensors sent to it and received from it.
+        call_site: The ``file:line`` of the caller.
+        exchange_id: The 1-based index of the Exchange object within its group.
+        name: The name of the operation, without arguments.
+        started: When the exchange was started.
+        waited: When this rank began to wait for it, or 0.
+        finished: When it completed, or 0 while it is in flight.
     """
 
-    number: int
+    sequence_number: int
     description: Description
     peers: Mapping[int, tuple[int, int]]
-    place: object
-    owner: int = 0
-    begun: float = field(default_factory=time.monotonic)
+    call_site: object
+    exchange_id: int = 0
+    name: str = ""
+    started: float = field(default_factory=time.monotonic)
     waited: float = 0.0
     finished: float = 0.0
 
-    def finish(self) -> float:
-        """Note that everything has arrived; return the time."""
+    def finish(self) -> None:
+        """Mark the exchange as complete."""
         self.finished = time.monotonic()
-        return self.finished
 
     @property
     def is_backward(self) -> bool:
-        """Whether it has the number of an earlier exchange."""
-        return "backward" in self.description.phase
+        """Whether the exchange carries gradients."""
+        return self.description.is_backward
 
     @property
     def key(self) -> tuple[int, str]:
-        """Number and phase, which are the same on all ranks that take part."""
-        return self.number, self.description.phase if self.is_backward else ""
+        """The sequence number and phase, which identify the exchange across ranks."""
+        return self.sequence_number, self.description.phase if self.is_backward else ""
 
-    def fits(self, other: Entry, rank: int, peer: int) -> bool:
-        """Return whether this exchange of ``rank`` and that of ``peer`` are two ends of one."""
-        here, there = self.peers.get(peer), other.peers.get(rank)
-        same = here is not None and there is not None and tuple(here) == (there[1], there[0])
-        return same and self.description.step == other.description.step
+    def matches(self, other: Entry, rank: int, peer: int) -> bool:
+        """Return whether this entry on ``rank`` and ``other`` on ``peer`` are the same exchange."""
+        if peer not in self.peers or rank not in other.peers:
+            return False
+        local, remote = self.description, other.description
+        same_step = (local.step, local.loop) == (remote.step, remote.loop)
+        return same_step and self.peers[peer] == other.peers[rank][::-1]
 
     def difference(self, other: Entry) -> str:
-        """Return what the two say differently, for a report of the simulator; "" if nothing."""
+        """List the differences from ``other``, for the simulator's deadlock reports."""
         return difference(self.description, other.description)
 
     def __str__(self) -> str:
         d = self.description
         name = f" of {d.name!r}" if d.name else ""
-        step = f"step {'/'.join(map(str, d.step))}" if d.step else ""
-        facts = ", ".join(filter(None, [d.phase, d.grad, step, d.tensors, str(self.place)]))
-        return f"exchange #{self.number} {d.operation}{name} ({facts})"
+        step = f"step {d.step}" if d.step else ""
+        details = ", ".join(filter(None, [d.phase, d.grad, step, d.tensors, str(self.call_site)]))
+        return f"exchange #{self.sequence_number} {d.operation}{name} ({details})"
 
 
 class FlightRecorder:
-    """The last 64 exchanges of one group on this rank."""
+    """A ring buffer of the last 64 exchanges of one group on this rank."""
 
     def __init__(self) -> None:
-        self.entries: deque[Entry] = deque(maxlen=_KEPT)
-        self.count = 0  # entries recorded so far, also those no longer kept
-        self.thread = 0  # id of the thread that exchanges
-        self._waited: Entry | None = None
+        self.entries: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+        self.count = 0  # includes evicted entries
+        self.thread: threading.Thread | None = None
+        self._waiting: Entry | None = None
+
+    def set_thread(self, thread: threading.Thread) -> None:
+        """Set the user thread that issues the exchanges. It is never an autograd thread."""
+        self.thread = thread
 
     def start(self, entry: Entry) -> Entry:
-        """Record an exchange whose messages are about to be posted."""
-        self.count += 1  # before append(), or take() could miss that an entry has just been lost
+        """Record an exchange that is about to be posted."""
+        self.count += 1  # first, so that a concurrent snapshot() cannot miss an eviction
         self.entries.append(entry)
         return entry
 
-    def wait(self, entry: Entry) -> float:
-        """Note that this rank does nothing from now on but wait; return the time."""
-        now = entry.waited = time.monotonic()
-        self._waited, self.thread = entry, threading.get_ident()
-        return now
+    def begin_wait(self, entry: Entry) -> float:
+        """Record that this rank is now blocked on ``entry``, and return the current time."""
+        entry.waited = time.monotonic()
+        self._waiting = entry
+        return entry.waited
 
-    def give_up(self) -> None:
-        """Note that this rank waits no more, though the exchange has not finished."""
-        self._waited = None
+    def end_wait(self) -> None:
+        """Record that this rank is no longer blocked, although the exchange is incomplete."""
+        self._waiting = None
 
     @property
     def waiting(self) -> Entry | None:
-        """The exchange that this rank waits for."""
-        entry = self._waited
+        """The exchange that this rank is blocked on."""
+        entry = self._waiting
         return None if entry is None or entry.finished else entry
 
     @property
-    def waited(self) -> float:
-        """For how many seconds it has waited."""
+    def wait_seconds(self) -> float:
+        """The duration of the current wait, or 0."""
         entry = self.waiting
         return 0.0 if entry is None else time.monotonic() - entry.waited
 
-    def take(self, rank: int, size: int, run: str = "", **said: object) -> FlightRecord:
-        """Return what other ranks may know; from any thread.
-
-        Args:
-            rank: The rank of this process in the group.
-            size: The number of ranks in the group.
-            run: The identifier of the group's run.
-            said: More fields of the record.
-        """
-        clock = time.time() - time.monotonic()
-        frame = sys._current_frames().get(self.thread)
+    def snapshot(self, rank: int, size: int, run: str = "", **fields: Any) -> FlightRecord:
+        """Return the current state as a record. This may be called from any thread."""
+        offset = time.time() - time.monotonic()
+        frame = sys._current_frames().get(self.thread.ident or 0) if self.thread else None
         waiting, entries = self.waiting, list(self.entries)
         return FlightRecord(
             rank=rank,
@@ -189,32 +198,32 @@ class FlightRecorder:
             host=socket.gethostname(),
             pid=os.getpid(),
             written=time.time(),
-            place=str(find_call_site(frame)) if frame is not None else "",
+            call_site=str(find_call_site(frame)) if frame is not None else "",
             complete=self.count <= len(entries),
-            waiting=None if waiting is None else _at_clock(waiting, clock),
-            entries=tuple(_at_clock(entry, clock) for entry in entries),
-            **said,  # type: ignore[arg-type]
+            waiting=None if waiting is None else _to_unix_time(waiting, offset),
+            entries=tuple(_to_unix_time(entry, offset) for entry in entries),
+            **fields,
         )
 
 
 @dataclass(frozen=True)
 class FlightRecord:
-    """What one rank has exchanged over one group lately.
+    """A snapshot of one rank's recent exchanges in one group. Timestamps are in Unix time.
 
     Args:
-        rank: The rank in the group.
-        size: The number of ranks in the group.
-        run: A name that only the ranks of this group have in common.
-        host: Name of the machine.
+        rank: The rank within the group.
+        size: The size of the group.
+        run: A random ID shared by the ranks of the group.
+        host: The hostname.
         pid: The process ID.
-        written: When, by the clock of the host, in seconds since 1970; so are times of entries.
-        place: ``file:line`` of the user's code that ran then.
-        complete: Whether ``entries`` are all that there ever were.
-        waiting: The exchange that it waits for.
+        written: When the snapshot was taken.
+        call_site: The ``file:line`` of the user code that was running at that time.
+        complete: Whether ``entries`` goes back to the first exchange.
+        waiting: The exchange that the rank was blocked on.
         entries: The last 64 exchanges, oldest first.
-        left: Why it exchanges no more over the group; "" if it may.
-        closed: Numbers of its Exchanges that were closed.
-        failure: Why the group has failed; "" if it has not.
+        exit_reason: Why the rank left the group, or "".
+        closed: The IDs of the Exchange objects that the rank has closed.
+        failure: Why the group failed, or "".
     """
 
     rank: int
@@ -223,270 +232,272 @@ class FlightRecord:
     host: str
     pid: int
     written: float
-    place: str
+    call_site: str
     complete: bool
     waiting: Entry | None
     entries: tuple[Entry, ...]
-    left: str = ""
+    exit_reason: str = ""
     closed: tuple[int, ...] = ()
     failure: str = ""
 
     def find(self, key: tuple[int, str]) -> list[Entry]:
-        """Return the exchanges that this rank has posted with this key."""
+        """Return the recorded exchanges with the given key."""
         posted = self.entries if self.waiting is None else (*self.entries, self.waiting)
         return [entry for entry in posted if entry.key == key]
 
-    def may_have_forgotten(self, entry: Entry) -> bool:
-        """Return whether it may have posted that exchange longer ago than the record goes back.
-
-        New numbers are posted in order, and a backward after its forward.
-        """
-        new = [known.number for known in self.entries if not known.is_backward]
-        return not self.complete and min(new, default=math.inf) > entry.number
+    def may_have_evicted(self, entry: Entry) -> bool:
+        """Return whether ``entry`` could be older than everything in this record."""
+        forward = [known.sequence_number for known in self.entries if not known.is_backward]
+        return not self.complete and min(forward, default=math.inf) > entry.sequence_number
 
     def to_json(self) -> str:
-        """Return it as JSON, an exchange a line."""
+        """Serialize the record as JSON, with one exchange per line."""
         waiting = None if self.waiting is None else _as_dict(self.waiting)
-        facts = {**vars(self), "waiting": waiting}
-        lines = ",\n".join(json.dumps(_as_dict(entry)) for entry in facts.pop("entries"))
-        return f'{json.dumps(facts)[:-1]}, "entries": [\n{lines}\n]}}\n'
+        fields = {**vars(self), "waiting": waiting}
+        lines = ",\n".join(json.dumps(_as_dict(entry)) for entry in fields.pop("entries"))
+        return f'{json.dumps(fields)[:-1]}, "entries": [\n{lines}\n]}}\n'
 
     @classmethod
     def from_json(cls, text: str | bytes) -> FlightRecord:
-        """Return the record that :meth:`to_json` wrote.
+        """Parse the output of :meth:`to_json`.
 
         Raises:
-            ArgumentError: It is no flight record.
+            ArgumentError: The text is not a flight record.
         """
         try:
-            facts = json.loads(text)
-            facts["entries"] = tuple(_from_dict(entry) for entry in facts["entries"])
-            waiting = facts["waiting"]
-            facts["waiting"] = None if waiting is None else _from_dict(waiting)
-            facts["closed"] = tuple(map(int, facts["closed"]))
+            fields = json.loads(text)
+            fields["entries"] = tuple(_from_dict(entry) for entry in fields["entries"])
+            waiting = fields["waiting"]
+            fields["waiting"] = None if waiting is None else _from_dict(waiting)
+            fields["closed"] = tuple(map(int, fields["closed"]))
             for name in ("rank", "size", "pid"):
-                facts[name] = int(facts[name])
-            return cls(**facts)
+                fields[name] = int(fields[name])
+            return cls(**fields)
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             raise ArgumentError(f"expected a flight record, got {text[:60]!r} ({error})") from error
 
     def save(self, folder: str | Path) -> Path:
-        """Write ``<run>-rank<r>.json`` into a folder, which is made if needed; return the path.
+        """Write the record to ``folder/<run>-rank<r>.json`` and return the path.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The directory or the file cannot be created.
         """
         path = Path(folder) / f"{self.run or 'group'}-rank{self.rank}.json"
         path.parent.mkdir(parents=True, exist_ok=True)
-        unfinished = path.with_suffix(".tmp")  # others may read the folder now
-        unfinished.write_text(self.to_json())
-        return unfinished.replace(path)
+        temporary = path.with_suffix(".tmp")  # readers must not see a partial file
+        temporary.write_text(self.to_json())
+        return temporary.replace(path)
 
 
-def _at_clock(entry: Entry, clock: float) -> Entry:
-    """Return an entry with times since 1970."""
-    times = {name: getattr(entry, name) for name in ("begun", "waited", "finished")}
-    moved = {name: time and time + clock for name, time in times.items()}
-    return replace(entry, place=str(entry.place), **moved)
+def _to_unix_time(entry: Entry, offset: float) -> Entry:
+    times = {name: value + offset for name in _TIMESTAMPS if (value := getattr(entry, name))}
+    return replace(entry, call_site=str(entry.call_site), **times)
 
 
 def _as_dict(entry: Entry) -> dict[str, object]:
-    texts = {name: getattr(entry, name) for name in Entry.__slots__}
-    description = [x[:_LONGEST] if isinstance(x, str) else x for x in entry.description]
-    return {**texts, "description": description, "place": str(entry.place)}
+    fields = {name: getattr(entry, name) for name in Entry.__slots__}
+    description = [text[:_MAX_TEXT_LENGTH] for text in entry.description]
+    return {**fields, "description": description, "call_site": str(entry.call_site)}
 
 
-def _from_dict(facts: Any) -> Entry:
-    texts = facts["description"]
-    texts[5] = tuple(map(int, texts[5]))
-    peers = {int(rank): (int(a), int(b)) for rank, (a, b) in facts["peers"].items()}
-    number, owner = int(facts["number"]), int(facts["owner"])
-    times = [float(facts[name]) for name in ("begun", "waited", "finished")]
-    return Entry(number, Description(*texts), peers, str(facts["place"]), owner, *times)
+def _from_dict(fields: Any) -> Entry:
+    return Entry(
+        int(fields["sequence_number"]),
+        Description(*fields["description"]),
+        {int(rank): (int(a), int(b)) for rank, (a, b) in fields["peers"].items()},
+        str(fields["call_site"]),
+        int(fields["exchange_id"]),
+        str(fields["name"]),
+        *(float(fields[name]) for name in _TIMESTAMPS),
+    )
 
 
-# ---- judgement -----------------------------------------------------------------------------------
+# ---- diagnosis -----------------------------------------------------------------------------------
+
+_SAME_CALLS = (
+    "All ranks must call the same exchanges in the same order, with the same shapes (or with"
+    " shapes='discover'), dtypes, grad mode and mark_step arguments. This includes the backward"
+    " pass, which loss = exchange.join(loss) keeps in order."
+)
+_SKIPPED_BACKWARD = (
+    "One rank skipped a backward exchange. Call backward() on every rank, after"
+    " loss = exchange.join(loss)."
+)
+_LEFT_LOOP = (
+    "Only one of the ranks is inside an even_steps loop. Break out of the loop on all ranks or on"
+    " none."
+)
 
 
 class Cause(NamedTuple):
-    """Why a group has failed.
+    """The root cause of a group's failure.
 
     Args:
-        kind: The error to raise: "ExchangeMismatch", "PeerLost", "ExchangeTimeout",
-            "ExchangeError".
+        error_type: The name of the exception class to raise.
         rank: The rank that found the cause.
-        text: The message that all ranks show.
+        text: The message that all ranks report.
     """
 
-    kind: str
+    error_type: str
     rank: int
     text: str
 
 
-def judge(mine: FlightRecord, theirs: FlightRecord) -> Cause | None:
-    """Return why what one rank waits for can never come from another; None without proof.
+def diagnose(local: FlightRecord, remote: FlightRecord) -> Cause | None:
+    """Return why the local rank's wait for the remote rank can never end, or ``None``.
 
-    Slow must never be called wrong. So a rank that is behind proves nothing, nor does one that
-    waits for a third rank. These are proofs, since later records cannot refute them:
+    A straggler must never be reported as a mismatch, so only evidence that no later record can
+    refute is accepted:
 
-    1. The other rank has posted the exchange with the number waited for, and it is another one.
-    2. It has left without posting it.
-    3. Each of the two waits for the other, in exchanges that the other has not posted.
+    1. The remote rank posted a different exchange with the same sequence number.
+    2. It exited without posting the exchange.
+    3. Each rank is blocked in an exchange that the other has not posted.
     """
-    waited = mine.waiting
-    if waited is None or theirs.rank not in waited.peers:
+    waiting = local.waiting
+    if waiting is None or remote.rank not in waiting.peers:
         return None
-    same = theirs.find(waited.key)
-    if any(waited.fits(entry, mine.rank, theirs.rank) for entry in same):
-        return None  # the data come, or that rank fails by itself
-    if same:
-        return _mismatch(mine, theirs, waited, same[-1])
-    if theirs.may_have_forgotten(waited):
+    candidates = remote.find(waiting.key)
+    if any(waiting.matches(entry, local.rank, remote.rank) for entry in candidates):
         return None
-    left = theirs.left
-    if waited.owner in theirs.closed and not waited.is_backward:  # which may run after close()
-        left = f"closed that Exchange after {count_in_words(theirs.entries)}"
-    if left:
-        text = f"rank {mine.rank} waits in {waited} for rank {theirs.rank}, which {left}"
-        return Cause("PeerLost", mine.rank, text + _LEFT_OUT * _in_backward(waited))
-    other = theirs.waiting
-    if other is None or mine.rank not in other.peers or mine.may_have_forgotten(other):
+    if candidates:
+        return _mismatch(local, remote, waiting, candidates[-1])
+    if remote.may_have_evicted(waiting):
         return None
-    if any(other.fits(entry, theirs.rank, mine.rank) for entry in mine.find(other.key)):
-        return None  # this rank has done its part there
-    return _mismatch(mine, theirs, waited, other)
+    reason = remote.exit_reason
+    if waiting.exchange_id in remote.closed and not waiting.is_backward:  # allowed after close()
+        reason = f"closed that Exchange after {format_count(remote.entries)}"
+    if reason:
+        text = f"rank {local.rank} waits in {waiting} for rank {remote.rank}, which {reason}"
+        remedy = f"\n{_SKIPPED_BACKWARD}" if waiting.is_backward else ""
+        return Cause("PeerLost", local.rank, text + remedy)
+    other = remote.waiting
+    if other is None or local.rank not in other.peers or local.may_have_evicted(other):
+        return None
+    if any(other.matches(entry, remote.rank, local.rank) for entry in local.find(other.key)):
+        return None  # the remote rank is waiting for a third rank
+    return _mismatch(local, remote, waiting, other)
 
 
-def _in_backward(entry: Entry) -> bool:
-    """Return whether it sends gradients, or is a loop that ring_fold or ring_scan repeats."""
-    return entry.is_backward or entry.description.operation.endswith("backward")
+def explain_mismatch(
+    local_number: int, local: Description, remote_number: int, remote: Description
+) -> tuple[str, str]:
+    """Return how two mismatched exchanges differ, and the most likely remedy."""
+    differences = [difference(local, remote)]
+    if local_number != remote_number:
+        differences.insert(0, f"sequence number: {local_number} / {remote_number}")
+    remedy = _SAME_CALLS
+    if local.is_backward != remote.is_backward:
+        remedy = _SKIPPED_BACKWARD
+    elif bool(local.loop) != bool(remote.loop):
+        remedy = _LEFT_LOOP
+    fallback = "tensors: one rank does not send what the other expects"
+    return "; ".join(filter(None, differences)) or fallback, remedy
 
 
-def _mismatch(mine: FlightRecord, theirs: FlightRecord, waited: Entry, other: Entry) -> Cause:
-    differs = difference(waited.description, other.description)
-    if waited.number != other.number:
-        differs = "; ".join(filter(None, [f"number: {waited.number} / {other.number}", differs]))
-    differs = differs or TENSORS_DIFFER
-    verb = "ran" if other.finished else "waits in" if theirs.waiting else "started"
-    advice = SAME_CALLS
-    if _in_backward(waited) != _in_backward(other):
-        advice = _LEFT_OUT
-    elif len(waited.description.step) != len(other.description.step):
-        advice = _LEFT_LOOP
+def _mismatch(local: FlightRecord, remote: FlightRecord, waiting: Entry, other: Entry) -> Cause:
+    differences, remedy = explain_mismatch(
+        waiting.sequence_number, waiting.description, other.sequence_number, other.description
+    )
+    verb = "ran" if other.finished else "waits in" if remote.waiting else "started"
     return Cause(
         "ExchangeMismatch",
-        mine.rank,
-        f"the ranks are in different exchanges; {differs} (rank {mine.rank} / rank {theirs.rank})"
-        f"\n    rank {mine.rank} waits in {waited}\n    rank {theirs.rank} {verb} {other}{advice}",
+        local.rank,
+        f"the ranks are in different exchanges; {differences} (rank {local.rank} / rank"
+        f" {remote.rank})\n    rank {local.rank} waits in {waiting}"
+        f"\n    rank {remote.rank} {verb} {other}\n{remedy}",
     )
 
 
-TENSORS_DIFFER = "tensors: what one sends is not what the other expects"
-SAME_CALLS = (
-    "\nAll ranks must call the same exchanges in the same order, with the same shapes (or with"
-    " shapes='discover'), dtypes, grad mode and mark_step numbers."
-)
-_LEFT_OUT = (
-    "\nOne of them leaves a backward out: call backward() on every rank, on a loss that is tied to"
-    " its exchanges: loss = exchange.join(loss)."
-)
-_LEFT_LOOP = (
-    "\nOne of them is in a loop of even_steps, or marks its steps, and the other is not: leave a"
-    " loop early on all ranks or on none."
-)
-
-
-def count_in_words(entries: Iterable[Entry]) -> str:
-    """Return "1 exchange", "2 exchanges", ..."""
-    count = max((entry.number for entry in entries), default=0)
+def format_count(entries: Iterable[Entry]) -> str:
+    """Format the number of exchanges so far, such as "2 exchanges"."""
+    count = max((entry.sequence_number for entry in entries), default=0)
     return f"{count} exchange{'' if count == 1 else 's'}"
 
 
-def in_words(ranks: Sequence[int], joint: str = "and") -> str:
-    """Return "rank 2", "ranks 0 and 2", or "ranks 0, 1, 2, 3 and 60 more"."""
+def format_ranks(ranks: Sequence[int], conjunction: str = "and") -> str:
+    """Format ranks as "rank 2", "ranks 0 and 2" or "ranks 0, 1, 2, 3 and 60 more"."""
     names = [str(rank) for rank in ranks[:4]] + [f"{len(ranks) - 4} more"] * (len(ranks) > 4)
-    text = f" {joint} ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
-    return f"rank{'s' if len(ranks) > 1 and joint == 'and' else ''} {text}"
+    text = f" {conjunction} ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+    return f"rank{'s' if len(ranks) > 1 and conjunction == 'and' else ''} {text}"
 
 
-# ---- after a failure -----------------------------------------------------------------------------
+# ---- post-mortem analysis ------------------------------------------------------------------------
 
 
 def dump(record: FlightRecord) -> str:
-    """Save a record after a failure, and say where; "" if it was not saved.
-
-    Into the folder that ``COLLECTIVES_FLIGHT_RECORD`` names; by default into one of this user.
-    """
-    with suppress(Exception):  # the failure that is recorded matters more
+    """Save a record after a failure. Return a line that names the file, or "" if there is none."""
+    with suppress(Exception):  # must not mask the original failure
         folder = flight_record_folder()
         if folder != "off":
-            return f"Flight record: {record.save(folder or _own_folder())}"
+            return f"Flight record: {record.save(folder or _default_folder())}"
     return ""
 
 
-def _own_folder() -> Path:
-    """Return a folder on this host that only this user can enter."""
+def _default_folder() -> Path:
+    """Return a temporary directory that only the current user can access."""
     user = os.getuid() if hasattr(os, "getuid") else "user"
     folder = Path(tempfile.gettempdir()) / f"torch-collectives-{user}"
     folder.mkdir(mode=0o700, exist_ok=True)
     if hasattr(os, "getuid") and folder.lstat().st_uid != user:
-        raise PermissionError(f"{folder} belongs to somebody else")
+        raise PermissionError(f"{folder} is owned by another user")
     return folder
 
 
 def load(folder: str | Path | None = None) -> list[FlightRecord]:
-    """Return the flight records of the group that failed last, by rank.
+    """Load the most recently saved group's flight records, sorted by rank.
 
     Args:
-        folder: With the files of all hosts; None: where this host's ranks have put theirs.
+        folder: The directory to read. Defaults to the one that failed ranks write to.
 
     Raises:
-        ArgumentError: There is none, or a file is no flight record.
+        ArgumentError: The directory contains no records, or a file is malformed.
     """
-    chosen = flight_record_folder()
-    folder = Path(folder or (_own_folder() if chosen in ("", "off") else chosen))
+    configured = flight_record_folder()
+    folder = Path(folder or (_default_folder() if configured in ("", "off") else configured))
     paths = sorted(folder.glob("*-rank*.json"), key=lambda path: path.stat().st_mtime)
     if not paths:
         raise ArgumentError(f"{folder}: expected files named <group>-rank<r>.json, got none")
-    run = paths[-1].name.rpartition("-rank")[0]
-    records = [FlightRecord.from_json(path.read_bytes()) for path in folder.glob(f"{run}-rank*")]
+    records = [
+        FlightRecord.from_json(path.read_bytes())
+        for path in folder.glob(f"{paths[-1].name.rpartition('-rank')[0]}-rank*.json")
+    ]
     return sorted(records, key=lambda record: record.rank)
 
 
 def report(records: Sequence[FlightRecord]) -> str:
-    """Return who was where, one rank a line, and what differs first."""
-    lines, records = [], [_as_it_failed(record) for record in records]
+    """Summarize the state of each rank, followed by the earliest mismatch."""
+    lines, records = [], [_at_failure(record) for record in records]
     for record in records:
         done = next((entry for entry in reversed(record.entries) if entry.finished), None)
-        where = f"waits in {record.waiting}" if record.waiting else f"is at {record.place}"
-        last = f"; last finished #{done.number}" if done else "; has finished none"
-        lines.append(f"rank {record.rank} ({record.host}) {record.left or where}{last}")
+        state = f"waits in {record.waiting}" if record.waiting else f"is at {record.call_site}"
+        last = f"; last finished #{done.sequence_number}" if done else "; no exchange finished"
+        lines.append(f"rank {record.rank} ({record.host}) {record.exit_reason or state}{last}")
     return "\n".join([*lines, "", *_findings(records)])
 
 
-def _as_it_failed(record: FlightRecord) -> FlightRecord:
-    """Return a record that was saved after a failure with the exchange that had failed."""
+def _at_failure(record: FlightRecord) -> FlightRecord:
+    """Restore ``waiting`` in a record that was taken after the wait had failed."""
     last = record.entries[-1] if record.failure and record.entries else None
     return record if last is None or last.finished else replace(record, waiting=last)
 
 
 def _findings(records: Sequence[FlightRecord]) -> Iterable[str]:
-    proofs = [
-        (mine.waiting.number, cause.text)
-        for mine in records
-        for theirs in records
-        if mine.waiting and (cause := judge(mine, theirs))
+    causes = [
+        (local.waiting.sequence_number, cause.text)
+        for local in records
+        for remote in records
+        if local.waiting and (cause := diagnose(local, remote))
     ]
-    if proofs:
-        yield min(proofs)[1]
+    if causes:
+        yield min(causes)[1]
     size = max(record.size for record in records)
     if missing := sorted(set(range(size)) - {record.rank for record in records}):
         yield (
-            f"There is no file of {in_words(missing)}: killed, still running, or on another host"
-            " (copy the files of all hosts into one folder)."
+            f"No record was found for {format_ranks(missing)}, which may have been killed, still be"
+            " running, or be on another host. Copy the records of all hosts into one directory."
         )
-    failed = sorted((r.written, r.rank, r.failure) for r in records if r.failure)
-    if failed and not proofs:
-        yield f"Rank {failed[0][1]} failed first: {failed[0][2]}"
-    if not proofs and not missing:
+    failed = [record for record in records if record.failure]
+    if failed and not causes:
+        yield f"Rank {failed[0].rank} failed: {failed[0].failure}"
+    if not causes and not missing:
         yield "No two ranks are in different exchanges."

@@ -1,14 +1,14 @@
-"""Which messages a plan takes for tensors of given shapes: pure data, computed once.
+"""Turns a plan and its tensor shapes into a list of messages.
 
-Small tensors of one tree and data type travel together in one message, a bucket. Both ends make the
-same buckets, because both know what travels between them and in which order.
+Small tensors with the same peer, channel and dtype are flattened into one message, called a bucket.
+Both ends compute the same buckets because both know the shapes and their order.
 """
 
 from __future__ import annotations
 
 import math
-import zlib
 from functools import lru_cache
+from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 
     from .plan import Plan, Transfer
 
-_LONG = 2**23  # bytes
-_SMALL = 64 * 1024  # bytes up to which a copy into a bucket costs less than a message
-# Others (float8, bits) travel alone: torch cannot join them.
-JOINABLE = frozenset(
+# On gloo, posting sends first is 20% faster at 1 MiB, but 10% slower at 64 MiB.
+_MAX_SEND_FIRST_BYTES = 2**23
+_MAX_BUCKETED_BYTES = 64 * 1024  # up to this size, a copy is cheaper than a separate message
+# The dtypes that torch.cat and arithmetic support. Others, such as float8, are never bucketed.
+STANDARD_DTYPES = frozenset(
     {
         torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64,
         torch.complex128, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8,
@@ -34,7 +35,7 @@ JOINABLE = frozenset(
 
 
 class Spec(NamedTuple):
-    """What must be known of a tensor to receive it."""
+    """The shape and dtype of a tensor."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -44,7 +45,7 @@ class Spec(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes."""
+        """The size in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
 
 
@@ -52,9 +53,9 @@ class Identity(NamedTuple):
     """The arguments of an Exchange that must be the same on all ranks.
 
     Args:
-        name: A name for error messages.
-        topology: Its repr, shortened.
-        verify: The option.
+        name: The name used in error messages.
+        topology: The ``repr`` of the topology, abbreviated with a hash if it is long.
+        verify: The ``verify`` option.
     """
 
     name: str
@@ -63,15 +64,15 @@ class Identity(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Tensors that travel as one message.
+    """Tensors that are sent or received as one message.
 
     Args:
-        peer: The other rank.
-        digest: A hash of everything that both ends must agree on; 31 bits, as a tag has.
-        indices: Positions of the tensors among those of the plan.
-        sizes: Number of elements of each tensor.
-        nbytes: The size of the whole message.
-        receive: Whether it comes from the peer; otherwise it goes there.
+        peer: The rank at the other end.
+        digest: A hash of everything that both ends must agree on.
+        indices: The indices of the tensors in the plan's sends or receives.
+        sizes: The number of elements of each tensor.
+        nbytes: The size of the message.
+        receive: ``True`` for a receive, ``False`` for a send.
     """
 
     peer: int
@@ -83,17 +84,17 @@ class Bucket(NamedTuple):
 
 
 class MessagePlan(NamedTuple):
-    """What one rank does for one plan and one set of shapes.
+    """The messages and local copies of one rank for one plan and input signature.
 
     Args:
-        buckets: The messages, in the order in which they are posted.
-        copies: Pairs of positions: what this rank sends to itself, and where that arrives.
-        fills: Positions of results that nobody sends.
-        peers: For each peer, a digest of what is sent to it and one of what it sends; 0: nothing.
-        description: Compared with other ranks; without a step.
-        messages_sent: How many leave.
-        bytes_sent: Their size together.
-        bytes_received: Likewise.
+        buckets: The messages in posting order. A native collective has none.
+        copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
+        fills: The indices of results that have no sender.
+        peers: For each peer, the digests of the sends and of the receives; 0 if there are none.
+        description: The description of the exchange, without the step.
+        messages_sent: The number of outgoing messages.
+        bytes_sent: The total size of the outgoing messages.
+        bytes_received: The total size of the incoming messages.
     """
 
     buckets: tuple[Bucket, ...]
@@ -107,59 +108,91 @@ class MessagePlan(NamedTuple):
 
 
 def differentiable(dtype: torch.dtype) -> bool:
-    """Return whether gradients flow through tensors of this type."""
+    """Return whether tensors of this dtype can have gradients."""
     return dtype.is_floating_point or dtype.is_complex
+
+
+def digest(value: object) -> int:
+    """Return a 64-bit hash of ``repr(value)``. Unlike ``hash``, it is the same in every process."""
+    return int.from_bytes(blake2b(repr(value).encode(), digest_size=8).digest(), "little")
+
+
+@lru_cache
+def step_digest(step: str, loop: str) -> int:
+    """Return the digest of a position in the training loop."""
+    return digest((step, loop))
 
 
 def plan_messages(
     plan: Plan,
     rank: int,
+    size: int,
     sent: tuple[Spec, ...],
     received: tuple[Spec, ...],
     identity: Identity,
     phase: str,
     *,
     grad: bool,
+    device_type: str = "cpu",
 ) -> MessagePlan:
-    """Return the messages of a plan.
+    """Compute the messages of a plan.
 
     Args:
-        plan: Who sends what to whom.
-        rank: This rank.
-        sent: One for each tensor that is sent.
-        received: One for each tensor that arrives.
+        plan: The sends and receives of this rank.
+        rank: The rank of this process.
+        size: The size of the group.
+        sent: The spec of each input.
+        received: The spec of each result.
         identity: The identity of the Exchange.
-        phase: "forward", "backward", ...
-        grad: Whether gradients are recorded.
+        phase: The autograd phase, such as "forward".
+        grad: Whether grad mode is enabled.
+        device_type: The device type of the tensors.
 
     Raises:
-        ArgumentError: What this rank sends to itself is not what it expects to arrive.
+        ArgumentError: A tensor that this rank sends to itself does not have the expected spec.
     """
-    context = (plan.operation, identity, phase)
+    inputs, outputs = _format_specs(plan.sends, sent), _format_specs(plan.receives, received)
+    tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
+    description = Description(
+        operation=plan.operation,
+        name=identity.name,
+        topology=identity.topology,
+        phase=phase,
+        grad=_grad_mode((*sent, *received), grad=grad),
+        verify=identity.verify,
+        tensors=tensors if device_type == "cpu" else f"{tensors} on {device_type}",
+    )
+    if plan.collective:
+        key = digest((description, plan, sent, received))
+        peers = {peer: (key, key) for rank_pair in dissemination(rank, size) for peer in rank_pair}
+        nbytes = [sum(spec.nbytes for spec in specs) for specs in (sent, received)]
+        return MessagePlan((), (), (), peers, description, len(sent), *nbytes)
+    context = (plan.operation, identity, phase, device_type)
     sends = _buckets(plan.sends, sent, rank, context, grad=grad, receive=False)
     receives = _buckets(plan.receives, received, rank, context, grad=grad, receive=True)
     bytes_sent = sum(bucket.nbytes for bucket in sends)
-    leaving, arriving = _in_words(plan.sends, sent), _in_words(plan.receives, received)
     return MessagePlan(
-        # Over gloo, 1 MiB takes a fifth less time if it is sent first, and 64 MiB a tenth more.
-        buckets=sends + receives if bytes_sent < _LONG else receives + sends,
-        copies=_copies(plan, rank, sent, received),
-        fills=tuple(i for i, t in enumerate(plan.receives) if t.peer is None),
-        peers=_peers(sends + receives),
-        description=Description(
-            operation=plan.operation,
-            name=identity.name,
-            topology=identity.topology,
-            phase=phase,
-            grad=_grad((*sent, *received), grad=grad),
-            step=(),
-            tensors=leaving if leaving == arriving else f"{leaving} for {arriving}",
-            verify=identity.verify,
-        ),
+        buckets=sends + receives if bytes_sent < _MAX_SEND_FIRST_BYTES else receives + sends,
+        copies=_local_copies(plan, rank, sent, received),
+        fills=tuple(i for i, transfer in enumerate(plan.receives) if transfer.peer is None),
+        peers=_peer_digests(sends + receives),
+        description=description,
         messages_sent=len(sends),
         bytes_sent=bytes_sent,
         bytes_received=sum(bucket.nbytes for bucket in receives),
     )
+
+
+def dissemination(rank: int, size: int) -> list[set[int]]:
+    """Return this rank's peers in each round of a symmetric dissemination barrier.
+
+    After round k, a rank has heard directly or indirectly from 3**(k + 1) consecutive ranks.
+    """
+    rounds, distance = [], 1
+    while distance < size:
+        rounds.append({(rank - distance) % size, (rank + distance) % size})
+        distance *= 3
+    return rounds
 
 
 def _buckets(
@@ -176,70 +209,65 @@ def _buckets(
     for i in order:
         peer, channel = transfers[i].peer, transfers[i].channel
         if peer is not None and peer != rank:
-            joined = specs[i].nbytes <= _SMALL and specs[i].dtype in JOINABLE
-            groups.setdefault((peer, channel, specs[i].dtype if joined else i), []).append(i)
+            small = specs[i].nbytes <= _MAX_BUCKETED_BYTES and specs[i].dtype in STANDARD_DTYPES
+            groups.setdefault((peer, channel, specs[i].dtype if small else i), []).append(i)
     buckets = []
-    for (peer, *_), indices in groups.items():
-        what = [(transfers[i]._replace(peer=None), str(specs[i])) for i in indices]
-        facts = (context, _grad([specs[i] for i in indices], grad=grad), what)
-        digest = zlib.crc32(repr(facts).encode()) & 0x7FFFFFFF
+    for (peer, channel, _), indices in groups.items():
+        leaves = [(transfers[i].leaf, str(specs[i])) for i in indices]
+        trees = sorted({transfers[i].tree for i in indices})
+        grad_mode = _grad_mode([specs[i] for i in indices], grad=grad)
+        key = digest((context, grad_mode, channel, trees, leaves))
         sizes = tuple(math.prod(specs[i].shape) for i in indices)
         nbytes = sum(specs[i].nbytes for i in indices)
-        buckets.append(Bucket(peer, digest, tuple(indices), sizes, nbytes, receive))
+        buckets.append(Bucket(peer, key, tuple(indices), sizes, nbytes, receive))
     return tuple(buckets)
 
 
-def _peers(buckets: Sequence[Bucket]) -> dict[int, tuple[int, int]]:
-    ways: dict[int, tuple[list[int], list[int]]] = {}
+def _peer_digests(buckets: Sequence[Bucket]) -> dict[int, tuple[int, int]]:
+    by_peer: dict[int, tuple[list[int], list[int]]] = {}
     for bucket in buckets:
-        ways.setdefault(bucket.peer, ([], []))[bucket.receive].append(bucket.digest)
+        by_peer.setdefault(bucket.peer, ([], []))[bucket.receive].append(bucket.digest)
     return {
-        peer: (checksum(tuple(leaving)), checksum(tuple(arriving)))
-        for peer, (leaving, arriving) in sorted(ways.items())
+        peer: (digest(sends) if sends else 0, digest(receives) if receives else 0)
+        for peer, (sends, receives) in sorted(by_peer.items())
     }
 
 
-@lru_cache
-def checksum(numbers: tuple[int, ...]) -> int:
-    """Return a hash of 32 bits, the same on all ranks; 0 for nothing."""
-    return zlib.crc32(repr(numbers).encode()) if numbers else 0
-
-
-def _copies(
+def _local_copies(
     plan: Plan, rank: int, sent: Sequence[Spec], received: Sequence[Spec]
 ) -> tuple[tuple[int, int], ...]:
-    mine = {(t.channel, t.leaf): i for i, t in enumerate(plan.sends) if t.peer == rank}
+    sources = {(t.channel, t.leaf): i for i, t in enumerate(plan.sends) if t.peer == rank}
     copies = tuple(
-        (mine[t.channel, t.leaf], j) for j, t in enumerate(plan.receives) if t.peer == rank
+        (sources[t.channel, t.leaf], j) for j, t in enumerate(plan.receives) if t.peer == rank
     )
     for i, j in copies:
         if sent[i] != received[j]:
             raise ArgumentError(
-                f"{plan.operation}: like= expects {received[j]}, but what rank {rank} sends to"
-                f" itself is {sent[i]}; give like= the shape and dtype of what is sent"
+                f"{plan.operation}: like= expects {received[j]}, but rank {rank} sends {sent[i]} to"
+                " itself; pass a like= with the shape and dtype of the input"
             )
     return copies
 
 
-def _grad(specs: Sequence[Spec], *, grad: bool) -> str:
+def _grad_mode(specs: Sequence[Spec], *, grad: bool) -> str:
     if not any(differentiable(spec.dtype) for spec in specs):
         return ""
     return "grad" if grad else "no grad"
 
 
-def _in_words(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> str:
-    """Return dtypes and shapes, tree by tree, and how trees of several tensors are built."""
-    trees: dict[int, list[str]] = {}
-    built: dict[int, str] = {}
+def _format_specs(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> str:
+    """Format the dtypes, shapes and pytree structure of each channel."""
+    leaves: dict[int, list[str]] = {}
+    trees: dict[int, str] = {}
     for transfer, spec in zip(transfers, specs, strict=True):
-        trees.setdefault(transfer.channel, []).append(str(spec))
-        built[transfer.channel] = f" as {transfer.tree}" if transfer.tree else ""
-    words = [_shorten(leaves) + built[channel] for channel, leaves in trees.items()]
-    if len(set(words)) == 1 and len(words) > 1:
-        return f"{words[0]} {len(words)} times"
-    return _shorten(words, " | ") if len(words) > 1 else "".join(words) or "nothing"
+        leaves.setdefault(transfer.channel, []).append(str(spec))
+        trees[transfer.channel] = f" as {transfer.tree}" if transfer.tree else ""
+    channels = [_abbreviate(leaves[channel]) + trees[channel] for channel in leaves]
+    if len(set(channels)) == 1 and len(channels) > 1:
+        return f"{channels[0]} {len(channels)} times"
+    return _abbreviate(channels, " | ") if len(channels) > 1 else "".join(channels) or "nothing"
 
 
-def _shorten(words: Sequence[str], separator: str = ", ") -> str:
-    more = f"{separator}... {len(words)} in all" if len(words) > 8 else ""
-    return f"({separator.join(words[:8])}{more})"
+def _abbreviate(items: Sequence[str], separator: str = ", ") -> str:
+    more = f"{separator}... {len(items)} in total" if len(items) > 8 else ""
+    return f"({separator.join(items[:8])}{more})"

@@ -44,9 +44,9 @@ class Chain:
 
     def add(self, entry: Entry, *, needs_gradient: bool) -> None:
         """Append an exchange, given whether any of its inputs needs a gradient."""
-        self.sequence_numbers.add(entry.number)
+        self.sequence_numbers.add(entry.sequence_number)
         if needs_gradient:
-            self.outstanding[entry.number] = entry
+            self.outstanding[entry.sequence_number] = entry
         if len(self.sequence_numbers) == _LONG_CHAIN:
             warnings.warn(
                 f"{_LONG_CHAIN} exchanges under grad without backward() or join() are keeping"

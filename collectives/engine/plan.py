@@ -1,8 +1,7 @@
-"""Who sends what to whom in one operation: data that can be checked without any process.
+"""Plans describe which tensors a rank sends and receives in one operation.
 
-A plan lists what this rank sends and what it receives, one entry for each tensor. The gradient
-travels the other way, so the backward of a plan is its reverse. The plans of all ranks can be
-compared in one process::
+The backward of a plan is its reverse. Plans are plain data, so those of all ranks can be checked in
+a single process::
 
     check_plans([plan_shift(Ring(4), rank, 0, 1) for rank in range(4)])
 """
@@ -24,16 +23,15 @@ Axis = str | int | None
 
 
 class Transfer(NamedTuple):
-    """One tensor on its way between this rank and another.
+    """One tensor that is sent to or received from a peer.
 
     Args:
-        peer: The other rank; this rank itself: a local copy; None: nobody (what would be received
-            is filled, what would be sent stays).
-        channel: The same number on both ends; it tells apart what travels between the same two
-            ranks. On two ranks both neighbors are the same rank, and only the channel says that
-            what I sent to my left arrives as its ``from_right``.
-        leaf: Position of the tensor in the tree that it belongs to.
-        tree: How that tree is built, in words; "" for a single tensor.
+        peer: The other rank. This rank's own number denotes a local copy. With ``None``, a send is
+            dropped and a receive is filled with a constant.
+        channel: Distinguishes transfers between the same two ranks, and is equal on both ends. In a
+            ring of two, only the channel tells the left neighbor from the right one.
+        leaf: The index of the tensor within its pytree.
+        tree: The structure of that pytree as a string, or "" for a single tensor.
     """
 
     peer: int | None
@@ -43,26 +41,37 @@ class Transfer(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What one rank does in one operation.
+    """The sends and receives of one rank in one operation.
 
     Args:
-        operation: Its name and arguments, the same on all ranks.
-        sends: One entry for each tensor that the operation is given.
-        receives: One entry for each tensor of the result.
+        operation: The name and arguments of the operation, identical on all ranks.
+        sends: One transfer per input tensor.
+        receives: One transfer per output tensor.
+        collective: If set, each input goes through this native collective, and the peer of its
+            transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
+            "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
     """
 
     operation: str
     sends: tuple[Transfer, ...]
     receives: tuple[Transfer, ...]
+    collective: str = ""
 
     def reverse(self) -> Plan:
-        """Return the plan of the gradient: every tensor goes back to where it came from."""
-        return Plan(self.operation, self.receives, self.sends)
+        """Return the adjoint plan, which sends each gradient back to its source."""
+        adjoints = {
+            "all_gather": "reduce_scatter",
+            "reduce_scatter": "all_gather",
+            "broadcast": "reduce",
+            "reduce": "broadcast",
+        }
+        collective = adjoints.get(self.collective, self.collective)
+        return Plan(self.operation, self.receives, self.sends, collective)
 
 
 @cached_unless_compiling
 def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
-    """One tensor moves ``offset`` ranks along an axis."""
+    """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
     source, destination = mesh.neighbors(rank, index, offset)
     operation = f"shift(offset={offset}, axis={mesh.axes[index]!r})"
@@ -71,7 +80,7 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
 
 @cached_unless_compiling
 def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
-    """One tensor goes to the left (channel 0) and one to the right (channel 1)."""
+    """Return the plan that sends one tensor left (channel 0) and one right (channel 1)."""
     mesh, index = find_axis(topology, axis, "exchange")
     left, right = mesh.neighbors(rank, index, 1)
     operation = f"exchange(axis={mesh.axes[index]!r})"
@@ -80,17 +89,17 @@ def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
 
 
 def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:
-    """Return a topology with axes, and the position of one; a Graph has none and says so."""
+    """Return the Cartesian topology and the index of ``axis``, or raise a TopologyError."""
     index = topology.axis_index(axis, operation)
     return cast("Cartesian", topology), index
 
 
 @cached_unless_compiling
 def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
-    """One tensor moves along each (source, destination) pair.
+    """Return the plan that sends one tensor for each (source, destination) pair.
 
     Raises:
-        ArgumentError: A rank that does not exist, or twice as a source or as a destination.
+        ArgumentError: A rank is out of range, or is repeated as a source or as a destination.
     """
     here = f"(rank {rank} of {size})"
     for pair in pairs:
@@ -103,8 +112,8 @@ def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Pl
         repeated = sorted({r for r in ranks if ranks.count(r) > 1})
         if repeated:
             raise ArgumentError(
-                f"permute: every {what} may stand in one pair only, got rank {repeated[0]} in"
-                f" several {here}; leave one out, or permute twice"
+                f"permute: each {what} may appear in only one pair, but rank {repeated[0]}"
+                f" is repeated {here}; remove a pair, or call permute twice"
             )
     destination = next((d for s, d in pairs if s == rank), None)
     source = next((s for s, d in pairs if d == rank), None)
@@ -113,19 +122,17 @@ def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Pl
 
 
 def plan_edges(operation: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
-    """One tensor moves along each (source, destination) edge; the channel is the edge's number."""
+    """Return the plan that sends one tensor along each edge, on a channel of its own."""
     sends = tuple(Transfer(d, channel) for channel, (s, d) in enumerate(edges) if s == rank)
     receives = tuple(Transfer(s, channel) for channel, (s, d) in enumerate(edges) if d == rank)
     return Plan(operation, sends, receives)
 
 
 def check_plans(plans: Sequence[Plan]) -> None:
-    """Raise unless the plans of all ranks, in their order, fit together.
-
-    Between each two ranks, what one sends must be what the other receives.
+    """Check that every send in the plans of all ranks has a matching receive.
 
     Raises:
-        ExchangeMismatch: Names the two ranks and the channels.
+        ExchangeMismatch: Two ranks disagree.
     """
     sent: dict[tuple[int, int], list[Transfer]] = defaultdict(list)
     received: dict[tuple[int, int], list[Transfer]] = defaultdict(list)
@@ -141,5 +148,5 @@ def check_plans(plans: Sequence[Plan]) -> None:
         if here != there:
             raise ExchangeMismatch(
                 f"rank {source} sends {[t.channel for t in here]} to rank {destination}, which"
-                f" receives {[t.channel for t in there]} (numbers of channels)"
+                f" receives {[t.channel for t in there]} (channel numbers)"
             )

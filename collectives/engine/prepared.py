@@ -1,4 +1,4 @@
-"""An operation of an Exchange with the shapes that travel: made once, run many times."""
+"""Caches the messages of an operation for each input signature."""
 
 from __future__ import annotations
 
@@ -8,86 +8,95 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol
 
-from .messages import Identity, Spec, differentiable, plan_messages
-from .plan import Plan
+from .messages import Identity, MessagePlan, Spec, differentiable, plan_messages
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
     from .communicator import Communicator
+    from .plan import Plan
 
-_MOST_CALLS = 4096  # kept of one Exchange
+_MAX_CACHED_CALLS = 4096  # per Exchange
 
 Verify = Literal["auto", "always", "off"]
 
 
 class Statistics:
-    """What one operation of an Exchange has moved on this rank, backward included."""
-
-    __slots__ = ("bytes_received", "bytes_sent", "exchanges", "messages_sent", "seconds", "waited")
+    """Traffic counters for one operation of an Exchange, including its backward pass."""
 
     def __init__(self) -> None:
-        self.exchanges = self.messages_sent = self.bytes_sent = self.bytes_received = 0
-        self.seconds = self.waited = 0.0  # from posting to arrival; of these, standing still
+        self._exchanges = self._messages_sent = self._bytes_sent = self._bytes_received = 0
+        self._seconds = self._waited = 0.0
 
-    def as_numbers(self) -> dict[str, float]:
-        """Return what a logger takes."""
+    def add(self, messages: MessagePlan, seconds: float, waited: float) -> None:
+        """Count an exchange that took ``seconds`` and blocked the host for ``waited`` seconds."""
+        self._exchanges += 1
+        if messages.peers:
+            self._messages_sent += messages.messages_sent
+            self._bytes_sent += messages.bytes_sent
+            self._bytes_received += messages.bytes_received
+            self._seconds += seconds
+            self._waited += waited
+
+    def as_dict(self) -> dict[str, float]:
+        """Return the counters as metrics for a logger."""
         return {
-            "exchanges": self.exchanges,
-            "messages_sent": self.messages_sent,
-            "bytes_sent": self.bytes_sent,
-            "bytes_received": self.bytes_received,
-            "bytes": self.bytes_sent + self.bytes_received,
-            "seconds": self.seconds,
-            "wait_ms": 1000 * self.waited,
+            "exchanges": self._exchanges,
+            "messages_sent": self._messages_sent,
+            "bytes_sent": self._bytes_sent,
+            "bytes_received": self._bytes_received,
+            "bytes": self._bytes_sent + self._bytes_received,
+            "seconds": self._seconds,
+            "wait_ms": 1000 * self._waited,
         }
 
 
 class ExchangeLike(Protocol):
-    """What the engine must know of an Exchange."""
+    """The part of ``Exchange`` that the lower layers use."""
 
     @property
     def communicator(self) -> Communicator:
-        """Of its group."""
+        """The communicator of this exchange's process group."""
         ...
 
-    handle: str  # compiled code finds it by this string
-    read_step: Callable[[], tuple[int, ...]] | None  # where the runtime's loop stands, if it knows
-    identity: Identity  # what ranks must agree on
+    handle: str  # identifies the Exchange in compiled graphs
+    read_step: Callable[[], tuple[int, ...]] | None  # returns the framework's training step
+    identity: Identity
     timeout: float
-    owner: int  # its number in the group, in order of first use; 0: not used yet
     statistics: defaultdict[str, Statistics]
-    calls: dict[object, PreparedCall]  # the prepared calls, by plan and shapes
+    calls: CallCache
 
 
 class Options(NamedTuple):
-    """How a call runs this time.
+    """The arguments of a call that do not affect its messages.
 
     Args:
-        number: The number of the exchange in its group. A backward has that of its forward; 0: a
-            new one.
-        fill: Value of results that nobody sends.
+        sequence_number: For a backward exchange, that of its forward exchange; 0 assigns a new one.
+        fill: The value of results that have no sender.
         out: Buffers to receive into.
-        timeout: Seconds; 0: those of the Exchange.
+        timeout: The timeout in seconds, or 0 for that of the Exchange.
+        call_site: The call site to report. An autograd device thread has no user frames to inspect.
     """
 
-    number: int = 0
+    sequence_number: int = 0
     fill: float = 0
     out: Sequence[Tensor] | None = None
     timeout: float = 0
+    call_site: object = None
 
 
 class PreparedCall:
-    """A plan with the shapes that travel.
+    """A plan specialized to the shapes, dtypes and device of its tensors.
 
     Args:
-        exchange: The Exchange.
-        plan: Who sends what to whom.
-        sent: Shape and data type of each tensor that is sent.
-        expected: Shape and data type of each tensor that arrives.
-        grad: Whether gradients are recorded.
-        phase: "forward", "backward", "backward of backward", or "tangent" (of forward mode).
+        exchange: The Exchange that the call belongs to.
+        plan: The sends and receives of this rank.
+        sent: The spec of each input.
+        expected: The spec of each result.
+        device: The device of the inputs and results.
+        grad: Whether grad mode is enabled.
+        phase: "forward", "backward", "backward of backward", or "tangent" for forward-mode AD.
     """
 
     def __init__(
@@ -97,73 +106,97 @@ class PreparedCall:
         sent: tuple[Spec, ...],
         expected: tuple[Spec, ...],
         *,
+        device: torch.device,
         grad: bool,
-        phase: str = "forward",
+        phase: str,
     ) -> None:
-        # The Exchange keeps its prepared calls. If they kept it as well, a process group that was
-        # destroyed would stay in memory until the next garbage collection.
-        self._exchange = weakref.ref(exchange)
+        self._exchange = weakref.ref(exchange)  # avoids a cycle with the Exchange's cache
         self.plan, self.sent, self.expected = plan, sent, expected
-        self.grad, self.phase = grad, phase
-        rank = exchange.communicator.rank
+        self.device, self.grad, self.phase = device, grad, phase
+        communicator = exchange.communicator
         self.messages = plan_messages(
-            plan, rank, sent, expected, exchange.identity, phase, grad=grad
+            plan,
+            communicator.rank,
+            communicator.size,
+            sent,
+            expected,
+            exchange.identity,
+            phase,
+            grad=grad,
+            device_type=device.type,
         )
-        self.statistics = exchange.statistics[plan.operation.partition("(")[0]]
+        self.name = plan.operation.partition("(")[0]
+        self.exchange_id = communicator.exchange_id(exchange)
+        self.statistics = exchange.statistics[self.name]
+        self.is_backward = self.messages.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
 
     @property
     def exchange(self) -> ExchangeLike:
-        """The Exchange; whoever runs the call keeps it alive."""
-        found = self._exchange()
-        assert found is not None
-        return found
+        """The Exchange, which the caller must keep alive."""
+        exchange = self._exchange()
+        assert exchange is not None
+        return exchange
 
     @cached_property
     def gradient(self) -> PreparedCall:
-        """The exchange of the gradients."""
-        return self._linear(
-            self.plan.reverse(), self.expected, self.sent, phase_of_gradient(self.phase)
-        )
+        """The call that returns the gradients to their senders."""
+        phase = phase_of_gradient(self.phase)
+        return self._derive(self.plan.reverse(), self.expected, self.sent, phase)
 
     @cached_property
     def tangent(self) -> PreparedCall:
-        """The exchange of the tangents of forward-mode differentiation."""
-        return self._linear(self.plan, self.sent, self.expected, "tangent")
+        """The call that sends the tangents in forward-mode AD."""
+        return self._derive(self.plan, self.sent, self.expected, "tangent")
 
-    def _linear(
+    def _derive(
         self, plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec], phase: str
     ) -> PreparedCall:
         linear = only_differentiable(plan, sent, expected)
-        return PreparedCall(self.exchange, *linear, grad=self.grad, phase=phase)
+        return PreparedCall(self.exchange, *linear, device=self.device, grad=self.grad, phase=phase)
+
+    @cached_property
+    def indices_by_peer(self) -> dict[tuple[int, bool], list[int]]:
+        """The tensor indices for each (peer, is receive) pair, in the same order on both ends."""
+        indices: dict[tuple[int, bool], list[int]] = {}
+        for bucket in self.messages.buckets:
+            indices.setdefault((bucket.peer, bucket.receive), []).extend(bucket.indices)
+        return indices
 
     @property
-    def range(self) -> str:
-        """Name of the exchange for profilers: ``collectives::shift[offset=1,axis=ring] kv``."""
+    def profiler_label(self) -> str:
+        """The name shown in profilers, such as ``collectives::shift[offset=1,axis=ring] kv``."""
         name, _, arguments = self.plan.operation.replace("'", "").partition("(")
         arguments = arguments.removesuffix(")").replace(", ", ",")
-        operation = f"{name}[{arguments}]" if arguments else name
+        operation = f"collectives::{name}[{arguments}]" if arguments else f"collectives::{name}"
         phase = "" if self.phase == "forward" else self.phase
-        return " ".join(
-            filter(None, (f"collectives::{operation}", self.exchange.identity.name, phase))
-        )
+        return " ".join(filter(None, (operation, self.exchange.identity.name, phase)))
+
+
+class CallCache(dict[object, PreparedCall]):
+    """The prepared calls of one Exchange. Its size is bounded because shapes may be dynamic."""
+
+    def add(self, key: object, call: PreparedCall) -> None:
+        """Store a call, first clearing the cache if it is full."""
+        if len(self) >= _MAX_CACHED_CALLS:
+            self.clear()
+        self[key] = call
 
 
 def phase_of_gradient(phase: str) -> str:
-    """Return the phase in which the gradients of an exchange travel."""
+    """Return the phase of the exchange that differentiates one in ``phase``."""
     return "backward of backward" if phase == "backward" else "backward"
 
 
 def only_differentiable(
     plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec]
 ) -> tuple[Plan, tuple[Spec, ...], tuple[Spec, ...]]:
-    """Return a plan, and what it sends and receives, without integers."""
+    """Remove the non-differentiable tensors from a plan and its specs."""
     sends = [i for i, spec in enumerate(sent) if differentiable(spec.dtype)]
     receives = [i for i, spec in enumerate(expected) if differentiable(spec.dtype)]
-    linear = Plan(
-        plan.operation,
-        tuple([plan.sends[i] for i in sends]),
-        tuple([plan.receives[i] for i in receives]),
+    linear = plan._replace(
+        sends=tuple([plan.sends[i] for i in sends]),
+        receives=tuple([plan.receives[i] for i in receives]),
     )
     return linear, tuple([sent[i] for i in sends]), tuple([expected[i] for i in receives])
 
@@ -174,16 +207,16 @@ def prepare_call(
     sent: tuple[tuple[Sequence[int], torch.dtype], ...],
     expected: Sequence[Spec] | None = None,
     *,
+    device: torch.device,
     grad: bool,
     phase: str = "forward",
 ) -> PreparedCall:
-    """Return a call, made where it is new; ``expected`` None: what arrives is like what leaves."""
-    arriving = sent if expected is None else tuple(expected)
-    key = (plan, sent, arriving, grad, phase)
+    """Return the cached call for these arguments. ``expected`` defaults to ``sent``."""
+    received = sent if expected is None else tuple(expected)
+    key = (plan, sent, received, device, grad, phase)
     call = exchange.calls.get(key)
     if call is None:
-        if len(exchange.calls) >= _MOST_CALLS:
-            exchange.calls.clear()
-        specs = [tuple(Spec(tuple(s), d) for s, d in kind) for kind in (sent, arriving)]
-        call = exchange.calls[key] = PreparedCall(exchange, plan, *specs, grad=grad, phase=phase)
+        specs = [tuple(Spec(tuple(s), d) for s, d in side) for side in (sent, received)]
+        call = PreparedCall(exchange, plan, *specs, device=device, grad=grad, phase=phase)
+        exchange.calls.add(key, call)
     return call

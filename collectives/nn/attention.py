@@ -249,7 +249,9 @@ class _Ring(NamedTuple):
         for block, tiles in chain(blocks, [next(blocks)]):
             spec, wait = Spec((*block[0].shape[:3], sum(head_dims)), lse.dtype), None
             if sent is not None:
-                wait = start_gradient_exchange(self.exchange, plan, [grad_kv], [sent], [spec])
+                wait = start_gradient_exchange(
+                    self.exchange, plan, [grad_kv], [sent], [spec], device=query.device
+                )
             grad_kv, sent = None, spec
             if grad is not None:
                 grad_kv = lse.new_zeros(spec.shape)

@@ -16,7 +16,6 @@ from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
-from ..operations.collective import Line
 from ..operations.halo import add_halos, plan_halo
 
 if TYPE_CHECKING:
@@ -304,8 +303,7 @@ def _plan(
         name, sizes = f"{name} of shards with {size} rows", [size] * len(line)
     else:
         with temporarily_clear_interpreter_stack():
-            ask = Line(exchange, name, axis, None, dim=dim, window=window[1:]).ask
-            sizes = [n for (n,) in ask([[size]] * len(line), "discover")]
+            sizes = exchange.all_gather(torch.tensor([size]), axis=axis, shapes="same").tolist()
     after = 0
     for i, theirs in enumerate(sizes):
         rows = window.outputs(sizes, i)

@@ -1,48 +1,43 @@
-"""Collective operations over all ranks, or over each line of ranks along an axis of a mesh.
+"""Differentiable collectives over all ranks, or over one axis of a mesh.
 
-With ``axis=None`` they work over all ranks of any topology, by rank; with ``axis=`` over each line
-along it, by coordinate, whether or not the axis is periodic.
+On an accelerator, a collective over the whole group with equal shapes calls the backend's native
+collective. Otherwise it is built from point-to-point exchanges: a single direct exchange for small
+inputs, or a ring of n - 1 exchanges for large ones.
 
-Small data goes in one exchange, in which every rank sends to every other. Large data goes round a
-ring, in n - 1 exchanges of 1/n of the data each. Everything is made of differentiable exchanges,
-``split``, ``cat`` and sums, so the backward is right by construction and can be differentiated
-again. Where several ranks get one sum, either each adds all terms in the order of the ranks, or one
-adds and the others get its result. So all ranks get the same bits.
+All ranks receive bitwise identical results. fp16 and bf16 values are summed in float32 and rounded
+once, in both the forward and the backward pass.
 """
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal, SupportsIndex, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar, cast
 
 import torch
 from torch import Tensor
 
+from ..autograd.arguments import checked, common_device
 from ..autograd.communicate import communicate
-from ..engine.messages import JOINABLE, Spec, differentiable
+from ..engine.messages import STANDARD_DTYPES, Spec, differentiable
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
+from ..utils.precision import HALF_DTYPES, fan_out, upcast
+from ..utils.torch_internals import transforms_active
 from .trees import flatten, unflatten
 
 if TYPE_CHECKING:
     from ..engine.plan import Axis
     from ..exchange import Exchange
     from .p2p import Shapes
-    from .trees import TreeSpec
 
 T = TypeVar("T")
 Op = Literal["sum", "mean", "max"]
 Sizes = Sequence[SupportsIndex]
-Leaves = Sequence[Tensor]  # the tensors of one tree
+Leaves = Sequence[Tensor]  # the leaves of one pytree
 Specs = Sequence[Spec]
 
-_REDUCIBLE = {
-    "sum": JOINABLE - {torch.bool},
-    "mean": set(filter(differentiable, JOINABLE)),
-    "max": JOINABLE - {torch.complex64, torch.complex128},
-}
-SMALL = 512 * 1024  # bytes of all ranks together up to which everything goes in one exchange
+MAX_DIRECT_BYTES = 512 * 1024  # the total over all ranks above which the ring algorithm is used
 
 
 def all_gather(
@@ -55,48 +50,47 @@ def all_gather(
     shapes: Shapes = "discover",
     timeout: float | None = None,
 ) -> T:
-    """Concatenate the trees of all ranks along ``dim``, in the order of the ranks.
+    """Concatenate the tensors of all ranks along ``dim``, in rank order.
 
-    Every rank must call it, with the same arguments.
-    Gradient: that of the **sum over ranks** of the losses. (The functions of ``torch.distributed``
-    drop it, or give only the own rank's term.)
+    All ranks must call this with the same arguments. The backward pass is a reduce-scatter, so each
+    input receives the gradient of the **sum over ranks** of the losses.
 
     Args:
-        tree: Tensors that are alike on all ranks but for their size in ``dim``.
-        dim: The dim of every tensor; may be negative.
-        axis: The mesh axis; None: all ranks.
-        sizes: The size in ``dim`` on each rank, where that is known; then nobody is asked.
-        shapes: "discover": ranks tell each other their sizes first (one small exchange, for which
-            the host waits). "same": every rank has the sizes that this one has.
-        timeout: Seconds for each exchange, instead of the Exchange's. Small data takes one, large
-            data as many as there are other ranks.
+        tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks.
+        dim: The dimension to concatenate along.
+        axis: The mesh axis to gather over. Defaults to all ranks.
+        sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.
+        shapes: With "discover", each pair of ranks first exchanges sizes on the host. With "same",
+            all ranks must have the same shapes, which is faster on many ranks.
+        timeout: The timeout in seconds of each underlying exchange.
 
     Returns:
-        A tree of new tensors, the same bits on all ranks.
+        A pytree of new tensors with the structure of ``tree``.
 
     Raises:
-        ArgumentError: A tensor without such a dim, or wrong sizes.
-        TopologyError: There is no such axis.
-        ExchangeError: An exchange failed; the text says why.
+        ArgumentError: ``dim`` or ``sizes`` does not match a tensor.
+        TopologyError: The topology has no such axis.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     mine = torch.full((exchange.rank + 1,), exchange.rank)
-        ...     return exchange.all_gather(mine).tolist()
+        ...     x = torch.full((exchange.rank + 1,), exchange.rank)
+        ...     return exchange.all_gather(x).tolist()
         >>> simulate(3, program)
         [[0, 1, 1, 2, 2, 2], [0, 1, 1, 2, 2, 2], [0, 1, 1, 2, 2, 2]]
 
     Source: MPI_Allgatherv.
     """
-    line = Line(self, "all_gather", axis, timeout, dim=dim)
-    leaves, structure = line.flatten(tree, dim)
+    call = _Collective(self, "all_gather", tree, axis, timeout, dim=dim)
+    call.check_dim(dim)
+    leaves = call.leaves
     if sizes is None:
-        told = line.ask([[x.shape[dim] for x in leaves]] * line.count, shapes)
+        rows = call.exchange_sizes([[x.shape[dim] for x in leaves]] * call.size, shapes)
     else:
-        told = [[size] * len(leaves) for size in line.check_sizes(sizes, leaves, dim, part=True)]
-    expected = [[_resized(x, {dim: n}) for x, n in zip(leaves, row, strict=True)] for row in told]
-    return cast("T", unflatten(structure, iter(_concatenate(_gather(line, leaves, expected), dim))))
+        rows = [[size] * len(leaves) for size in call.check_sizes(sizes, dim, local=True)]
+    expected = [[_resized(x, {dim: n}) for x, n in zip(leaves, row, strict=True)] for row in rows]
+    return cast("T", call.unflatten(_concatenate(_gather(call, leaves, expected), dim)))
 
 
 def reduce_scatter(
@@ -109,25 +103,26 @@ def reduce_scatter(
     sizes: Sizes | None = None,
     timeout: float | None = None,
 ) -> T:
-    """Reduce the trees of all ranks, and keep this rank's part of the result along ``dim``.
+    """Reduce tensors elementwise over all ranks, and return this rank's shard along ``dim``.
 
-    Every rank must call it, with the same arguments and shapes.
-    Gradient: that of the sum over ranks of the losses; of a maximum as in :func:`all_reduce`.
+    All ranks must call this with the same arguments and shapes. Gradients behave as in
+    :func:`all_reduce`.
 
     Args:
-        tree: Tensors that are alike on all ranks.
-        dim: The dim of every tensor; may be negative.
-        op: "sum", "mean" or "max", element by element over the ranks.
-        axis: As in :func:`all_gather`; so is ``timeout``.
-        sizes: How much of ``dim`` each rank gets; by default equal parts, and what is left over one
-            by one to the first ranks.
-        timeout: Seconds for each exchange.
+        tree: A tensor or pytree of tensors.
+        dim: The dimension to shard.
+        op: "sum", "mean" or "max".
+        axis: The mesh axis to reduce over. Defaults to all ranks.
+        sizes: The size of each rank's shard. Defaults to the sizes of ``torch.tensor_split``.
+        timeout: The timeout in seconds of each underlying exchange.
 
     Returns:
-        A tree of new tensors. The terms are added in the same order in every run.
+        A pytree of new tensors with the structure and dtypes of ``tree``.
 
     Raises:
-        ArgumentError: A tensor without such a dim, or that cannot be reduced; wrong sizes.
+        ArgumentError: ``dim`` or ``sizes`` does not match a tensor, or its dtype does not support
+            ``op``.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
@@ -136,12 +131,13 @@ def reduce_scatter(
         >>> simulate(3, program)
         [[0, 111], [222], [333]]
 
-    Source: MPI_Reduce_scatter; the ring of Patarasuk and Yuan (2009).
+    Source: MPI_Reduce_scatter; the ring algorithm of Patarasuk and Yuan (2009).
     """
-    line = Line(self, "reduce_scatter", axis, timeout, dim=dim, op=op)
-    leaves, structure = line.flatten(tree, dim)
-    line.check_op(leaves, op)
-    return cast("T", unflatten(structure, iter(_reduce(line, line.split(leaves, dim, sizes), op))))
+    call = _Collective(self, "reduce_scatter", tree, axis, timeout, dim=dim, op=op)
+    call.check_dim(dim)
+    call.check_op(op)
+    parts = call.split([upcast(x) for x in call.leaves], dim, sizes)
+    return cast("T", call.unflatten(_reduce(call, parts, op)))
 
 
 def all_reduce(
@@ -152,47 +148,46 @@ def all_reduce(
     axis: Axis = None,
     timeout: float | None = None,
 ) -> T:
-    """Reduce the trees of all ranks, element by element.
+    """Reduce tensors elementwise over all ranks.
 
-    Every rank must call it, with the same arguments and shapes.
-    Gradient: that of the **sum over ranks** of the losses. So where every rank computes the same
-    loss of the result, gradients come out as many times too large as there are ranks: divide the
-    loss by their number, as DDP does. Of a maximum, the ranks that hold it get equal shares.
+    All ranks must call this with the same arguments and shapes. Each input receives the gradient of
+    the **sum over ranks** of the losses. If every rank computes the same loss from the result,
+    divide by the world size, as DDP does. For "max", tied ranks share the gradient equally.
 
     Args:
-        tree: Tensors that are alike on all ranks.
+        tree: A tensor or pytree of tensors. fp16 and bf16 tensors are communicated in float32.
         op: "sum", "mean" or "max".
-        axis: As in :func:`all_gather`; so is ``timeout``, but large data takes twice as many
-            exchanges.
-        timeout: Seconds for each exchange.
+        axis: The mesh axis to reduce over. Defaults to all ranks.
+        timeout: The timeout in seconds of each underlying exchange.
 
     Returns:
-        A tree of new tensors, the same bits on all ranks; so are the gradients of a sum or mean.
+        A pytree of new tensors with the structure, shapes and dtypes of ``tree``.
 
     Raises:
-        ArgumentError: A tensor that cannot be reduced so, or no such ``op``.
+        ArgumentError: ``op`` is unknown, or a dtype does not support it.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Mesh((2, 2), axes=("y", "x")), adapter)
-        ...     mine = torch.tensor(2.0 ** exchange.rank)
-        ...     ops = exchange.all_reduce(mine), exchange.all_reduce(mine, "max", axis="x")
-        ...     return [x.item() for x in ops]
+        ...     x = torch.tensor(2.0 ** exchange.rank)
+        ...     return exchange.all_reduce(x).item(), exchange.all_reduce(x, "max", axis="x").item()
         >>> simulate(4, program)
-        [[15.0, 2.0], [15.0, 2.0], [15.0, 8.0], [15.0, 8.0]]
+        [(15.0, 2.0), (15.0, 2.0), (15.0, 8.0), (15.0, 8.0)]
 
     Source: MPI_Allreduce.
     """
-    line = Line(self, "all_reduce", axis, timeout, op=op)
-    leaves, structure = line.flatten(tree)
-    line.check_op(leaves, op)
-    if _is_small(line, [specs_of(leaves)] * line.count):
-        reduced = _reduce(line, [leaves] * line.count, op)
+    call = _Collective(self, "all_reduce", tree, axis, timeout, op=op)
+    call.check_op(op)
+    leaves = [upcast(x) for x in call.leaves]
+    if call.supports_native and op != "max":
+        reduced = _scale(call, call.native("all_reduce", leaves, _specs(leaves)), op)
+    elif not _use_chunks(call, leaves):
+        reduced = _reduce(call, _replicate(leaves, call.size), op)
     else:
-        pieces = _pieces(leaves, line.count)
-        mine = _reduce(line, pieces, op)
-        reduced = _restore(_gather(line, mine, [specs_of(piece) for piece in pieces]), leaves)
-    return cast("T", unflatten(structure, iter(reduced)))
+        chunks = _chunk(leaves, call.size)
+        reduced = _gather_chunks(call, _reduce(call, chunks, op), chunks)
+    return cast("T", call.unflatten(reduced))
 
 
 def all_to_all(
@@ -206,52 +201,58 @@ def all_to_all(
     shapes: Shapes = "discover",
     timeout: float | None = None,
 ) -> T:
-    """Split the tree along ``dim``, send part q to rank q, and concatenate what comes, by rank.
+    """Split tensors along ``dim``, send part i to rank i, and concatenate the received parts.
 
-    Every rank must call it; ``sizes`` may differ. All data goes in one exchange.
-    Gradient: flows back to the rank that sent the part.
+    All ranks must call this, but ``sizes`` may differ. The gradient of each part flows back to the
+    rank that sent it.
 
     Args:
-        tree: Tensors that are alike on all ranks but for their sizes in ``dim`` and ``cat_dim``.
-        dim: The dim along which every tensor is split; may be negative.
-        cat_dim: Along which the parts that arrive are concatenated; None: ``dim``. Sequence
-            parallel attention splits heads and concatenates tokens, and back.
-        axis: As in :func:`all_gather`; so are ``shapes`` and ``timeout``.
-        sizes: How much of ``dim`` goes to each rank; by default equal parts, and what is left over
-            one by one to the first ranks.
-        shapes: "same": every rank has such tensors and ``sizes``.
-        timeout: Seconds for each exchange.
+        tree: A tensor or pytree of tensors. Only the sizes of ``dim`` and ``cat_dim`` may differ
+            between ranks.
+        dim: The dimension to split.
+        cat_dim: The dimension to concatenate along. Defaults to ``dim``. Ulysses sequence
+            parallelism, for example, splits the heads and concatenates the tokens.
+        axis: The mesh axis to exchange over. Defaults to all ranks.
+        sizes: The size of the part for each rank. Defaults to the sizes of ``torch.tensor_split``.
+        shapes: With "discover", each pair of ranks first exchanges sizes on the host. With "same",
+            all ranks must have the same shapes and ``sizes``.
+        timeout: The timeout in seconds of each underlying exchange.
 
     Returns:
-        A tree of new tensors.
+        A pytree of new tensors with the structure of ``tree``.
 
     Raises:
-        ArgumentError: A tensor without such a dim, or wrong sizes.
+        ArgumentError: ``dim``, ``cat_dim`` or ``sizes`` does not match a tensor.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     mine = torch.arange(4) + 10 * exchange.rank
-        ...     return exchange.all_to_all(mine).tolist()
+        ...     return exchange.all_to_all(torch.arange(4) + 10 * exchange.rank).tolist()
         >>> simulate(2, program)
         [[0, 1, 10, 11], [2, 3, 12, 13]]
 
     Source: MPI_Alltoallv.
     """
-    joined = dim if cat_dim is None else cat_dim
-    line = Line(self, "all_to_all", axis, timeout, dim=dim, cat_dim=joined)
-    leaves, structure = line.flatten(tree, dim, joined)
-    parts = line.split(leaves, dim, sizes)
-    leaving = [[n for x in part for n in (x.shape[dim], x.shape[joined])] for part in parts]
+    cat_dim = dim if cat_dim is None else cat_dim
+    call = _Collective(self, "all_to_all", tree, axis, timeout, dim=dim, cat_dim=cat_dim)
+    call.check_dim(dim)
+    call.check_dim(cat_dim)
+    parts = call.split(call.leaves, dim, sizes)
+    outgoing = [[n for x in part for n in (x.shape[dim], x.shape[cat_dim])] for part in parts]
+    # A rank sees only its own row and column of the size matrix. So that all ranks choose the same
+    # algorithm, each one also reports whether its parts are equal.
+    even = _all_equal(outgoing)
+    incoming = call.exchange_sizes([[int(even), *row] for row in outgoing], shapes)
     expected = [
         [
-            _resized(x, {dim: split, joined: kept})
-            for x, split, kept in zip(leaves, row[::2], row[1::2], strict=True)
+            _resized(x, {dim: split_size, cat_dim: cat_size})
+            for x, split_size, cat_size in zip(call.leaves, row[1::2], row[2::2], strict=True)
         ]
-        for row in line.ask(leaving, shapes)
+        for row in incoming
     ]
-    arrived = line.to_each(parts, expected)
-    return cast("T", unflatten(structure, iter(_concatenate(arrived, joined))))
+    received = _all_to_all(call, parts, expected, equal_shapes=even and _all_equal(incoming))
+    return cast("T", call.unflatten(_concatenate(received, cat_dim)))
 
 
 def broadcast(
@@ -262,22 +263,23 @@ def broadcast(
     axis: Axis = None,
     timeout: float | None = None,
 ) -> T:
-    """Return the tree of rank ``source`` on all ranks.
+    """Return the tensors of rank ``source`` on all ranks.
 
-    Every rank must call it, with the same arguments and shapes.
-    Gradient: the source gets the sum of all ranks' gradients.
+    All ranks must call this with the same arguments and shapes. The source receives the sum of all
+    ranks' gradients, and the inputs of the other ranks receive no gradient.
 
     Args:
-        tree: What ``source`` sends; on other ranks only its shapes and data types matter.
-        source: Rank; with ``axis=``, the coordinate on that axis.
-        axis: As in :func:`all_gather`; so is ``timeout``.
-        timeout: Seconds for each exchange.
+        tree: A tensor or pytree of tensors. Except on the source, only shapes and dtypes are used.
+        source: The source rank or, with ``axis``, its coordinate on that axis.
+        axis: The mesh axis to broadcast along. Defaults to all ranks.
+        timeout: The timeout in seconds of each underlying exchange.
 
     Returns:
-        A tree of new tensors, on the source too, the same bits on all ranks.
+        A pytree of new tensors with the structure of ``tree``, even on the source.
 
     Raises:
-        ArgumentError: There is no such source.
+        ArgumentError: ``source`` is out of range.
+        ExchangeError: Communication failed.
 
     Example:
         >>> def program(adapter):
@@ -286,68 +288,116 @@ def broadcast(
         >>> simulate(3, program)
         [2, 2, 2]
 
-    Source: MPI_Bcast; large data is scattered and gathered (van de Geijn).
+    Source: MPI_Bcast; large inputs use van de Geijn's scatter and all-gather.
     """
-    line = Line(self, "broadcast", axis, timeout, source=source)
-    position = line.check_source(source)
-    leaves, structure = line.flatten(tree)
-    if _is_small(line, [specs_of(leaves)] * line.count):
-        arrived = line.from_one(position, [leaves] * line.count)
+    call = _Collective(self, "broadcast", tree, axis, timeout, source=source)
+    root, leaves = call.check_source(source), call.leaves
+    if call.supports_native:
+        received = call.native("broadcast", leaves, _specs(leaves), root)
+    elif not _use_chunks(call, leaves):
+        received = call.scatter(root, _replicate(leaves, call.size))
     else:
-        pieces = _pieces(leaves, line.count)
-        mine = line.from_one(position, pieces)
-        arrived = _restore(_gather(line, mine, [specs_of(piece) for piece in pieces]), leaves)
-    return cast("T", unflatten(structure, iter(arrived)))
+        chunks = _chunk(leaves, call.size)
+        received = _gather_chunks(call, call.scatter(root, chunks), chunks)
+    return cast("T", call.unflatten(received))
 
 
-# ---- how the data travels ------------------------------------------------------------------------
+# ---- algorithms ----------------------------------------------------------------------------------
 
 
-def _gather(line: Line, mine: Leaves, expected: Sequence[Specs]) -> list[Leaves]:
-    """Return the tensors of every position; ``expected`` is alike on all ranks."""
-    if _is_small(line, expected):
-        return line.to_each([mine] * line.count, expected)
-    blocks, passing = {line.position: mine}, mine
-    for hop in range(1, line.count):
-        source = (line.position - hop) % line.count
-        passing = blocks[source] = line.to_next(passing, expected[source])
-    return [blocks[q] for q in range(line.count)]
+def _gather(call: _Collective, leaves: Leaves, expected: Sequence[Specs]) -> list[Leaves]:
+    """Return the leaves of every rank. ``expected`` must be the same on all ranks."""
+    if call.supports_native and _all_equal(expected):
+        stacked = [Spec((call.size, *x.shape), x.dtype) for x in leaves]
+        return _unstack(call.native("all_gather", leaves, stacked))
+    # The backward of the ring would round fp16/bf16 gradients after every hop.
+    if not _use_ring(call, expected) or any(x.dtype in HALF_DTYPES for x in leaves):
+        return call.direct(_replicate(leaves, call.size), expected)
+    blocks = {call.index: leaves}
+    for hop in range(1, call.size):
+        source = (call.index - hop) % call.size
+        leaves = blocks[source] = call.ring_step(leaves, expected[source])
+    return [blocks[index] for index in range(call.size)]
 
 
-def _reduce(line: Line, parts: Sequence[Leaves], op: Op) -> Leaves:
-    """Return the reduction of what each position has for this one in its ``parts``."""
-    count, here = line.count, line.position
-    # A maximum never goes round a ring: the gradients of equal values need all of them at once.
-    if op == "max" or _is_small(line, [specs_of(part) for part in parts]):
-        arrived = line.to_each(parts, [specs_of(parts[here])] * count)
-        if op == "max":
-            return [torch.stack(values).amax(0) for values in zip(*arrived, strict=True)]
-        total = arrived[0]
-        for part in arrived[1:]:
+def _reduce(call: _Collective, parts: Sequence[Leaves], op: Op) -> Leaves:
+    """Reduce ``parts[i]`` over all ranks onto rank i, and return this rank's result."""
+    specs = [_specs(part) for part in parts]
+    expected = [specs[call.index]] * call.size
+    if op == "max":  # splitting the gradient among ties needs all values on one rank
+        received = _all_to_all(call, parts, expected, equal_shapes=_all_equal(specs))
+        return [x.amax(0) for x in _stack(received)]
+    if call.supports_native and _all_equal(specs):
+        total = call.native("reduce_scatter", _stack(parts), specs[0])
+    elif not _use_ring(call, specs):
+        total, *others = call.direct(parts, expected)
+        for part in others:
             total = [x + y for x, y in zip(total, part, strict=True)]
     else:
-        total = parts[here - 1]
-        for hop in range(2, count + 1):
-            own = parts[here - hop]
-            passed = line.to_next(total, specs_of(own))
-            total = [x + y for x, y in zip(passed, own, strict=True)]
-    return [x / count for x in total] if op == "mean" else total
+        total = parts[call.index - 1]
+        for hop in range(2, call.size + 1):
+            partial_sum = call.ring_step(total, specs[call.index - hop])
+            total = [x + y for x, y in zip(partial_sum, parts[call.index - hop], strict=True)]
+    return _scale(call, total, op)
 
 
-def _is_small(line: Line, blocks: Sequence[Specs]) -> bool:
-    """Return whether one exchange is best; between two ranks it takes no more messages."""
-    return line.count <= 2 or sum([spec.nbytes for specs in blocks for spec in specs]) <= SMALL
+def _all_to_all(
+    call: _Collective, parts: Sequence[Leaves], expected: Sequence[Specs], *, equal_shapes: bool
+) -> list[Leaves]:
+    if call.supports_native and equal_shapes:
+        stacked = _stack(parts)
+        return _unstack(call.native("all_to_all", stacked, _specs(stacked)))
+    return call.direct(parts, expected)
 
 
-def _pieces(leaves: Leaves, count: int) -> list[Leaves]:
-    """Cut each tensor, as a vector, into a piece for each position."""
-    cut = [x.reshape(-1).split(_shares(x.numel(), count)) for x in leaves]
-    return list(zip(*cut, strict=True))
+def _gather_chunks(call: _Collective, local: Leaves, chunks: Sequence[Leaves]) -> Leaves:
+    """Gather one chunk from each rank, and restore the shapes of the inputs."""
+    flat = _concatenate(_gather(call, local, [_specs(chunk) for chunk in chunks]), 0)
+    return [x.view(leaf.shape) for x, leaf in zip(flat, call.leaves, strict=True)]
 
 
-def _restore(pieces: Sequence[Leaves], leaves: Leaves) -> Leaves:
-    """Put the pieces together again, in the shapes of ``leaves``."""
-    return [x.view(y.shape) for x, y in zip(_concatenate(pieces, 0), leaves, strict=True)]
+def _scale(call: _Collective, total: Leaves, op: Op) -> Leaves:
+    return [x / call.size for x in total] if op == "mean" else total
+
+
+# All ranks must use the same number of exchanges to keep their sequence numbers equal. Sizes may
+# differ between the rows of a mesh, so only a whole-group collective picks its algorithm by size.
+
+
+def _use_ring(call: _Collective, blocks: Sequence[Specs]) -> bool:
+    nbytes = sum([spec.nbytes for specs in blocks for spec in specs])
+    return call.whole_group and call.size > 2 and nbytes > MAX_DIRECT_BYTES
+
+
+def _use_chunks(call: _Collective, leaves: Leaves) -> bool:
+    if call.whole_group:
+        return _use_ring(call, [_specs(leaves)] * call.size)
+    return call.size > 2 and len(leaves) > 0
+
+
+def _all_equal(values: Sequence[object]) -> bool:
+    return all(value == values[0] for value in values)
+
+
+def _replicate(leaves: Leaves, count: int) -> list[Leaves]:
+    # The view makes autograd sum these gradients before it adds those of other uses, so that the
+    # sum is bitwise identical on all ranks.
+    copies = [fan_out(x.view_as(x) if x.requires_grad else x, count) for x in leaves]
+    return [[aliases[index] for aliases in copies] for index in range(count)]
+
+
+def _chunk(leaves: Leaves, count: int) -> list[Leaves]:
+    """Flatten each leaf and split it into one chunk per rank."""
+    chunks = [x.reshape(-1).split(_split_sizes(x.numel(), count)) for x in leaves]
+    return list(zip(*chunks, strict=True))
+
+
+def _stack(blocks: Sequence[Leaves]) -> Leaves:
+    return _concatenate([[x.unsqueeze(0) for x in leaves] for leaves in blocks], 0)
+
+
+def _unstack(leaves: Leaves) -> list[Leaves]:
+    return list(zip(*[x.unbind() for x in leaves], strict=True))
 
 
 def _concatenate(blocks: Sequence[Leaves], dim: int) -> Leaves:
@@ -356,213 +406,209 @@ def _concatenate(blocks: Sequence[Leaves], dim: int) -> Leaves:
 
 def _cat(parts: Leaves, dim: int) -> Tensor:
     dtype = parts[0].dtype
-    if dtype.itemsize > 1 or dtype in (torch.bool, torch.int8, torch.uint8):
+    if dtype.itemsize > 1 or dtype in STANDARD_DTYPES:
         return torch.cat(list(parts), dim)
-    # torch moves the bytes of types such as bits8, but cannot concatenate them.
+    # torch.cat does not support dtypes such as bits8.
     return torch.cat([x.view(torch.uint8) for x in parts], dim).view(dtype)
 
 
-def _shares(total: int, count: int) -> list[int]:
-    """Return sizes as equal as possible, the larger ones first, as ``torch.tensor_split`` does."""
-    least, more = total // count, total % count
-    return [least + 1 if q < more else least for q in range(count)]
+def _split_sizes(total: int, count: int) -> list[int]:
+    """Return the sizes that ``torch.tensor_split`` would use."""
+    size, remainder = total // count, total % count
+    return [size + 1 if index < remainder else size for index in range(count)]
 
 
-def specs_of(leaves: Leaves) -> Specs:
-    """Return shapes and data types, as an exchange must know them of what arrives."""
+def _specs(leaves: Leaves) -> Specs:
     return [Spec(tuple(x.shape), x.dtype) for x in leaves]
 
 
 def _resized(x: Tensor, sizes: dict[int, int]) -> Spec:
-    """Return shape and data type of a tensor with other sizes in some dims."""
+    """Return the spec of ``x`` with the sizes of some dimensions replaced."""
     shape = list(x.shape)
     for dim, size in sizes.items():
         shape[dim] = size
     return Spec(tuple(shape), x.dtype)
 
 
-class Line:
-    """The ranks that take part in one operation, and what travels between them.
+class _Collective:
+    """One call of a collective: its participants, its inputs, and its communication steps.
 
-    A position on the line is a rank if there is no axis, else the coordinate on it.
+    Participants are addressed by index, which is the coordinate on ``axis`` or else the rank.
 
     Args:
-        exchange: The Exchange.
-        operation: Its name.
-        axis: The mesh axis; None: all ranks.
-        timeout: Seconds for each exchange.
-        arguments: The arguments of the operation, the same on all ranks.
-
-    Raises:
-        TopologyError: There is no such axis.
+        exchange: The Exchange to communicate over.
+        name: The name of the operation.
+        tree: The input pytree.
+        axis: The mesh axis, or ``None`` for all ranks.
+        timeout: The timeout in seconds of each step.
+        arguments: The arguments that must be the same on all ranks.
     """
 
     def __init__(
         self,
         exchange: Exchange,
-        operation: str,
+        name: str,
+        tree: object,
         axis: Axis,
         timeout: float | None,
         **arguments: object,
     ) -> None:
-        self.exchange, self.timeout = exchange, timeout
-        self.ranks: Sequence[int] = range(exchange.size)
+        self._exchange, self._timeout, communicator = exchange, timeout, exchange.communicator
+        self._ranks: Sequence[int] = range(exchange.size)
         if axis is not None:
-            mesh, index = find_axis(exchange.topology, axis, operation)
-            self.ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
-        words = ", ".join([f"{name}={value!r}" for name, value in arguments.items()])
-        self.operation = f"{operation}({words})"
-        self.count, self.position = len(self.ranks), self.ranks.index(exchange.rank)
-        self.here = exchange.communicator.here
-        self._tree = ""  # how the tree is built, in words
+            mesh, index = find_axis(exchange.topology, axis, name)
+            self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
+        formatted = ", ".join([f"{key}={value!r}" for key, value in arguments.items()])
+        self._operation = f"{name}({formatted})"
+        self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
+        self.whole_group = self.size == exchange.size
+        if tree is None:  # typically broadcast(x if rank == 0 else None, 0)
+            raise self._error(
+                "expected tensors, got None", "pass a placeholder such as torch.empty_like(x)"
+            )
+        self.leaves: list[Tensor] = []
+        self._tree_spec = flatten(tree, self.leaves, self._operation)
+        self._tree = str(self._tree_spec)
+        eager = not torch.compiler.is_compiling()
+        if eager:
+            self.leaves = [checked(communicator, self._operation, x) for x in self.leaves]
+        device = common_device(communicator, self._operation, self.leaves)
+        self.supports_native = (
+            communicator.has_device_backend
+            and len(self.leaves) > 0
+            and device == communicator.device
+            and self.whole_group
+            and not (eager and transforms_active())  # vmap would prepend a dimension
+        )
 
-    # ---- exchanges -------------------------------------------------------------------------------
+    def unflatten(self, results: Leaves) -> Any:
+        """Build the output pytree, with the dtypes of the inputs."""
+        rounded = [y.to(x.dtype) for x, y in zip(self.leaves, results, strict=True)]
+        return unflatten(self._tree_spec, iter(rounded))
 
-    def to_each(self, parts: Sequence[Leaves], expected: Sequence[Specs]) -> list[Leaves]:
-        """Send ``parts[q]`` to position q, this one included; return what came, by position."""
-        return self._exchange(list(enumerate(parts)), list(enumerate(expected)))
+    # ---- communication ---------------------------------------------------------------------------
 
-    def to_next(self, leaves: Leaves, expected: Specs) -> Leaves:
-        """Send tensors to the next position, the last to the first; return what came."""
-        here = self.position
-        return self._exchange([(here + 1, leaves)], [(here - 1, expected)])[0]
+    def native(self, collective: str, leaves: Leaves, expected: Specs, root: int = 0) -> Leaves:
+        """Run one of the native collectives of :class:`Plan` on each leaf."""
+        transfers = tuple([Transfer(root, 0, leaf, self._tree) for leaf in range(len(leaves))])
+        plan = Plan(self._operation, transfers, transfers, collective)
+        return communicate(self._exchange, plan, leaves, expected, timeout=self._timeout)
 
-    def from_one(self, source: int, parts: Sequence[Leaves]) -> Leaves:
-        """Send ``parts[q]`` from position ``source`` to position q; return what came here."""
-        mine = parts[self.position]
-        # On other ranks the tensors go nowhere, and so have a gradient of zeros.
-        leaving = list(enumerate(parts)) if self.position == source else [(None, mine)]
-        return self._exchange(leaving, [(source, specs_of(mine))])[0]
+    def direct(self, parts: Sequence[Leaves], expected: Sequence[Specs]) -> list[Leaves]:
+        """Send ``parts[i]`` to participant i, and return the leaves received from each."""
+        return self._send(list(enumerate(parts)), list(enumerate(expected)))
 
-    def _exchange(
+    def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
+        """Send to the next participant, and receive from the previous one."""
+        return self._send([(self.index + 1, leaves)], [(self.index - 1, expected)])[0]
+
+    def scatter(self, source: int, parts: Sequence[Leaves]) -> Leaves:
+        """Send ``parts[i]`` from ``source`` to participant i, and return this rank's part."""
+        local = parts[self.index]
+        outgoing = list(enumerate(parts)) if self.index == source else [(None, local)]
+        return self._send(outgoing, [(source, _specs(local))])[0]
+
+    def exchange_sizes(self, rows: Sequence[list[int]], shapes: Shapes) -> list[list[int]]:
+        """Send ``rows[i]`` to participant i on the host, and return the row received from each."""
+        if shapes not in ("same", "discover"):
+            raise self._error(f"shapes must be 'same' or 'discover', got {shapes!r}")
+        if shapes == "same" or self.size == 1 or not self.leaves:
+            return [rows[self.index]] * self.size
+        if torch.compiler.is_dynamo_compiling():
+            raise self._error(
+                "shapes cannot be discovered in compiled code", "pass shapes='same' or sizes="
+            )
+        outgoing = [[torch.tensor(row, device="cpu")] for row in rows]
+        incoming = self.direct(outgoing, [_specs(outgoing[0])] * self.size)
+        return [[int(size) for size in row] for (row,) in incoming]
+
+    def _send(
         self,
-        leaving: Sequence[tuple[int | None, Leaves]],
-        arriving: Sequence[tuple[int, Specs]],
-        about: str = "",
+        outgoing: Sequence[tuple[int | None, Leaves]],
+        incoming: Sequence[tuple[int, Specs]],
     ) -> list[Leaves]:
-        """Send tensors to some positions; return what comes from some, in their order."""
-        here = self.position
         sends = [
-            Transfer(None) if to is None else self._transfer(to, to - here, leaf)
-            for to, leaves in leaving
-            for leaf in range(len(leaves))
+            self._transfer(index, leaf) for index, leaves in outgoing for leaf in range(len(leaves))
         ]
         receives = [
-            self._transfer(source, here - source, leaf)
-            for source, specs in arriving
+            self._transfer(index, leaf, receive=True)
+            for index, specs in incoming
             for leaf in range(len(specs))
         ]
-        plan = Plan(self.operation + about, tuple(sends), tuple(receives))
-        tensors = [x for _, leaves in leaving for x in leaves]
-        expected = [spec for _, specs in arriving for spec in specs]
-        arrived = iter(communicate(self.exchange, plan, tensors, expected, timeout=self.timeout))
-        return [[next(arrived) for _ in specs] for _, specs in arriving]
+        plan = Plan(self._operation, tuple(sends), tuple(receives))
+        tensors = [x for _, leaves in outgoing for x in leaves]
+        expected = [spec for _, specs in incoming for spec in specs]
+        results = iter(communicate(self._exchange, plan, tensors, expected, timeout=self._timeout))
+        return [[next(results) for _ in specs] for _, specs in incoming]
 
-    def _transfer(self, position: int, hops: int, leaf: int) -> Transfer:
-        # Both ends count the hops from source to destination, so the channel is the same on both.
-        return Transfer(self.ranks[position % self.count], hops % self.count, leaf, self._tree)
-
-    def ask(self, numbers: Sequence[Sequence[int]], shapes: Shapes) -> Sequence[Sequence[int]]:
-        """Tell ``numbers[q]`` to position q; return what each position told.
-
-        With ``shapes="same"`` nobody is asked: all ranks have what this one has.
-        """
-        if shapes not in ("same", "discover"):
-            raise ArgumentError(
-                f"{self.operation}: shapes must be 'same' or 'discover', got {shapes!r} {self.here}"
-            )
-        if shapes == "same" or self.count == 1 or not numbers[0]:
-            return [numbers[self.position]] * self.count
-        if torch.compiler.is_dynamo_compiling():
-            raise ArgumentError(
-                f"{self.operation}: compiled code must know the sizes that arrive; say"
-                " shapes='same', or give sizes="
-            )
-        with torch.no_grad():
-            mine = [[torch.tensor(row, device=self.exchange.device)] for row in numbers]
-            spec = [Spec((len(numbers[0]),), torch.int64)]
-            told = self._exchange(
-                list(enumerate(mine)), [(q, spec) for q in range(self.count)], ", sizes"
-            )
-        return [row.tolist() for (row,) in told]
+    def _transfer(self, index: int | None, leaf: int, *, receive: bool = False) -> Transfer:
+        if index is None:
+            return Transfer(None)
+        # The channel is the distance from sender to receiver, which both ends can compute.
+        distance = self.index - index if receive else index - self.index
+        return Transfer(self._ranks[index % self.size], distance % self.size, leaf, self._tree)
 
     # ---- arguments -------------------------------------------------------------------------------
 
-    def flatten(self, tree: object, *dims: int) -> tuple[Leaves, TreeSpec]:
-        """Return the tensors of a tree, which must have the dims, and how it is built."""
-        leaves: list[Tensor] = []
-        structure = flatten(tree, leaves, self.operation)
-        self._tree = str(structure)
-        if tree is None:  # such as `x if rank == 0 else None` of a broadcast
-            raise ArgumentError(
-                f"{self.operation}: expected tensors, got None {self.here}; every rank must give"
-                " tensors of the same shapes, such as torch.empty_like(x)"
-            )
-        for dim in dims:
-            if isinstance(dim, bool) or not isinstance(dim, int):
-                raise ArgumentError(
-                    f"{self.operation}: dim must be an int, got {dim!r} {self.here}"
-                )
-            for x in leaves:
-                if not -x.dim() <= dim < x.dim():
-                    raise ArgumentError(
-                        f"{self.operation}: every tensor must have dim {dim}, got shape"
-                        f" {tuple(x.shape)} {self.here}; give a number a dim by x.unsqueeze(0)"
-                    )
-        # As aliases: the gradients of what goes to many ranks are summed there, in their order.
-        return [x.view_as(x) if x.requires_grad else x for x in leaves], structure
-
     def split(self, leaves: Leaves, dim: int, sizes: Sizes | None) -> list[Leaves]:
-        """Cut every tensor into a part for each position; by default into equal ones."""
-        given = None if sizes is None else self.check_sizes(sizes, leaves, dim)
-        cut = [x.split(given or _shares(x.shape[dim], self.count), dim) for x in leaves]
-        return list(zip(*cut, strict=True)) or [()] * self.count
+        """Split each leaf along ``dim`` into one part per participant."""
+        given = None if sizes is None else self.check_sizes(sizes, dim)
+        parts = [x.split(given or _split_sizes(x.shape[dim], self.size), dim) for x in leaves]
+        return list(zip(*parts, strict=True)) or [()] * self.size
 
-    def check_sizes(
-        self, sizes: Sizes, leaves: Leaves, dim: int, *, part: bool = False
-    ) -> list[int]:
-        """Return sizes as plain ints, one for each position.
+    def check_dim(self, dim: object) -> None:
+        """Check that ``dim`` is a valid dimension of every leaf."""
+        if isinstance(dim, bool) or not isinstance(dim, int):
+            raise self._error(f"dim must be an int, got {dim!r}")
+        for x in self.leaves:
+            if not -x.dim() <= dim < x.dim():
+                raise self._error(
+                    f"every tensor must have dim {dim}, got shape {tuple(x.shape)}",
+                    "use x.unsqueeze(0) for a scalar",
+                )
 
-        They must fit this rank's tensors, which hold all of them or, with ``part``, its own.
-        """
+    def check_sizes(self, sizes: Sizes, dim: int, *, local: bool = False) -> list[int]:
+        """Check ``sizes`` against the leaves, which hold all parts or only the ``local`` one."""
         try:
             given = [operator.index(size) for size in sizes]
         except TypeError:
             given = []
-        if len(given) != self.count or min(given) < 0:
-            raise ArgumentError(
-                f"{self.operation}: sizes must be {self.count} ints from 0 on, one for each rank in"
-                f" their order, got {sizes!r} {self.here}"
+        if len(given) != self.size or min(given) < 0:
+            raise self._error(
+                f"sizes must be {self.size} non-negative ints, one per rank, got {sizes!r}"
             )
-        expected = given[self.position] if part else sum(given)
-        for x in leaves:
+        expected = given[self.index] if local else sum(given)
+        for x in self.leaves:
             if x.shape[dim] != expected:
-                raise ArgumentError(
-                    f"{self.operation}: sizes= says {expected} elements in dim {dim}, but a tensor"
-                    f" has {x.shape[dim]} {self.here}"
+                raise self._error(
+                    f"sizes= implies {expected} elements in dim {dim}, but a tensor has"
+                    f" {x.shape[dim]}"
                 )
         return given
 
     def check_source(self, source: SupportsIndex) -> int:
-        """Return a position as a plain int."""
+        """Check that ``source`` is the index of a participant, and return it as an int."""
         is_index = hasattr(source, "__index__") and not isinstance(source, bool)
-        position = operator.index(source) if is_index else -1
-        if not 0 <= position < self.count:
-            raise ArgumentError(
-                f"{self.operation}: source must be in 0..{self.count - 1}, got {source!r}"
-                f" {self.here}"
-            )
-        return position
+        index = operator.index(source) if is_index else -1
+        if not 0 <= index < self.size:
+            raise self._error(f"source must be in 0..{self.size - 1}, got {source!r}")
+        return index
 
-    def check_op(self, leaves: Leaves, op: Op) -> None:
-        """Refuse what cannot be reduced."""
-        if op not in _REDUCIBLE:
-            raise ArgumentError(
-                f"{self.operation}: op must be 'sum', 'mean' or 'max', got {op!r} {self.here}"
-            )
-        for x in leaves:
-            if x.dtype not in _REDUCIBLE[op]:
-                raise ArgumentError(
-                    f"{self.operation}: tensors of {x.dtype} have no {op} {self.here}; convert them"
-                    " first, x.to(torch.float32) or another data type"
+    def check_op(self, op: str) -> None:
+        """Check that the dtype of every leaf supports the reduction."""
+        if op not in ("sum", "mean", "max"):
+            raise self._error(f"op must be 'sum', 'mean' or 'max', got {op!r}")
+        for x in self.leaves:
+            supported = {
+                "sum": x.dtype != torch.bool,
+                "mean": differentiable(x.dtype),
+                "max": not x.is_complex(),
+            }
+            if x.dtype not in STANDARD_DTYPES or not supported[op]:
+                raise self._error(
+                    f"{op} is not supported for {x.dtype}", "convert the tensor, as in x.float()"
                 )
+
+    def _error(self, problem: str, remedy: str = "") -> ArgumentError:
+        text = f"{self._operation}: {problem} {self._exchange.communicator.here}"
+        return ArgumentError(f"{text}; {remedy}" if remedy else text)

@@ -470,7 +470,9 @@ def _discover_shapes(
     plan = plan._replace(operation=f"{plan.operation} shapes")
     expected = [Spec((2 + _MAX_DISCOVERED_DIMS,), torch.int64)] * len(plan.receives)
     with torch.no_grad():
-        incoming = communicate(self, plan, outgoing, expected, timeout=timeout)
+        incoming = communicate(
+            self, plan, outgoing, expected, timeout=timeout, device=torch.device("cpu")
+        )
     specs = []
     for transfer, encoded, template in zip(plan.receives, incoming, templates, strict=True):
         if transfer.peer is None:

@@ -1,4 +1,4 @@
-"""A started exchange that has not been waited for."""
+"""The handle of an asynchronous exchange."""
 
 from __future__ import annotations
 
@@ -21,18 +21,17 @@ U = TypeVar("U")
 
 
 class Pending(Generic[T]):
-    """The result of ``start_exchange`` or ``start_shift``: ``wait()`` gives the tree.
+    """The handle returned by ``start_exchange`` and ``start_shift``.
 
-    What is sent must not be written to before ``wait()``: the peer could get old values, new ones,
-    or a mixture. That is found out in ``wait()``.
+    The inputs must not be modified before :meth:`wait` returns. Users do not construct this class.
 
     Args:
         communicator: The communicator of the group.
         operation: The name of the operation, for error messages.
-        sent: Tensors that are sent.
-        out: Buffers of the caller that are received into.
-        wait: Returns the tensors that arrived.
-        build: Makes the result of them.
+        sent: The input tensors.
+        out: The caller's receive buffers.
+        wait: Waits for the received tensors and returns them.
+        build: Builds the result from the received tensors.
     """
 
     def __init__(
@@ -48,55 +47,56 @@ class Pending(Generic[T]):
         self._label = f"{operation} started at {find_call_site()}"
         self._wait: Callable[[], Sequence[Tensor]] | None = wait
         self._build = build
-        self._places = {x.untyped_storage().data_ptr() for x in out or ()}
+        self._storages = {x.untyped_storage().data_ptr() for x in out or ()}
         self._out = list(out or ())
-        communicator.receiving |= self._places
+        communicator.lock_buffers(self._storages)
         # Inference tensors have no version counter.
         self._versions = [
             (x, tensor_version(x)) for x in (*sent, *self._out) if not x.is_inference()
         ]
-        # A checkpoint that computes its block again stops as soon as it has what it needs.
+        # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
         self._result: list[T] = []
 
     def then(self, build: Callable[[T], U]) -> Pending[U]:
-        """Return this with another result."""
+        """Apply ``build`` to the eventual result, and return this handle."""
         inner = self._build
         changed = cast("Pending[Any]", self)
-        changed._build = lambda arrived: build(inner(arrived))
+        changed._build = lambda received: build(inner(received))
         return changed
 
     @disable_compile
     def wait(self) -> T:
-        """Return what arrived; the same object each time.
+        """Wait for the exchange and return its result. Repeated calls return the same object.
+
+        On an accelerator, this makes the current stream wait and does not block the host.
 
         Raises:
-            ExchangeError: A tensor was written to while it was being sent, or the exchange failed.
+            ExchangeError: The exchange failed, or an input was modified while it was in flight.
         """
         wait, self._wait = self._wait, None
         if wait is not None:
             modified = any(tensor_version(x) != version for x, version in self._versions)
-            modified |= self._places != {x.untyped_storage().data_ptr() for x in self._out}
-            self._communicator.receiving -= self._places
-            arrived = wait()
+            modified |= self._storages != {x.untyped_storage().data_ptr() for x in self._out}
+            self._communicator.unlock_buffers(self._storages)
+            received = wait()
             if modified:
                 raise ExchangeError(
-                    f"{self._label}: a tensor that was sent, or given as out=, was modified in"
-                    " place between start and wait(), so that old values, new ones or a mixture may"
-                    " have arrived; modify it after wait(), or hand over a clone"
+                    f"{self._label}: an input or out= tensor was modified in place before wait(),"
+                    " so the received values are undefined; modify it after wait(), or pass a clone"
                 )
             self._versions, self._out = [], []
-            self._result.append(self._build(arrived))
+            self._result.append(self._build(received))
         if not self._result:
-            raise ExchangeError(f"{self._label}: wait() failed before; the exchange has no result")
+            raise ExchangeError(f"{self._label}: an earlier wait() failed, so there is no result")
         return self._result[0]
 
     def __del__(self) -> None:
         if getattr(self, "_wait", None) is not None:
-            self._communicator.receiving -= self._places
+            self._communicator.unlock_buffers(self._storages)
             label = "" if self._may_be_dropped else self._label
-            self._communicator.dropped.append((label, cast("Any", self._wait)))
+            self._communicator.defer(cast("Any", self._wait), dropped=label)
 
     def __repr__(self) -> str:
-        state = "waited for" if self._wait is None else "under way"
+        state = "completed" if self._wait is None else "in flight"
         return f"<Pending {self._label}: {state}>"

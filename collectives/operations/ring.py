@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
-from ..autograd.arguments import checked, drop_integers, none_for_integers
+from ..autograd.arguments import checked, common_device, drop_integers, none_for_integers
 from ..autograd.communicate import start_gradient_exchange
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec, differentiable
@@ -234,7 +234,7 @@ class _Loop(NamedTuple):
         leaves: list[Tensor] = []
         structure = flatten(tree, leaves, self.operation)
         communicator = self.exchange.communicator
-        communicator.get_ready()
+        communicator.check_ready()
         return [checked(communicator, self.operation, x) for x in leaves], structure
 
     @disable_compile
@@ -264,7 +264,7 @@ class _Loop(NamedTuple):
             # Python ignores errors in a discarded generator, so the next exchange raises this one.
             # During backward, the exception is a checkpoint's signal to stop recomputing.
             if not inside_backward():
-                self.exchange.communicator.dropped.append(("", partial(_raise, error)))
+                self.exchange.communicator.defer(partial(_raise, error))
 
 
 def _raise(error: BaseException) -> None:
@@ -361,7 +361,8 @@ def _reduce(
     state: list[Tensor],
 ) -> list[Tensor]:
     """Circulate the blocks, and compute ``state = update(hop, state)`` for each of them."""
-    backward = _RingBackward(loop, body)
+    device = common_device(loop.exchange.communicator, loop.operation, local_block)
+    backward = _RingBackward(loop, body, device)
     anchor = torch.empty(0, device=loop.exchange.device)
     blocks = loop.blocks(local_block, grad=torch.is_grad_enabled() and not body.checkpointed)
     with closing(blocks):
@@ -478,10 +479,10 @@ class _Body:
         carry = [] if self._carry_spec is None else [unflatten(self._carry_spec, remaining)]
         tensors = [x for x in (*block, *inputs) if isinstance(x, Tensor) and not x.is_inference()]
         versions = [tensor_version(x) for x in tensors]
-        sequence_number = self._communicator.number
+        sequence_number = self._communicator.sequence_number
         source = self._loop.route.source(hop)
         result = self._fn(source, *carry, unflatten(self._block_spec, iter(block)), *remaining)
-        if self._communicator.number != sequence_number:
+        if self._communicator.sequence_number != sequence_number:
             raise ArgumentError(
                 f"{operation}: fn must not exchange tensors {here}, because it is recomputed in"
                 " backward; move the exchange out of fn, or write the loop with ring_pass"
@@ -528,8 +529,8 @@ class _RingBackward:
     pass, boundary k sends the gradient of block k toward its owner and receives block k - 1.
     """
 
-    def __init__(self, loop: _Loop, body: _Body) -> None:
-        self.loop, self._body = loop, body
+    def __init__(self, loop: _Loop, body: _Body, device: torch.device) -> None:
+        self.loop, self._body, self._device = loop, body, device
         self.num_hops = len(loop.route.ranks)
         self._block_specs: list[list[Spec]] = []
         self._blocks: Iterator[tuple[int | None, list[Tensor]]] = iter(())
@@ -582,7 +583,13 @@ class _RingBackward:
         )
         gradients = drop_integers(self._block_specs[hop], gradients)
         self._wait = start_gradient_exchange(
-            loop.exchange, plan, gradients, sent, expected, timeout=loop.timeout
+            loop.exchange,
+            plan,
+            gradients,
+            sent,
+            expected,
+            device=self._device,
+            timeout=loop.timeout,
         )
 
     def step(

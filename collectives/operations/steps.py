@@ -127,13 +127,13 @@ class _EvenSteps(Iterable[T | None]):
         outer = here = communicator.loop
         try:
             for number, batch in enumerate(self._batches()):
-                here = communicator.loop = (number,)
+                communicator.set_loop(here := (number,))
                 yield batch
         finally:
             # Unless another loop has begun since: one that was left and that something still refers
             # to ends at any time, another on each rank.
             if communicator.loop is here:
-                communicator.loop = outer
+                communicator.set_loop(outer)
 
     def _batches(self) -> Iterator[T | None]:
         length = _length(self._loader)
@@ -196,7 +196,7 @@ class _EvenSteps(Iterable[T | None]):
         After round k a rank knows those of the 2**(k + 1) ranks up to itself.
         """
         exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
-        exchange.communicator.get_ready()  # also where there is nobody to exchange with
+        exchange.communicator.check_ready()  # also where there is nobody to exchange with
         found = torch.tensor(numbers, device=exchange.device)
         operation = f"even_steps(when={self._when!r}), {about}"
         try:

@@ -81,11 +81,11 @@ def measure_pairs(exchange: Exchange) -> None:
 
         calls = {str(n): partial(swap, block) for n, block in blocks.items()}
         small, large = map(median, race(exchange, calls, rounds=3, seconds=0.01).values())
-        say(f"{pair[0]:>3} {pair[1]:<3} {in_words(small):>9}  {2**24 / large / 1e9:.2f} GB/s\n")
+        say(f"{pair[0]:>3} {pair[1]:<3} {format_ranks(small):>9}  {2**24 / large / 1e9:.2f} GB/s\n")
     sys.stdout.flush()
 
 
-def in_words(seconds: float) -> str:
+def format_ranks(seconds: float) -> str:
     """Return a duration in a unit that suits it."""
     for unit, scale in (("s", 1.0), ("ms", 1e-3)):
         if seconds >= scale:

@@ -29,8 +29,9 @@ import torch
 from torch import distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
-from ..engine.flight_recorder import in_words
-from ..engine.handshake import greet
+from ..engine.flight_recorder import format_ranks
+from ..engine.registry import registry
+from ..engine.rendezvous import Rendezvous
 from ..errors import ArgumentError, CollectivesError, ContextError
 from ..exchange import Exchange
 from ..runtime.bind import GroupChoice, bind_torch
@@ -38,7 +39,6 @@ from ..runtime.context import Context
 from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from ..topology import Ring
-from ..transport.process_group import meet_at_end
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 
@@ -249,7 +249,7 @@ class Job:
             on_cpu = device.type == "cpu"
             if not on_cpu:
                 torch.get_device_module(device).set_device(device)
-            greet(PrefixStore("greet", store), self.rank, self.size, {}, self.seconds)
+            Rendezvous(PrefixStore("rendezvous", store), self.rank, self.size).run(self.seconds)
             dist.init_process_group(
                 "gloo" if on_cpu else None,
                 store=store,
@@ -263,7 +263,7 @@ class Job:
             if self.then is not None:
                 self.then(exchange)
             assert dist.group.WORLD is not None
-            meet_at_end(dist.group.WORLD, self.seconds)  # others may still read from this rank
+            registry.shut_down(dist.group.WORLD, "finished", self.seconds)
         except (CollectivesError, RuntimeError, ValueError) as error:
             return self.mine._replace(latency="failed", error=str(error), time=time.time())
         latency, bandwidth = f"{small * 1e6:.0f} us", f"{2**20 / large / 1e9:.2f} GB/s"
@@ -277,7 +277,7 @@ class Job:
                 found[finding].append(rank)
         missing = [rank for rank in range(self.size) if rank not in self.reports]
         if missing and self.rank == 0:
-            what = f"{in_words(missing)} of {self.size} did not report"
+            what = f"{format_ranks(missing)} of {self.size} did not report"
             found[Finding(what, "see the output there: it has ended, or cannot reach rank 0")] = []
         hidden = [rank for rank, x in self.reports.items() if x.address in ("127.0.0.1", "::1")]
         if hidden and len({report.host for report in self.reports.values()}) > 1:
@@ -294,7 +294,7 @@ class Job:
         count = sum(finding.problem for finding in found)
         lines = [f"torch-collectives doctor: {count or 'no'} problem{'s' * (count != 1)}", ""]
         for finding, ranks in found.items():
-            where = f" ({in_words(ranks)})" if 0 < len(ranks) < self.size else ""
+            where = f" ({format_ranks(ranks)})" if 0 < len(ranks) < self.size else ""
             title = "PROBLEM" if finding.problem else "warning"
             lines += wrap(f"{title}  {finding.what}{where}")
             lines += wrap(f"     do  {finding.remedy}") if finding.remedy else []

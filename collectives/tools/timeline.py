@@ -34,21 +34,23 @@ class Span(NamedTuple):
 
 def _spans(records: Sequence[FlightRecord]) -> Iterator[Span]:
     # Exchange 0 is the meeting of all ranks, which takes as long as starting them.
-    found = [(r, entry) for r in records for entry in r.entries if entry.number and entry.peers]
+    found = [
+        (r, entry) for r in records for entry in r.entries if entry.sequence_number and entry.peers
+    ]
     if not found:
         raise ArgumentError("timeline: these ranks have exchanged nothing with each other yet")
-    zero = min(entry.begun for _, entry in found)
+    zero = min(entry.started for _, entry in found)
     last = max(entry.finished or record.written for record, entry in found)
     for record in records:
         # What it did before the oldest exchange that is kept is not known.
-        free = 0.0 if record.complete else 1000 * (record.entries[0].begun - zero)
+        free = 0.0 if record.complete else 1000 * (record.entries[0].started - zero)
         mine = [entry for of, entry in found if of is record]
         for entry in sorted(mine, key=lambda entry: entry.waited):
-            name = f"{entry.description.operation.partition('(')[0]} #{entry.number}"
+            name = f"{entry.name} #{entry.sequence_number}"
             name += " backward" * entry.is_backward
             receivers = [peer for peer, (sent, _) in entry.peers.items() if sent]
             about = name, f"{entry}; sends to ranks {receivers}"
-            times = entry.begun, entry.waited, entry.finished or record.written
+            times = entry.started, entry.waited, entry.finished or record.written
             begun, waited, ended = (1000 * (time - zero) for time in times)
             yield Span(record.rank, _TRAVELS, begun, ended, *about)
             if entry.waited:

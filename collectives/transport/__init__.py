@@ -1,80 +1,102 @@
-"""How bytes move between ranks.
+"""Transports move bytes between ranks.
 
-``process_group``  over a process group of torch.distributed (gloo, NCCL)
-``same_host``      past it, between ranks of one Linux host
-``simulator``      many ranks in one process
+``host``       CPU tensors and control messages, over a private gloo backend
+``same_host``  the same between ranks on one Linux host, over Unix sockets
+``device``     accelerator tensors, over the user's process group (NCCL)
+``simulator``  many ranks in one process
 """
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import timedelta
 
     from torch import Tensor
 
-# Tags of messages are computed; one is equal to this with a probability of about 1e-9.
-RESERVED_TAG = 0x7FFFFFF0
+# All other tags are 31-bit hashes, which collide with these with a probability of about 1e-9.
+HEADER_TAG = 0x7FFFFFF0
+BARRIER_TAG = 0x7FFFFFF1
+PROBE_TAG = 0x7FFFFFF2  # no message is ever sent with this tag
 
 
 class Message(NamedTuple):
-    """A contiguous tensor to send, or to receive into.
+    """A contiguous tensor to send or to receive into.
 
     Args:
-        tensor: The data.
-        peer: Rank in the group, never a global rank and never this rank.
-        tag: The same on both ends, 0 to 2**31 - 1.
-        receive: Whether it comes from the peer; otherwise it goes there.
+        tensor: The send or receive buffer.
+        peer: The group rank of the other process.
+        tag: A number in ``[0, 2**31)`` that is the same on both ends.
+        receive: ``True`` for a receive, ``False`` for a send.
+        control: Whether the message belongs to the control plane, which always matches by tag.
     """
 
     tensor: Tensor
     peer: int
     tag: int
     receive: bool
+    control: bool = False
+
+
+class TransportTimeoutError(RuntimeError):
+    """A message did not complete within the timeout."""
+
+
+class ConnectionLostError(RuntimeError):
+    """The connection to ``peer`` was closed."""
+
+    def __init__(self, peer: int) -> None:
+        super().__init__(f"the connection to rank {peer} was closed")
+        self.peer = peer
 
 
 class Work(Protocol):
-    """Messages on their way. Keep it, and their tensors, until ``wait`` has returned."""
+    """A handle to messages in flight. It must be kept alive until ``wait`` returns."""
 
     def wait(self, timeout: timedelta) -> object:
-        """Return when they have moved.
+        """Wait for the messages to complete. This may be called only once.
 
         Raises:
-            RuntimeError: They did not move within the timeout, or the connection is lost.
+            TransportTimeoutError: The timeout expired.
+            ConnectionLostError: The peer exited, or either end aborted.
         """
         ...
 
 
-class Transport(Protocol):
-    """Messages between the ranks of one group.
+class PayloadTransport(Protocol):
+    """Sends and receives tensors within one group.
 
-    ``tagged`` says whether a message is received by the tag it was sent with. Without tags (NCCL)
-    the k-th message that a rank sends to a peer meets the k-th that the peer receives from it.
+    If ``tagged`` is true, sends and receives are matched by tag. Otherwise the k-th send to a peer
+    matches that peer's k-th receive from this rank, as in NCCL.
     """
 
-    rank: int
-    size: int
     tagged: bool
 
     def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
-        """Start all messages of one exchange: together, since NCCL needs them in one batch.
+        """Post all messages of one exchange.
 
         Args:
-            messages: Sends and receives, each in the order that both ends agree on.
-            description: Its ``str`` is the exchange in words, for a report of what waits; its
-                ``difference(other)``, if it has one, says what two ranks do differently.
+            messages: The sends and receives, in an order that both ends agree on.
+            description: The exchange, for the simulator's deadlock reports.
 
         Returns:
-            Works to wait for, in this order.
+            The handles to wait on, in order.
         """
         ...
+
+
+class Transport(PayloadTransport, Protocol):
+    """A transport that the library owns and may abort. It carries the control plane."""
+
+    rank: int
+    size: int
 
     def alive(self) -> bool:
         """Return whether the group still exists."""
         ...
 
     def abort(self) -> None:
-        """Make every wait of this process in the group fail at once; from any thread."""
+        """Fail all pending and future waits. This may be called from any thread."""
         ...

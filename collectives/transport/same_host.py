@@ -1,9 +1,9 @@
-"""Messages between ranks of one Linux host, bypassing gloo; five times as fast for small messages.
+"""A fast path that bypasses gloo between ranks on the same Linux host.
 
-Each pair of ranks has a Unix socket. A short message travels in it, so the sender need not wait for
-the receiver. Of a long one only the address does: the receiver copies the data out of the sender's
-memory (``process_vm_readv``) and says so. There is no thread: whoever waits for one message also
-moves those of all other peers. A rank that ends closes its sockets, so its peers know at once.
+Each pair of ranks shares a Unix socket. Small messages are sent inline, so the sender does not wait
+for the receiver. For a large message only the address is sent; the receiver copies the data with
+``process_vm_readv`` and acknowledges it. Where the kernel forbids that call (Yama, seccomp), large
+messages use gloo. There is no progress thread: waiting on one message advances all others.
 """
 
 from __future__ import annotations
@@ -28,79 +28,81 @@ from threading import get_ident
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ..utils.settings import same_host_enabled
-from ..utils.timeouts import call_with_timeout
+from . import ConnectionLostError, TransportTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from torch import Tensor
-    from torch.distributed import Store  # type: ignore[attr-defined]  # not listed
+    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
     from . import Message, Work
 
     Frame = tuple[bytes | ctypes.Array[ctypes.c_char], ...]
 
-SHORT = 64 << 10  # bytes up to which a message travels in the socket
-_HEAD = struct.Struct("<IQQ")  # tag, size, address in the sender's memory
-_IN_SOCKET = 0  # instead of an address: the data follow in the socket
-_COPIED = 1  # likewise: the receiver has copied the data
-_LOOKS = 20  # reads of the socket before a thread sleeps, which costs more than a short wait
+MAX_INLINE_BYTES = 64 << 10
+_FRAME_HEADER = struct.Struct("<IQQ")  # tag, size, address in the sender's memory
+_CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
+# Special values of the address field.
+_INLINE = 0
+_ACK = 1
+_SPIN_COUNT = 20  # socket reads before sleeping in poll(), which costs more than a short wait
 
 
-class _Part(ctypes.Structure):
+class _IoVec(ctypes.Structure):
     _fields_ = [("address", ctypes.c_void_p), ("size", ctypes.c_size_t)]
 
 
 if sys.platform == "linux":
-    _libc, _parts = ctypes.CDLL(None, use_errno=True), ctypes.POINTER(_Part)
-    _read = _libc.process_vm_readv
-    _read.restype, _count = ctypes.c_ssize_t, ctypes.c_ulong
-    _read.argtypes = [ctypes.c_int, _parts, _count, _parts, _count, _count]
+    _process_vm_readv = ctypes.CDLL(None, use_errno=True).process_vm_readv
+    _process_vm_readv.restype = ctypes.c_ssize_t
+    _iovec_array = (ctypes.POINTER(_IoVec), ctypes.c_ulong)
+    _process_vm_readv.argtypes = [ctypes.c_int, *_iovec_array, *_iovec_array, ctypes.c_ulong]
 
 
-def _copy_from(process: int, there: int, here: int, size: int) -> None:
-    """Copy memory of another process to an address of this one.
+def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
+    """Copy ``size`` bytes from address ``remote`` in process ``pid`` to address ``local``.
 
     Raises:
-        OSError: The system forbids it, or the process has ended.
+        OSError: Permission was denied, or the process has exited.
     """
     while size > 0:
-        copied = _read(process, _Part(here, size), 1, _Part(there, size), 1, 0)
+        copied = _process_vm_readv(pid, _IoVec(local, size), 1, _IoVec(remote, size), 1, 0)
         if copied <= 0:
-            number = ctypes.get_errno()
-            raise OSError(number, f"process_vm_readv: {os.strerror(number)}")
-        here, there, size = here + copied, there + copied, size - copied
+            errno = ctypes.get_errno()
+            raise OSError(errno, f"process_vm_readv: {os.strerror(errno)}")
+        local, remote, size = local + copied, remote + copied, size - copied
 
 
 class _SocketWork:
-    """One message on its way: a :class:`~collectives.transport.Work`."""
+    """The :class:`~collectives.transport.Work` of one message."""
 
     __slots__ = ("address", "connection", "done", "host", "size", "tag", "tensor")
 
     def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor, tag: int) -> None:
         self.host, self.connection, self.tag, self.done = host, connection, tag, False
-        self.tensor = tensor  # so that its memory stays
+        self.tensor = tensor  # keeps the memory alive
         self.address, self.size = tensor.data_ptr(), tensor.nbytes
 
     def wait(self, timeout: timedelta) -> None:
-        """Return when the data have been received; for a short message, when they have left."""
-        for _ in range(_LOOKS):
+        """Wait until the data has been received or, for an inline send, written to the socket."""
+        for _ in range(_SPIN_COUNT):
             if self.done:
                 return
             self.connection.read()
-        end = time.monotonic() + timeout.total_seconds()
-        self.host.thread = get_ident()
+        deadline = time.monotonic() + timeout.total_seconds()
+        self.host.claim()
         while not self.done:
-            if self.connection.failure:
-                raise RuntimeError(self.connection.failure)
-            left = end - time.monotonic()
-            if left <= 0:
-                raise RuntimeError(f"Timed out waiting for rank {self.connection.peer}")
-            move_messages(left)
+            if self.connection.closed:
+                raise ConnectionLostError(self.connection.peer)
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise TransportTimeoutError
+            progress(remaining)
 
 
-class _Early(NamedTuple):
-    """A message that came before its receive was posted."""
+class _UnexpectedMessage(NamedTuple):
+    """A message that arrived before its receive was posted."""
 
     tag: int
     size: int
@@ -108,123 +110,120 @@ class _Early(NamedTuple):
     data: bytes
 
 
-Tagged = TypeVar("Tagged", _SocketWork, _Early)
+Tagged = TypeVar("Tagged", _SocketWork, _UnexpectedMessage)
 T = TypeVar("T")
 
 
 class _Connection:
-    """The connection to one rank, by a socket that does not block."""
+    """A non-blocking socket to one peer, with its pending operations."""
 
-    def __init__(self, peer: int, process: int, connection: socket.socket) -> None:
-        self.peer, self.process, self.socket = peer, process, connection
-        self.failure = ""  # why nothing moves any more
-        self._arrived = ctypes.create_string_buffer(_HEAD.size + SHORT)
-        self._data = ctypes.addressof(self._arrived) + _HEAD.size
-        self._receives: list[_SocketWork] = []  # receives for which nothing has come
-        self._early: list[_Early] = []
-        self._sends: list[_SocketWork] = []  # long ones that the peer has not copied
-        self.queue: deque[tuple[Frame, _SocketWork | None]] = deque()  # found no room in the socket
+    def __init__(self, peer: int, pid: int, sock: socket.socket) -> None:
+        self.peer, self.pid, self.socket = peer, pid, sock
+        self.closed = False
+        self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()  # did not fit the socket
+        self._buffer = ctypes.create_string_buffer(_FRAME_HEADER.size + MAX_INLINE_BYTES)
+        self._data = ctypes.addressof(self._buffer) + _FRAME_HEADER.size
+        self._receives: list[_SocketWork] = []
+        self._unexpected: list[_UnexpectedMessage] = []
+        self._unacknowledged: list[_SocketWork] = []
 
     @property
-    def waiting(self) -> bool:
-        """Whether this rank needs the peer to go on.
-
-        Otherwise the socket is not read: a peer that only sends must not fill our memory.
-        """
-        return not self.failure and bool(self._receives or self._sends or self.queue)
+    def active(self) -> bool:
+        """Whether an operation is pending. Idle sockets are not read, to apply backpressure."""
+        return not self.closed and bool(self._receives or self._unacknowledged or self.backlog)
 
     def send(self, host: SameHost, tensor: Tensor, tag: int) -> _SocketWork | None:
-        """Send a message, or queue it if the socket is full. None: it has left already."""
+        """Post a send. Return ``None`` if it completed immediately."""
         size = tensor.nbytes
-        if size > SHORT:
-            transfer = _SocketWork(host, self, tensor, tag)
-            self._sends.append(transfer)
-            self._put((_HEAD.pack(tag, size, transfer.address),), None)
-            return transfer
+        if size > MAX_INLINE_BYTES:
+            work = _SocketWork(host, self, tensor, tag)
+            self._unacknowledged.append(work)
+            self._write_or_queue((_FRAME_HEADER.pack(tag, size, work.address),), None)
+            return work
         data = (ctypes.c_char * size).from_address(tensor.data_ptr() or 1)
-        frame = _HEAD.pack(tag, size, _IN_SOCKET), data
-        if not self.queue and self._push(frame, None):
+        frame = _FRAME_HEADER.pack(tag, size, _INLINE), data
+        if not self.backlog and self._try_write(frame, None):
             return None
-        transfer = _SocketWork(host, self, tensor, tag)
-        self.queue.append(((b"".join(frame),), transfer))
-        return transfer
+        work = _SocketWork(host, self, tensor, tag)
+        self.backlog.append(((b"".join(frame),), work))
+        return work
 
     def receive(self, host: SameHost, tensor: Tensor, tag: int) -> _SocketWork:
-        """Ask for a message, which may be here already."""
-        transfer = _SocketWork(host, self, tensor, tag)
-        early = _take_first(self._early, tag) if self._early else None
-        if early is None:
-            self._receives.append(transfer)
+        """Post a receive, which completes immediately if the message has already arrived."""
+        work = _SocketWork(host, self, tensor, tag)
+        message = _pop_first(self._unexpected, tag) if self._unexpected else None
+        if message is None:
+            self._receives.append(work)
         else:
-            self._fill(transfer, early.size, early.address, early.data)
-        return transfer
+            self._deliver(work, message.size, message.address, message.data)
+        return work
 
     def read(self) -> bool:
-        """Take in one message if there is one; return whether another may follow."""
+        """Process one incoming frame, if any, and return whether another may follow."""
         try:
-            came = self.socket.recv_into(self._arrived)
+            length = self.socket.recv_into(self._buffer)
         except BlockingIOError:
             return False
         except ConnectionResetError:
-            return True  # the peer ended without reading everything; what it sent is still here
-        if not came:
-            self.failure = self.failure or f"Connection closed by peer (rank {self.peer})"
+            return True  # the peer exited with unread data, but its own frames are still readable
+        if not length:
+            self.closed = True
             return False
-        tag, size, address = _HEAD.unpack_from(self._arrived)
-        if address == _COPIED:
-            sent = _take_first(self._sends, tag)
-            assert sent is not None, "the peer copied something that was not sent"
+        tag, size, address = _FRAME_HEADER.unpack_from(self._buffer)
+        if address == _ACK:
+            sent = _pop_first(self._unacknowledged, tag)
+            assert sent is not None, "the peer acknowledged a message that was never sent"
             sent.done = True
-        elif (transfer := _take_first(self._receives, tag)) is not None:
-            self._fill(transfer, size, address, self._data)
+        elif (work := _pop_first(self._receives, tag)) is not None:
+            self._deliver(work, size, address, self._data)
         else:
-            data = ctypes.string_at(self._data, came - _HEAD.size)
-            self._early.append(_Early(tag, size, address, data))
+            data = ctypes.string_at(self._data, length - _FRAME_HEADER.size)
+            self._unexpected.append(_UnexpectedMessage(tag, size, address, data))
         return True
 
-    def move(self) -> None:
-        """Send and receive what can be without blocking."""
-        while self.queue and self._push(*self.queue[0]):
-            self.queue.popleft()
-        while self.waiting and self.read():
+    def progress(self) -> None:
+        """Send and receive as much as possible without blocking."""
+        while self.backlog and self._try_write(*self.backlog[0]):
+            self.backlog.popleft()
+        while self.active and self.read():
             pass
 
-    def _fill(self, transfer: _SocketWork, size: int, address: int, data: int | bytes) -> None:
-        """Copy what came to where it belongs."""
-        if size != transfer.size:
-            self.failure = f"expected {transfer.size} bytes from rank {self.peer}, got {size}"
-        elif address == _IN_SOCKET:
-            ctypes.memmove(transfer.address, data, size)
-            transfer.done = True
-        else:
-            try:
-                _copy_from(self.process, address, transfer.address, size)
-            except OSError as error:
-                self.failure = f"Connection closed by peer (rank {self.peer}: {error})"
-                return
-            # Done when the peer can hear of it: this rank may not wait again for long.
-            self._put((_HEAD.pack(transfer.tag, 0, _COPIED),), transfer)
+    def _deliver(self, work: _SocketWork, size: int, address: int, data: int | bytes) -> None:
+        """Copy a message into its receive buffer."""
+        if size != work.size:
+            raise RuntimeError(f"expected {work.size} bytes from rank {self.peer}, got {size}")
+        if address == _INLINE:
+            ctypes.memmove(work.address, data, size)
+            work.done = True
+            return
+        try:
+            _read_remote(self.pid, address, work.address, size)
+        except OSError:
+            self.closed = True
+            return
+        # The receive completes only once the acknowledgment is written. Otherwise the sender would
+        # be blocked until this rank's next wait.
+        self._write_or_queue((_FRAME_HEADER.pack(work.tag, 0, _ACK),), work)
 
-    def _put(self, frame: Frame, transfer: _SocketWork | None) -> None:
-        """Send a frame, now or later; then the transfer is done."""
-        if self.queue or not self._push(frame, transfer):
-            self.queue.append(((b"".join(frame),), transfer))
+    def _write_or_queue(self, frame: Frame, work: _SocketWork | None) -> None:
+        if self.backlog or not self._try_write(frame, work):
+            self.backlog.append(((b"".join(frame),), work))
 
-    def _push(self, frame: Frame, transfer: _SocketWork | None) -> bool:
+    def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
         try:
             self.socket.sendmsg(frame, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             return False
-        except OSError as error:
-            self.failure = self.failure or f"Connection closed by peer (rank {self.peer}: {error})"
+        except OSError:
+            self.closed = True
             return False
-        if transfer is not None:
-            transfer.done = True
+        if work is not None:
+            work.done = True
         return True
 
 
-def _take_first(messages: list[Tagged], tag: int) -> Tagged | None:
-    """Remove the first message with a tag and return it."""
+def _pop_first(messages: list[Tagged], tag: int) -> Tagged | None:
+    """Remove and return the first message with the given tag."""
     for index, message in enumerate(messages):
         if message.tag == tag:
             return messages.pop(index)
@@ -232,63 +231,75 @@ def _take_first(messages: list[Tagged], tag: int) -> Tagged | None:
 
 
 class SameHost:
-    """The connections of this rank to others of its host, in one group. Not thread-safe."""
+    """The connections to the other ranks of one group on this host. Not thread-safe.
 
-    def __init__(self) -> None:
-        self.connections: dict[int, _Connection] = {}  # by rank in the group
-        self.thread = 0  # the one that exchanged last: its waits move the messages of this group
-        weakref.finalize(self, _close, self.connections).atexit = False
-        open_groups[id(self)] = self
+    Args:
+        connections: The connections, keyed by group rank.
+        remote_reads: Whether the ranks may read each other's memory.
+    """
+
+    def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
+        self.connections, self._remote_reads = connections, remote_reads
+        self.thread = 0
+        weakref.finalize(self, _close, connections).atexit = False
+        _instances[id(self)] = self
+
+    def claim(self) -> None:
+        """Make the calling thread responsible for advancing these connections."""
+        self.thread = get_ident()
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
-        """Start the messages to and from ranks of this host.
-
-        Returns:
-            Works to wait for, and the messages that are for other hosts.
-        """
-        self.thread = get_ident()
+        """Post what this path can carry. Return the handles and the messages left for gloo."""
+        self.claim()
         works: list[Work] = []
-        others = []
+        remaining = []
         for message in messages:
-            tensor, peer, tag, receive = message
+            tensor, peer, tag, receive, _ = message
             connection = self.connections.get(peer)
-            if connection is None:
-                others.append(message)
+            if connection is None or not (self._remote_reads or tensor.nbytes <= MAX_INLINE_BYTES):
+                remaining.append(message)
                 continue
             work = (connection.receive if receive else connection.send)(self, tensor, tag)
             if work is not None and not work.done:
                 works.append(work)
-        return works, others
+        return works, remaining
 
     def abort(self) -> None:
-        """Make every wait fail at once, here and on the peers; from any thread."""
+        """Fail the pending waits on both ends. This may be called from any thread."""
         for connection in self.connections.values():
             with suppress(OSError):
                 connection.socket.shutdown(socket.SHUT_RDWR)
 
 
-open_groups: weakref.WeakValueDictionary[int, SameHost] = weakref.WeakValueDictionary()
+# A wait in one group must also advance the messages of all other groups, or it could deadlock.
+_instances: weakref.WeakValueDictionary[int, SameHost] = weakref.WeakValueDictionary()
 
 
-def waiting_connections() -> list[_Connection]:
-    """Return the connections, of all groups, that a wait in this thread has to look after."""
+def active_connections() -> list[_Connection]:
+    """Return the connections of all groups on which this thread has pending operations."""
     thread = get_ident()
     return [
         connection
-        for reference in open_groups.valuerefs()  # a list: other threads may add groups meanwhile
+        for reference in _instances.valuerefs()  # a snapshot, since other threads may add groups
         if (host := reference()) is not None and host.thread == thread
         for connection in host.connections.values()
-        if connection.waiting
+        if connection.active
     ]
 
 
-def move_messages(seconds: float) -> None:
-    """Wait until messages of this thread can move, in any group, and move them."""
-    connections, poll = {c.socket.fileno(): c for c in waiting_connections()}, select.poll()
+def progress(timeout: float) -> None:
+    """Wait up to ``timeout`` seconds for any active connection to be ready, and advance it."""
+    connections, poll = {c.socket.fileno(): c for c in active_connections()}, select.poll()
     for descriptor, connection in connections.items():
-        poll.register(descriptor, select.POLLIN | (select.POLLOUT if connection.queue else 0))
-    for descriptor, _ in poll.poll(math.ceil(min(1000 * seconds, 1e6))):
-        connections[descriptor].move()
+        poll.register(descriptor, select.POLLIN | (select.POLLOUT if connection.backlog else 0))
+    for descriptor, _ in poll.poll(math.ceil(min(1000 * timeout, 1e6))):
+        connections[descriptor].progress()
+
+
+def is_polling(thread: int) -> bool:
+    """Return whether a thread is waiting in :func:`progress`, where signal handlers can run."""
+    frame = sys._current_frames().get(thread)
+    return frame is not None and frame.f_code is progress.__code__
 
 
 def _close(connections: dict[int, _Connection]) -> None:
@@ -297,23 +308,23 @@ def _close(connections: dict[int, _Connection]) -> None:
 
 
 def _close_inherited() -> None:
-    """Close the parent's connections in a forked child: its peers must see the parent end."""
-    for host in list(open_groups.values()):
+    """Close the sockets in a forked child, so that peers notice when the parent exits."""
+    for host in list(_instances.values()):
         _close(host.connections)
-    open_groups.clear()
+    _instances.clear()
 
 
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_close_inherited)
 
 
-# ---- the ranks of a host meet --------------------------------------------------------------------
+# ---- connection setup ----------------------------------------------------------------------------
 
 
 def host_identity() -> str:
-    """Return what ranks have in common that may :func:`connect`; "" if this rank may not.
+    """Return an ID shared by ranks that can :func:`connect`, or "" if this path is unavailable.
 
-    That is the kernel, the user, and the namespaces of sockets, users and processes.
+    The ID covers the running kernel, the user, and the network, user and PID namespaces.
     """
     if sys.platform != "linux" or not same_host_enabled():
         return ""
@@ -325,100 +336,105 @@ def host_identity() -> str:
     return sha256(repr((kernel, spaces, os.geteuid())).encode()).hexdigest()[:16]
 
 
-def connect(store: Store, rank: int, peers: Collection[int], timeout: float) -> SameHost:
-    """Connect the ranks of one host, which all call this.
+def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> SameHost | None:
+    """Connect the ranks on one host. All of them must call this.
 
     Args:
-        store: Shared by them, with nothing in it.
-        rank: The rank of this process in the group.
-        peers: All ranks of the group with the same :func:`host_identity`.
-        timeout: Seconds for all of them to come.
+        store: An empty store shared by these ranks.
+        rank: The group rank of this process.
+        ranks: All group ranks with the same :func:`host_identity`, including this one.
+        timeout: The timeout of each step in seconds.
 
     Returns:
-        The connections. There are none, on any of these ranks, if one of them may not read the
-        memory of another or can open no more files: then gloo carries these messages too.
+        The connections, or ``None`` on all ranks if any of them failed to open a socket.
 
     Raises:
-        RuntimeError: A rank does not come in time, or the store is gone.
-        CallTimeoutError: The store does not answer.
+        RuntimeError: A rank timed out, or the store is unreachable.
     """
+    connector = _Connector(store, rank, sorted(ranks), timeout)
     with ExitStack() as stack:
-        meeting = _Meeting(store, rank, sorted({rank, *peers}), time.monotonic() + timeout)
         try:
-            cards = meeting.agree("card", lambda: meeting.listen(stack))
-            meeting.agree("visit", lambda: meeting.visit(cards))
-            meeting.agree("admission", meeting.admit)
+            endpoints = connector.all_gather("listen", lambda: connector.listen(stack))
+            readable = connector.all_gather("connect", lambda: connector.connect(endpoints))
+            connector.all_gather("accept", connector.accept)
         except ConnectionRefusedError:
-            return SameHost()
-    return meeting.host
+            _close(connector.connections)
+            return None
+    return SameHost(connector.connections, remote_reads=all(readable))
 
 
-class _Meeting:
-    """What one rank does to connect to the others of its host."""
+class _Connector:
+    """One rank's side of the connection setup."""
 
-    def __init__(self, store: Store, rank: int, ranks: list[int], end: float) -> None:
-        self._store, self._rank, self._ranks, self._end = store, rank, ranks, end
+    def __init__(self, store: Store, rank: int, ranks: list[int], timeout: float) -> None:
+        self._store, self._rank, self._ranks, self._timeout = store, rank, ranks, timeout
         self._name = f"torch-collectives/{secrets.token_hex(16)}"
-        self._proof = ctypes.create_string_buffer(self._name.encode())  # for the others to read
-        self._processes: dict[int, int] = {}
-        self.host = SameHost()
+        self._probe = ctypes.create_string_buffer(self._name.encode())  # peers try to read this
+        self._pids: dict[int, int] = {}
+        self.connections: dict[int, _Connection] = {}
 
-    def agree(self, name: str, step: Callable[[], T]) -> list[T]:
-        """Take a step, and return what it gave on each rank.
+    def all_gather(self, name: str, step: Callable[[], T]) -> list[T]:
+        """Run a step and gather its result from all ranks through the store.
 
         Raises:
-            ConnectionRefusedError: It failed on one of them.
+            ConnectionRefusedError: The step failed on some rank.
         """
         try:
-            answer = json.dumps([step()])
-        except (OSError, ValueError):
-            answer = "[]"
+            result = [step()]
+        except OSError:
+            result = []
         keys = [f"{name}/{rank}" for rank in self._ranks]
-        left = max(0.001, self._end - time.monotonic())
-
-        def tell() -> list[bytes]:
-            self._store.set(f"{name}/{self._rank}", answer)
-            self._store.wait(keys, timedelta(seconds=left))
-            return self._store.multi_get(keys)
-
-        answers = [json.loads(said) for said in call_with_timeout(tell, left + 1)]
-        if not all(answers):
+        self._store.set(f"{name}/{self._rank}", json.dumps(result))
+        self._store.wait(keys, timedelta(seconds=self._timeout))
+        results = [json.loads(value) for value in self._store.multi_get(keys)]
+        if not all(results):
             raise ConnectionRefusedError
-        return [said[0] for said in answers]
+        return [value for (value,) in results]
 
     def listen(self, stack: ExitStack) -> tuple[str, int, int]:
-        """Open a socket for the others; return its name, our process, and where that name lies."""
-        with suppress(OSError):  # no such file: the system has no Yama
-            if Path("/proc/sys/kernel/yama/ptrace_scope").read_text().strip() == "1":
-                # Let others read our memory: PR_SET_PTRACER, PR_SET_PTRACER_ANY.
-                _libc.prctl(0x59616D61, ctypes.c_ulong(-1), 0, 0, 0)
+        """Open a listening socket. Return its name, our PID and the address of the probe."""
         self._listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         self._listener.settimeout(0)
         self._listener.bind(f"\0{self._name}")
-        self._listener.listen(len(self._ranks))
-        return self._name, os.getpid(), ctypes.addressof(self._proof)
+        self._listener.listen(socket.SOMAXCONN)
+        return self._name, os.getpid(), ctypes.addressof(self._probe)
 
-    def visit(self, cards: list[tuple[str, int, int]]) -> None:
-        """Read a little of every other rank's memory, and connect to those with lower numbers."""
-        for rank, (name, process, address) in zip(self._ranks, cards, strict=True):
-            self._processes[rank] = process
-            seen = ctypes.create_string_buffer(len(name))
-            _copy_from(process, address, ctypes.addressof(seen), len(name))
-            if seen.raw != name.encode():
-                raise OSError(f"process {process} is not rank {rank}")
+    def connect(self, endpoints: list[tuple[str, int, int]]) -> bool:
+        """Connect to all lower ranks, and return whether the memory of all ranks is readable."""
+        for rank, (name, pid, _) in zip(self._ranks, endpoints, strict=True):
+            self._pids[rank] = pid
             if rank < self._rank:
-                connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-                self._add(rank, connection)
-                connection.connect(f"\0{name}")
-                connection.send(str(self._rank).encode())
+                sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                self._add(rank, sock)
+                sock.connect(f"\0{name}")
+                if not self._is_trusted(sock):
+                    raise PermissionError(f"the socket of rank {rank} belongs to another process")
+                sock.send(str(self._rank).encode())
+        return all(_is_readable(*endpoint) for endpoint in endpoints)
 
-    def admit(self) -> None:
-        """Take in the ranks with higher numbers: all of them have connected."""
-        while len(self.host.connections) < len(self._ranks) - 1:
-            connection, _ = self._listener.accept()
-            self._add(int(connection.recv(16)), connection)
+    def accept(self) -> None:
+        """Accept the connections of all higher ranks, which are already queued."""
+        while len(self.connections) < len(self._ranks) - 1:
+            sock, _ = self._listener.accept()
+            if self._is_trusted(sock):
+                self._add(int(sock.recv(16)), sock)
+            else:
+                sock.close()
 
-    def _add(self, rank: int, connection: socket.socket) -> None:
-        connection.settimeout(0)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)  # if it may have that
-        self.host.connections[rank] = _Connection(rank, self._processes[rank], connection)
+    def _is_trusted(self, sock: socket.socket) -> bool:
+        """Return whether the other end is a rank. Any user can connect to an abstract socket."""
+        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        pid, uid, _ = _CREDENTIALS.unpack(credentials)
+        return uid == os.geteuid() and pid in self._pids.values()
+
+    def _add(self, rank: int, sock: socket.socket) -> None:
+        sock.settimeout(0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)  # capped by the kernel
+        self.connections[rank] = _Connection(rank, self._pids[rank], sock)
+
+
+def _is_readable(expected: str, pid: int, address: int) -> bool:
+    buffer = ctypes.create_string_buffer(len(expected))
+    with suppress(OSError):
+        _read_remote(pid, address, ctypes.addressof(buffer), len(expected))
+    return buffer.raw == expected.encode()

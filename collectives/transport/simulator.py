@@ -68,7 +68,7 @@ class _End:
     copy: bytes | None = None  # the bytes that a buffered send read early
 
     def __str__(self) -> str:
-        tensor, peer, tag, receive = self.message
+        tensor, peer, tag, receive, _ = self.message
         what = f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
         way = f"receives {what} from" if receive else f"sends {what} to"
         return f"rank {self.rank} {way} rank {peer} (tag {tag}) in {self.exchange}"
@@ -177,11 +177,11 @@ class World:
 
     def _match(self, end: _End) -> None:
         """Move the message if its other end has been posted; otherwise keep this one."""
-        tensor, peer, tag, receive = end.message
+        tensor, peer, tag, receive, control = end.message
         if self._buffered and not receive:
             end.copy, end.done = ctypes.string_at(tensor.data_ptr(), tensor.nbytes), True
         source, destination = (peer, end.rank) if receive else (end.rank, peer)
-        key = source, destination, tag if self.tags else 0
+        key = source, destination, tag if self.tags or control else -1
         ends = self._posted.setdefault(key, deque())
         if not ends or ends[0].message.receive == receive:
             ends.append(end)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
+import torch.distributed as dist
 from torch.autograd import forward_ad
-from torch.utils import _pytree
+from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
+    from datetime import timedelta
 
     from torch import Tensor
     from torch.autograd.graph import Node
@@ -100,5 +102,31 @@ def sdpa_operators(backend: str) -> list[Callable[..., tuple[Tensor, ...]]]:
 
 # ---- dispatch modes and profiling ----------------------------------------------------------------
 
+# TorchDispatchMode has no public API at all.
+dispatch_modes_active = torch._C._len_torch_dispatch_stack
+disable_dispatch_modes = _python_dispatch._disable_current_modes
+
+# No public function tells whether a profiler is running, and an unconditional record_function would
+# slow small exchanges down by a third.
+profiler_enabled: Callable[[], bool] = torch.autograd._profiler_enabled  # type: ignore[attr-defined]
+
 
 # ---- torch.distributed ---------------------------------------------------------------------------
+
+
+def process_groups() -> Collection[dist.ProcessGroup]:
+    """Return the live process groups in order of creation, which no public function lists."""
+    return dist.distributed_c10d._world.pg_map
+
+
+def new_gloo_backend(
+    store: Any, rank: int, size: int, device: object, timeout: timedelta
+) -> object:
+    """Create a gloo backend on the given network device.
+
+    The public constructor can connect lazily only through a process-wide environment variable.
+    """
+    gloo: Any = dist.ProcessGroupGloo  # type: ignore[attr-defined]
+    options = gloo._Options()
+    options._devices, options._timeout = [device], timeout
+    return gloo(store, rank, size, options)

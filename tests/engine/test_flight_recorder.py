@@ -1,4 +1,4 @@
-"""Slow is never called wrong, wrong is always named, and what is written can be read."""
+"""Tests for mismatch diagnosis and the serialization of flight records."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from collectives import Exchange, Ring
 from collectives.engine.flight_recorder import (
     Entry,
     FlightRecord,
+    at_step,
+    diagnose,
     difference,
-    judge,
     load,
     report,
 )
@@ -42,31 +43,31 @@ def entry(
     both_ways: bool = True,
     grad: bool = False,
     done: bool = False,
-    owner: int = 1,
+    exchange_id: int = 1,
 ) -> Entry:
-    """Return an exchange of one rank of a ring, as the communicator records it."""
+    """Return the entry that one rank of a ring would record."""
     ring = Ring(SIZE, periodic=periodic)
     plan = plan_exchange(ring, rank, 0) if both_ways else plan_shift(ring, rank, 0, 1)
     specs = (Spec(shape, dtype),) * len(plan.sends)
     identity = Identity(name, repr(ring), "auto")
-    messages = plan_messages(plan, rank, specs, specs, identity, phase, grad=grad)
-    description = messages.description._replace(step=step)
-    made = Entry(number, description, messages.peers, "train.py:7", owner)
-    made.finished = float(done)
-    return made
+    messages = plan_messages(plan, rank, SIZE, specs, specs, identity, phase, grad=grad)
+    description = at_step(messages.description, step, ())
+    result = Entry(number, description, messages.peers, "train.py:7", exchange_id)
+    result.finished = float(done)
+    return result
 
 
-def record(rank: int, *entries: Entry, waits: bool = True, **said: object) -> FlightRecord:
-    """Return what a rank says that waits in the last of its exchanges."""
+def record(rank: int, *entries: Entry, waits: bool = True, **fields: object) -> FlightRecord:
+    """Return the record of a rank that is blocked in its last exchange."""
     waiting = entries[-1] if waits and entries else None
     return FlightRecord(
-        rank, SIZE, "run", "host", 1, 9.0, "train.py:9", True, waiting, entries, **said  # type: ignore[arg-type]
+        rank, SIZE, "run", "host", 1, 9.0, "train.py:9", True, waiting, entries, **fields  # type: ignore[arg-type]
     )  # fmt: skip
 
 
-def verdict(mine: FlightRecord, theirs: FlightRecord) -> str:
-    found = judge(mine, theirs)
-    return "" if found is None else f"{found.kind}: {found.text}"
+def verdict(local: FlightRecord, remote: FlightRecord) -> str:
+    found = diagnose(local, remote)
+    return "" if found is None else f"{found.error_type}: {found.text}"
 
 
 DIFFERENT: dict[str, dict[str, object]] = {
@@ -81,7 +82,7 @@ DIFFERENT: dict[str, dict[str, object]] = {
 
 
 @pytest.mark.parametrize("what", DIFFERENT)
-def test_another_exchange_with_the_same_number_is_proof(what: str) -> None:
+def test_different_exchange_with_same_sequence_number_is_a_mismatch(what: str) -> None:
     ends = {1: entry(1, 5), 2: entry(2, 5, **DIFFERENT[what])}  # type: ignore[arg-type]
     for rank, peer in ((1, 2), (2, 1)):
         text = verdict(record(rank, ends[rank]), record(peer, ends[peer]))
@@ -91,45 +92,47 @@ def test_another_exchange_with_the_same_number_is_proof(what: str) -> None:
         assert "rank 2 waits in exchange #5" in text
 
 
-def test_where_nothing_is_differentiable_the_grad_mode_may_differ() -> None:
+def test_grad_mode_is_ignored_for_integer_tensors() -> None:
     ends = [entry(rank, 5, dtype=torch.int32, grad=rank == 1) for rank in (1, 2)]
     assert verdict(record(1, ends[0]), record(2, ends[1])) == ""
     assert difference(ends[0].description, ends[1].description) == ""
 
 
-def test_a_backward_and_a_forward_that_wait_for_each_other_are_proof() -> None:
-    mine = record(1, entry(1, 4, done=True), entry(1, 4, phase="backward"))
-    theirs = record(2, entry(2, 4, done=True), entry(2, 5))
-    for text in (verdict(mine, theirs), verdict(theirs, mine)):
+def test_deadlock_between_forward_and_backward_is_a_mismatch() -> None:
+    local = record(1, entry(1, 4, done=True), entry(1, 4, phase="backward"))
+    remote = record(2, entry(2, 4, done=True), entry(2, 5))
+    for text in (verdict(local, remote), verdict(remote, local)):
         assert "phase: " in text
         assert "exchange.join(loss)" in text
 
 
-def test_a_rank_that_left_without_posting_it_is_proof() -> None:
-    mine = record(1, entry(1, 4, done=True), entry(1, 5))
-    gone = record(2, entry(2, 4, done=True), waits=False, left="ended after 4 exchanges")
-    assert verdict(mine, gone).endswith("for rank 2, which ended after 4 exchanges")
-    assert verdict(mine, record(2, entry(2, 5, done=True), waits=False, left="ended")) == ""
+def test_exit_without_posting_is_peer_lost() -> None:
+    local = record(1, entry(1, 4, done=True), entry(1, 5))
+    gone = record(2, entry(2, 4, done=True), waits=False, exit_reason="ended after 4 exchanges")
+    assert verdict(local, gone).endswith("for rank 2, which ended after 4 exchanges")
+    assert verdict(local, record(2, entry(2, 5, done=True), waits=False, exit_reason="ended")) == ""
 
 
-def test_a_closed_exchange_is_proof_against_its_forward_only() -> None:
+def test_closed_exchange_fails_only_forward_exchanges() -> None:
     closed = record(2, entry(2, 4, done=True), waits=False, closed=(1,))
     before = entry(1, 4, done=True)
     assert "closed that Exchange after 4" in verdict(record(1, before, entry(1, 5)), closed)
-    assert verdict(record(1, before, entry(1, 5, owner=2)), closed) == ""  # it may be slow
+    assert (
+        verdict(record(1, before, entry(1, 5, exchange_id=2)), closed) == ""
+    )  # may be a straggler
     assert verdict(record(1, before, entry(1, 4, phase="backward")), closed) == ""
 
 
-def test_a_record_that_goes_back_too_little_is_no_proof() -> None:
-    mine = record(1, entry(1, 4, done=True), entry(1, 4, phase="backward"))
-    ahead = record(2, entry(2, 90, done=True), waits=False, left="ended after 90 exchanges")
-    assert verdict(mine, ahead) != ""
-    assert verdict(mine, replace(ahead, complete=False)) == ""
+def test_evicted_entries_prove_nothing() -> None:
+    local = record(1, entry(1, 4, done=True), entry(1, 4, phase="backward"))
+    ahead = record(2, entry(2, 90, done=True), waits=False, exit_reason="ended after 90 exchanges")
+    assert verdict(local, ahead) != ""
+    assert verdict(local, replace(ahead, complete=False)) == ""
 
 
 SLOW = {
     "the same exchange": (record(1, entry(1, 5)), record(2, entry(2, 5))),
-    "nothing said yet": (record(1, entry(1, 5)), record(2)),
+    "no exchanges yet": (record(1, entry(1, 5)), record(2)),
     "computing": (record(1, entry(1, 5)), record(2, entry(2, 4, done=True), waits=False)),
     "behind, in an exchange where this rank has done its part": (
         record(1, entry(1, 4, done=True), entry(1, 5)),
@@ -148,7 +151,7 @@ SLOW = {
 
 
 @pytest.mark.parametrize("why", SLOW)
-def test_slow_is_not_wrong(why: str) -> None:
+def test_straggler_is_not_a_mismatch(why: str) -> None:
     assert verdict(*SLOW[why]) == ""
 
 
@@ -158,18 +161,15 @@ def test_slow_is_not_wrong(why: str) -> None:
     kept=st.integers(1, 24),
     backward_from=st.integers(1, 12),
 )
-def test_ranks_that_run_one_program_are_never_called_wrong(
+def test_identical_programs_never_mismatch(
     finished: list[int], started: int, kept: int, backward_from: int
 ) -> None:
-    """Wherever each of them is, however many exchanges it has started, and however few it keeps.
-
-    The program: some forward exchanges, then the backward of each, last to first, and so on.
-    """
+    """This holds regardless of each rank's progress and of how many entries were evicted."""
     program = [(n, "forward") for n in range(1, backward_from + 1)]
     program += [(n, "backward") for n in range(backward_from, 0, -1)]
     program += [(n, "forward") for n in range(backward_from + 1, backward_from + 30)]
 
-    def stands(rank: int) -> FlightRecord:
+    def snapshot(rank: int) -> FlightRecord:
         done = finished[rank]
         entries = [
             entry(rank, n, name=f"x{n % 3}", step=(n // 4,), phase=phase, done=i < done)
@@ -178,15 +178,17 @@ def test_ranks_that_run_one_program_are_never_called_wrong(
         known = record(rank, *entries[-kept:])
         return replace(known, waiting=entries[done], complete=kept >= len(entries))
 
-    records = [stands(rank) for rank in range(SIZE)]
-    assert not any(judge(mine, theirs) for mine in records for theirs in records)
+    records = [snapshot(rank) for rank in range(SIZE)]
+    assert not any(diagnose(local, remote) for local in records for remote in records)
 
 
 # ---- files ---------------------------------------------------------------------------------------
 
 
-def test_a_record_is_read_as_it_was_written() -> None:
-    written = record(2, entry(2, 4, done=True), entry(2, 5, name="v"), closed=(1,), left="so")
+def test_json_round_trip() -> None:
+    written = record(
+        2, entry(2, 4, done=True), entry(2, 5, name="v"), closed=(1,), exit_reason="so"
+    )
     read = FlightRecord.from_json(written.to_json())
     assert read.to_json() == written.to_json()
     assert verdict(record(1, entry(1, 5)), read) == verdict(record(1, entry(1, 5)), written)
@@ -200,23 +202,23 @@ anything = st.recursive(
 
 
 @given(anything, st.sampled_from(["", "rank", "entries", "waiting", "closed"]))
-def test_anything_else_is_refused_or_still_a_record(value: object, field: str) -> None:
-    facts = json.loads(record(2, entry(2, 4)).to_json())
+def test_malformed_json_raises_only_argument_error(value: object, field: str) -> None:
+    fields = json.loads(record(2, entry(2, 4)).to_json())
     try:
-        read = FlightRecord.from_json(json.dumps({**facts, field: value} if field else value))
+        read = FlightRecord.from_json(json.dumps({**fields, field: value} if field else value))
     except ArgumentError:
         return
     verdict(record(1, entry(1, 4)), read)
 
 
-def test_a_record_can_be_sent_to_another_process() -> None:
+def test_record_is_picklable() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     exchange.shift(torch.ones(1))
     record: FlightRecord = pickle.loads(pickle.dumps(exchange.flight_record()))
-    assert "test_flight_recorder.py:" in str(record.entries[-1].place)
+    assert "test_flight_recorder.py:" in str(record.entries[-1].call_site)
 
 
-def test_the_files_of_all_ranks_say_who_was_where(tmp_path: Path) -> None:
+def test_report_summarizes_all_ranks(tmp_path: Path) -> None:
     for rank in range(SIZE):
         name = "v" if rank == 2 else "kv"
         record(rank, entry(rank, 4, done=True), entry(rank, 5, name=name)).save(tmp_path)
@@ -224,9 +226,9 @@ def test_the_files_of_all_ranks_say_who_was_where(tmp_path: Path) -> None:
     assert "rank 0 (host) waits in exchange #5 exchange(axis='ring') of 'kv'" in text
     assert "name: 'kv' / 'v' (rank 1 / rank 2)" in text
     (tmp_path / "run-rank3.json").unlink()
-    assert "There is no file of rank 3" in report(load(tmp_path))
+    assert "No record was found for rank 3" in report(load(tmp_path))
 
 
-def test_a_folder_without_records_is_refused(tmp_path: Path) -> None:
+def test_empty_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ArgumentError, match="expected files named"):
         load(tmp_path)

@@ -12,6 +12,7 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
+from collectives.transport.process_group import ProcessGroupTransport
 from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
@@ -19,7 +20,6 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import ring_attention
 from collectives.transport import Message
-from collectives.transport.process_group import ProcessGroupTransport
 from tests.support.operations import OPERATIONS, example, reference, weights
 
 NO_GPU = not torch.cuda.is_available()

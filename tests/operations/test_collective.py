@@ -30,7 +30,7 @@ LINES: list[tuple[Topology, str | None]] = [
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """How data travels: by default its size decides."""
     if request.param == "round a ring":
-        monkeypatch.setattr(collective, "SMALL", 0)
+        monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", 0)
     return str(request.param)
 
 

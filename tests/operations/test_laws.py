@@ -10,7 +10,6 @@ from adapters.raw_ddp import RawDDPAdapter
 from benchmarks.scale import FLAT, traffic
 from collectives import Adapter, Exchange, Ring
 from collectives.testing import Simulation
-from collectives.transport.process_group import StagedTransport
 from tests.support.operations import OPERATIONS, Operation, example, reference, weights
 
 SIZES = (1, 2, 3, 5)
@@ -44,15 +43,6 @@ def test_values_and_gradients_on_real_ranks(
     same_host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
-    for name in OPERATIONS:
-        check(RawDDPAdapter(), name)
-
-
-@pytest.mark.filterwarnings("ignore:.*NCCL is faster")
-@pytest.mark.ranks(2, 3, timeout=60)
-def test_values_and_gradients_of_staged_tensors(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tensors on the CPU stand in for those on a GPU, which go through the memory of the host."""
-    monkeypatch.setattr("collectives.exchange.transport_for", StagedTransport)
     for name in OPERATIONS:
         check(RawDDPAdapter(), name)
 

@@ -14,7 +14,8 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Pending, Ring
-from collectives.engine.communicator import Communicator, Request
+from collectives.engine.communicator import Communicator
+from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeError, PendingDropped
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian

@@ -17,8 +17,9 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives.engine.communicator import Communicator, Request
+from collectives.engine.communicator import Communicator
 from collectives.engine.plan import check_plans
+from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
 from collectives.operations.ring import Route
 from collectives.testing import check_adjoint, simulate

@@ -1,39 +1,49 @@
-"""Messages between ranks of one host. Most ranks here are threads: nothing shows the difference."""
+"""Tests for the same-host path. Most ranks here are threads, which behave the same."""
 
 from __future__ import annotations
 
 import os
 import random
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
 import torch
-from torch.distributed import (  # type: ignore[attr-defined]  # documented, but not listed
+from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     FileStore,
     HashStore,
     PrefixStore,
 )
 
-from collectives.transport import Message, Work, same_host
-from collectives.transport.process_group import failure_kind
+from collectives.transport import (
+    ConnectionLostError,
+    Message,
+    TransportTimeoutError,
+    Work,
+    same_host,
+)
 from collectives.transport.same_host import SameHost, connect, host_identity
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-pytestmark = pytest.mark.skipif(not host_identity(), reason="needs Linux")
-LIMIT = timedelta(seconds=20)
-LONG = same_host.SHORT + 1
+pytestmark = [
+    pytest.mark.skipif(not host_identity(), reason="needs Linux"),
+    pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
+]
+TIMEOUT = timedelta(seconds=20)
+LARGE = same_host.MAX_INLINE_BYTES + 1
 
 
 def run(size: int, program: Callable[..., None], groups: int = 1) -> None:
-    """Run a program on every rank; it gets its rank and the connections in each group."""
+    """Call ``program(rank, *connections)`` on every rank, with one ``SameHost`` per group."""
     store = HashStore()
 
     def rank(number: int) -> None:
@@ -58,14 +68,23 @@ def receive(host: SameHost, peer: int, tensor: torch.Tensor, tag: int = 1) -> li
     return host.post([Message(tensor, peer, tag, receive=True)])[0]
 
 
-def wait(works: list[Work], limit: timedelta = LIMIT) -> None:
+def wait(works: list[Work], limit: timedelta = TIMEOUT) -> None:
     for work in works:
         work.wait(limit)
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_messages_match_by_tag_in_any_order(size: int) -> None:
-    lengths = [0, 1, 5000, same_host.SHORT, LONG, 99, 99, 70 << 20 if size == 2 else 1 << 20]
+    lengths = [
+        0,
+        1,
+        5000,
+        same_host.MAX_INLINE_BYTES,
+        LARGE,
+        99,
+        99,
+        70 << 20 if size == 2 else 1 << 20,
+    ]
     tags = [0, 1, 2, 3, 4, 5, 5, 2**31 - 1]  # two with the same tag arrive in order
 
     def program(rank: int, host: SameHost) -> None:
@@ -86,13 +105,13 @@ def test_messages_match_by_tag_in_any_order(size: int) -> None:
     run(size, program)
 
 
-def test_a_rank_runs_ahead_until_the_socket_is_full() -> None:
+def test_sender_runs_ahead_until_the_socket_is_full() -> None:
     ahead = threading.Event()
 
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
             works = [send(host, 1, data(10_000, tag % 251), tag) for tag in range(500)]
-            assert not works[0]  # it has left, though nobody has asked for it
+            assert not works[0]  # completed before the receive was posted
             assert works[-1]
             ahead.set()
             for work in works:
@@ -107,9 +126,9 @@ def test_a_rank_runs_ahead_until_the_socket_is_full() -> None:
     run(2, program)
 
 
-def test_a_wait_moves_the_messages_of_other_groups() -> None:
+def test_wait_advances_other_groups() -> None:
     def program(rank: int, first: SameHost, second: SameHost) -> None:
-        x, y = data(LONG, rank), data(4, rank)
+        x, y = data(LARGE, rank), data(4, rank)
         if rank == 0:  # waits in the second group, while rank 1 waits in the first
             earlier = receive(first, 1, x)
             wait(receive(second, 1, y))
@@ -122,7 +141,7 @@ def test_a_wait_moves_the_messages_of_other_groups() -> None:
     run(2, program, groups=2)
 
 
-def test_another_size_is_an_error() -> None:
+def test_size_mismatch_raises() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
             wait(send(host, 1, data(4)))
@@ -133,25 +152,24 @@ def test_another_size_is_an_error() -> None:
     run(2, program)
 
 
-def test_a_wait_ends_at_its_timeout_and_on_abort() -> None:
+def test_wait_ends_on_timeout_and_on_abort() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
-            with pytest.raises(RuntimeError) as late:
+            with pytest.raises(TransportTimeoutError):
                 wait(receive(host, 1, data(4), 1), timedelta(seconds=0.1))
-            assert failure_kind(late.value) == "timeout"
             threading.Timer(0.1, host.abort).start()
-        with pytest.raises(RuntimeError) as lost:  # on both ranks
+        with pytest.raises(ConnectionLostError):  # on both ranks
             wait(receive(host, 1 - rank, data(4), 2))
-        assert failure_kind(lost.value) == "lost"
 
     run(2, program)
 
 
-def test_a_killed_peer_is_noticed_at_once_although_its_own_child_lives(tmp_path: Path) -> None:
+def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> None:
     store, pids = FileStore(str(tmp_path / "store"), 2), FileStore(str(tmp_path / "pids"), 2)
     child = os.fork()
     if child == 0:
         host = connect(store, 1, range(2), 20)
+        assert host is not None
         wait(send(host, 0, data(4)))
         worker = os.fork()  # as a DataLoader does
         if worker:
@@ -159,36 +177,68 @@ def test_a_killed_peer_is_noticed_at_once_although_its_own_child_lives(tmp_path:
         time.sleep(60)
         os._exit(1)
     host = connect(store, 0, range(2), 20)
+    assert host is not None
     worker = int(pids.get("worker"))
     os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
     try:
         result = data(4, 0)
-        wait(receive(host, 1, result))  # what it had sent arrives
+        wait(receive(host, 1, result))  # messages sent before the kill still arrive
         assert result.tolist() == [7] * 4
         for start in (send, receive):
-            with pytest.raises(RuntimeError, match=r"Connection closed by peer \(rank 1") as lost:
-                wait(start(host, 1, data(LONG)))
-            assert failure_kind(lost.value) == "lost"
+            with pytest.raises(ConnectionLostError, match="rank 1"):
+                wait(start(host, 1, data(LARGE)))
     finally:
         os.kill(worker, signal.SIGKILL)
 
 
-def test_no_rank_connects_if_one_may_not_read_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    visit = same_host._Meeting.visit
+@pytest.mark.parametrize("size", [2, 3])
+def test_large_messages_use_gloo_if_remote_reads_are_denied(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Yama denies ``process_vm_readv`` between siblings. One denial must switch all ranks."""
+    answers = iter([False])
+    monkeypatch.setattr(same_host, "_is_readable", lambda *_: next(answers, True))
 
-    def forbidden(meeting: same_host._Meeting, cards: list[tuple[str, int, int]]) -> None:
-        visit(meeting, cards)
-        if meeting._rank == 1:
-            raise PermissionError("process_vm_readv")
+    def program(rank: int, host: SameHost) -> None:
+        large = Message(data(LARGE), (rank + 1) % size, 1, receive=False)
+        assert host.post([large]) == ([], [large])
+        small = data(4, 0)
+        wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, small))
+        assert small.tolist() == [7] * 4
 
-    monkeypatch.setattr(same_host._Meeting, "visit", forbidden)
-
-    hosts = []
-    run(3, lambda _, host: hosts.append(host))
-    assert [len(host.connections) for host in hosts] == [0, 0, 0]
+    run(size, program)
 
 
-def test_switched_off(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("size", [2, 3])
+def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    listen = same_host._Connector.listen
+    intruder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+    def listen_and_intrude(self: same_host._Connector, stack: ExitStack) -> tuple[str, int, int]:
+        endpoint = listen(self, stack)
+        if self._rank == 0:
+            if not (child := os.fork()):
+                if os.geteuid() == 0:
+                    os.setuid(65534)
+                intruder.connect(f"\0{endpoint[0]}")
+                intruder.send(b"1")
+                os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+        return endpoint
+
+    def program(rank: int, host: SameHost) -> None:
+        secret = data(4, 0)
+        wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, secret))
+        assert secret.tolist() == [7] * 4
+
+    monkeypatch.setattr(same_host._Connector, "listen", listen_and_intrude)
+    with intruder:
+        run(size, program)
+        with pytest.raises(ConnectionResetError):
+            intruder.recv(100)
+
+
+def test_environment_variable_disables_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
     assert host_identity() == ""

@@ -1,0 +1,139 @@
+"""Owns the communicators of this process, and handles its signals, forks and exit."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+import time
+from typing import TYPE_CHECKING
+
+import torch
+
+from ..transport import same_host
+from ..transport.host import HostTransport
+from ..utils.torch_internals import process_groups
+from .communicator import Communicator
+from .rendezvous import announce_exit
+from .signals import SignalListener
+from .watchdog import describe
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+    from ..runtime.context import Context
+
+_SIGNAL_GRACE = 0.4  # seconds in which an exchange may still complete after a signal
+
+
+class Registry:
+    """Maps each process group and device to its communicator."""
+
+    def __init__(self) -> None:
+        # Keyed by id(), so that the registry does not keep a destroyed group alive.
+        self._communicators: dict[tuple[int, torch.device], Communicator] = {}
+        self._inherited: list[Communicator] = []
+        self._single_process = threading.local()
+        self._signals = SignalListener(self._interrupt)
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._after_fork)
+
+    def get(self, context: Context) -> Communicator:
+        """Return the communicator for a context, creating it if necessary."""
+        if context.transport is None and context.group is None:
+            return self._get_single_process(context.device)
+        if context.group is not None or context.rank == 0:  # once per simulation is enough
+            self.release_destroyed()
+        key = id(context.transport or context.group), context.device
+        if key not in self._communicators:
+            transport = context.transport
+            if transport is None:
+                assert context.group is not None
+                transport = HostTransport(context.group)
+                if context.size > 1:
+                    self._install_hooks()
+            self._communicators[key] = Communicator(transport, context.device)
+        return self._communicators[key]
+
+    def _get_single_process(self, device: torch.device) -> Communicator:
+        by_device: dict[str, Communicator] = vars(self._single_process)
+        if str(device) not in by_device or not by_device[str(device)].usable():
+            by_device[str(device)] = Communicator(None, device)
+        return by_device[str(device)]
+
+    def release_destroyed(self) -> None:
+        """Release the communicators of groups that no longer exist."""
+        for key, communicator in list(self._communicators.items()):
+            if not communicator.usable():
+                communicator.release("destroyed its process group")
+                self._communicators.pop(key, None)
+
+    def leave_all(self, reason: str, *, failed: bool = False) -> None:
+        """Call :meth:`Communicator.leave` for every group, including unused ones."""
+        self.release_destroyed()
+        for communicator in list(self._communicators.values()):
+            communicator.leave(reason, failed=failed)
+        groups = [group for group in process_groups() if group.size() > 1]
+        announce_exit([group for group in groups if not self._of_group(group)], reason)
+        if failed:
+            announce_exit(groups, reason, "exit")
+
+    def shut_down(self, group: ProcessGroup, reason: str, timeout: float) -> None:
+        """Leave all groups, and wait until every rank of ``group`` has done the same.
+
+        The barrier is skipped if the group has failed, since the caller has handled that error.
+
+        Raises:
+            PeerLost: Another rank failed or did not arrive within ``timeout`` seconds.
+        """
+        self.release_destroyed()
+        communicators = self._of_group(group)
+        failed = any(communicator.failure for communicator in communicators)
+        self.leave_all(reason, failed=failed)
+        if not failed:
+            unused = Communicator(HostTransport(group), torch.device("cpu"))
+            next((c for c in communicators if c.sequence_number), unused).exit_barrier(timeout)
+
+    def _of_group(self, group: ProcessGroup) -> list[Communicator]:
+        return [value for (key, _), value in self._communicators.items() if key == id(group)]
+
+    def _install_hooks(self) -> None:
+        self._signals.start()
+        # Handlers run in reverse order, and this one must precede those that destroy the group.
+        atexit.unregister(self._at_exit)
+        atexit.register(self._at_exit)
+
+    def _interrupt(self, signal_name: str) -> None:
+        """Abort a wait that keeps the main thread from handling a signal."""
+        main = threading.main_thread()
+        blocked = [
+            (communicator, entry)
+            for communicator in list(self._communicators.values())
+            if communicator.recorder.thread is main and (entry := communicator.recorder.waiting)
+        ]
+        time.sleep(_SIGNAL_GRACE)
+        if same_host.is_polling(main.ident or 0):
+            return  # the handler has already run and returned
+        for communicator, entry in blocked:
+            if communicator.recorder.waiting is entry:
+                communicator.leave(f"was interrupted by {signal_name}", failed=True)
+
+    def _at_exit(self) -> None:
+        error = getattr(sys, "last_value", None)  # set by an uncaught exception
+        for communicator in list(self._communicators.values()):
+            if error is not None and communicator.usable():
+                communicator.leave(f"raised {describe(error)}", failed=True)
+            communicator.release("exited")
+        self._signals.stop()
+
+    def _after_fork(self) -> None:
+        # gloo's destructor would join threads that do not exist in the child, so never run it.
+        self._inherited += [*self._communicators.values(), *vars(self._single_process).values()]
+        self._communicators.clear()
+        for communicator in self._inherited:
+            communicator.invalidate()
+        self._signals.stop()
+
+
+registry = Registry()

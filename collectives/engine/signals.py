@@ -1,0 +1,64 @@
+"""Detects signals while the main thread is blocked in C++, where Python cannot run handlers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from ..utils.settings import interrupting_signals
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class SignalListener:
+    """Observes signals through ``signal.set_wakeup_fd``, without replacing any handler.
+
+    Args:
+        on_signal: Called on a background thread with the name of each interrupting signal.
+    """
+
+    def __init__(self, on_signal: Callable[[str], None]) -> None:
+        self._on_signal = on_signal
+        self._writer: socket.socket | None = None
+        self._previous_fd = -1  # signals are forwarded to it; asyncio and Jupyter rely on that
+
+    def start(self) -> None:
+        """Install the wakeup descriptor, or reinstall it. Only the main thread can do so."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        if self._writer is None:
+            reader, self._writer = socket.socketpair()
+            self._writer.settimeout(0)
+            self._thread = threading.Thread(
+                target=self._run, args=(reader,), name="collectives-signals", daemon=True
+            )
+            self._thread.start()
+        previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        if previous != self._writer.fileno():
+            self._previous_fd = previous
+
+    def stop(self) -> None:
+        """Restore the previous wakeup descriptor and stop the thread."""
+        writer, self._writer = self._writer, None
+        if writer is None:
+            return
+        with suppress(ValueError):  # not the main thread
+            current = signal.set_wakeup_fd(-1)
+            signal.set_wakeup_fd(self._previous_fd if current == writer.fileno() else current)
+        writer.close()
+        self._thread.join(0.2)
+
+    def _run(self, reader: socket.socket) -> None:
+        with reader:
+            while numbers := reader.recv(4096):
+                if self._previous_fd >= 0:
+                    with suppress(OSError):
+                        os.write(self._previous_fd, numbers)
+                for number in set(numbers) & interrupting_signals():
+                    if callable(signal.getsignal(number)):
+                        self._on_signal(signal.Signals(number).name)

@@ -1,0 +1,181 @@
+"""Carries accelerator tensors, using only public ``torch.distributed`` calls.
+
+NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares headers
+on the host before it posts anything here. Nothing in this module aborts a process group.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter, defaultdict
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from . import Message, PayloadTransport, Work
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+    from torch.distributed import ProcessGroup
+
+MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches
+
+# torch 2.13 renamed these two functions and deprecated the old names.
+_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+
+
+class DeviceTransport:
+    """Point-to-point batches and native collectives. All ranks must construct it together.
+
+    Args:
+        group: The user's process group. The default group is duplicated, because DDP's all-reduces
+            could otherwise interleave with our messages in a different order on each rank. Other
+            groups are used directly, because ``new_group`` needs every rank of the job.
+        device: The device of this rank.
+        timeout: The timeout of the duplicated group in seconds, enforced by NCCL's watchdog.
+    """
+
+    tagged = False
+
+    def __init__(self, group: ProcessGroup, device: torch.device, timeout: float) -> None:
+        self._rank, self._size = group.rank(), group.size()
+        if group is dist.group.WORLD:
+            group = dist.new_group(timeout=timedelta(seconds=timeout))
+        self._group = weakref.ref(group)
+        # The first operation on an NCCL group must involve all of its ranks.
+        dist.all_reduce(torch.zeros(1, device=device), group=group)
+
+    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+        """Post the messages with ``batch_isend_irecv``."""
+        del description
+        works: list[Work] = []
+        nonempty = [message for message in messages if message.tensor.numel()]
+        for batch in split_into_batches(nonempty, self._rank, self._size):
+            operations = [
+                dist.P2POp(
+                    dist.irecv if message.receive else dist.isend,
+                    _as_bytes(message.tensor),
+                    group=self._group(),
+                    group_peer=message.peer,
+                )
+                for message in batch
+            ]
+            works += map(_StreamWork, dist.batch_isend_irecv(operations))
+        return works
+
+    def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
+        """Post a native collective on contiguous tensors, without modifying ``source``.
+
+        Args:
+            name: One of the collectives in :class:`~collectives.engine.plan.Plan`.
+            source: The input of this rank.
+            output: The tensor that receives the result.
+            root: The group rank of the root of ``broadcast`` and ``reduce``.
+        """
+        if not output.numel():
+            return []
+        options: dict[str, Any] = {"group": self._group(), "async_op": True}
+        if name == "all_gather":
+            work = _all_gather(_as_bytes(output), _as_bytes(source), **options)
+        elif name == "all_to_all":
+            work = dist.all_to_all_single(_as_bytes(output), _as_bytes(source), **options)
+        elif name == "broadcast":
+            work = dist.broadcast(_as_bytes(output.copy_(source)), group_src=root, **options)
+        else:
+            return _post_sum(name, source, output, root, options)
+        return [_StreamWork(work)]
+
+
+def _post_sum(
+    name: str, source: Tensor, output: Tensor, root: int, options: dict[str, Any]
+) -> list[Work]:
+    if source.is_complex():
+        source, output = torch.view_as_real(source), torch.view_as_real(output)
+    total = output
+    if output.dtype.itemsize < 4:  # NCCL rounds fp16/bf16 after each addition, and has no int16
+        dtype = torch.float32 if output.is_floating_point() else torch.int32
+        total = torch.empty_like(output, dtype=dtype)
+    if name == "reduce_scatter":
+        work = _reduce_scatter(total.view(-1), source.to(total.dtype).view(-1), **options)
+    elif name == "all_reduce":
+        work = dist.all_reduce(total.copy_(source), **options)
+    else:
+        work = dist.reduce(total.copy_(source), group_dst=root, **options)
+    return [_StreamWork(work)] if total is output else [_StreamWork(work), _Copy(output, total)]
+
+
+class StagedTransport:
+    """Stages accelerator tensors through host memory, for groups without a device backend."""
+
+    tagged = True
+
+    def __init__(self, host: PayloadTransport) -> None:
+        self._host = host
+
+    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+        """Copy the send buffers to the host, which synchronizes the device, and post them."""
+        staged, copies = [], []
+        for message in messages:
+            buffer = torch.empty_like(message.tensor, device="cpu", pin_memory=True)
+            if message.receive:
+                copies.append(_Copy(message.tensor, buffer))
+            else:
+                buffer.copy_(message.tensor)
+            staged.append(message._replace(tensor=buffer))
+        return [*self._host.post(staged, description), *copies]
+
+
+class _StreamWork:
+    """Makes the current stream wait for an operation without blocking the host."""
+
+    def __init__(self, work: Any) -> None:
+        self._work = work
+
+    def wait(self, timeout: timedelta) -> None:
+        del timeout  # passing it would make NCCL block the host
+        self._work.wait()
+
+
+class _Copy:
+    """A copy that runs after the preceding handles have been waited on."""
+
+    def __init__(self, destination: Tensor, source: Tensor) -> None:
+        self._destination, self._source = destination, source
+
+    def wait(self, timeout: timedelta) -> None:
+        del timeout
+        self._destination.copy_(self._source, non_blocking=True)
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    """View a contiguous tensor as uint8, since NCCL does not support every dtype."""
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def split_into_batches(messages: Sequence[Message], rank: int, size: int) -> list[list[Message]]:
+    """Split the messages of one exchange into batches of at most ``MAX_BATCH_SIZE``.
+
+    A batch must complete before the next one starts, so inconsistent splits would deadlock. All
+    ranks therefore fill their batches in one global order: by the index of a message within its
+    pair of ranks, then by the ring distance from sender to receiver.
+    """
+    if len(messages) <= MAX_BATCH_SIZE:
+        return [list(messages)] if messages else []
+    counts: Counter[tuple[int, bool]] = Counter()
+    rounds: defaultdict[tuple[int, int], list[Message]] = defaultdict(list)
+    for message in messages:
+        index = counts[message.peer, message.receive]
+        counts[message.peer, message.receive] += 1
+        distance = rank - message.peer if message.receive else message.peer - rank
+        rounds[index // 64, distance % size].append(message)
+    batches: list[list[Message]] = [[]]
+    for key in sorted(rounds):
+        if len(batches[-1]) + len(rounds[key]) > MAX_BATCH_SIZE:
+            batches.append([])
+        batches[-1] += rounds[key]
+    return batches

@@ -1,0 +1,90 @@
+"""Tests for the lifetime of communicators, and for signal handling."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import socket
+import threading
+import time
+import weakref
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.engine.registry import registry
+from collectives.engine.signals import SignalListener
+from collectives.errors import ExchangeMismatch
+from collectives.testing import simulate
+
+
+def count_descriptors_and_threads() -> int:
+    return sum(len(list(Path("/proc/self", kind).iterdir())) for kind in ("fd", "task"))
+
+
+@pytest.mark.ranks(2, 3, timeout=90)
+def test_destroyed_groups_leak_no_descriptors_or_threads() -> None:
+    counts = []
+    for _ in range(20):
+        group = dist.new_group()
+        with Exchange(Ring, RawDDPAdapter(group)) as exchange:
+            exchange.shift(torch.ones(1, requires_grad=True))
+        counts.append(count_descriptors_and_threads())
+        dist.barrier()
+        dist.destroy_process_group(group)
+    assert min(counts[-3:]) <= counts[1]
+
+
+def test_finished_simulations_are_released() -> None:
+    references = simulate(2, lambda adapter: weakref.ref(Exchange(Ring, adapter).communicator))
+    registry.release_destroyed()
+    gc.collect()
+    assert [reference() for reference in references] == [None, None]
+
+
+@pytest.fixture
+def port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+@pytest.mark.ranks(2, 3, backend=None)
+def test_caught_error_is_not_raised_again_at_exit(rank: int, world_size: int, port: int) -> None:
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    with RawDDPAdapter(rank=rank, size=world_size) as adapter, pytest.raises(ExchangeMismatch):
+        Exchange(Ring, adapter).shift(torch.ones(rank + 1))
+    assert not dist.is_initialized()
+
+
+@pytest.mark.ranks(2)
+def test_handled_signal_does_not_fail_a_same_host_exchange(rank: int) -> None:
+    handled = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: handled.set())
+    exchange = Exchange(Ring, RawDDPAdapter())
+    exchange.shift(torch.ones(()))
+    if rank == 0:
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    else:
+        time.sleep(1.2)
+    assert exchange.shift(torch.ones(())) == 1
+    assert rank == 1 or handled.wait(20)
+
+
+@pytest.mark.ranks(1, backend=None)
+def test_signals_are_forwarded_to_the_previous_wakeup_fd() -> None:
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+    signal.set_wakeup_fd(writer.fileno())
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    listener = SignalListener(lambda _: None)
+    listener.start()
+    os.kill(os.getpid(), signal.SIGUSR1)
+    reader.settimeout(20.0)
+    assert reader.recv(10) == bytes([signal.SIGUSR1])
+    listener.stop()
+    assert signal.set_wakeup_fd(-1) == writer.fileno()

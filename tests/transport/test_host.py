@@ -1,0 +1,141 @@
+"""Tests for the private gloo backend, alone and combined with the same-host path."""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.engine.rendezvous import group_store
+from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
+from collectives.transport import ConnectionLostError, Message, TransportTimeoutError, host
+from collectives.transport.host import HostTransport
+
+TIMEOUT = timedelta(seconds=20)
+
+
+def open_transport(ranks_per_host: int) -> HostTransport:
+    assert dist.group.WORLD is not None
+    transport = HostTransport(dist.group.WORLD)
+    hosts = [str(rank // ranks_per_host) for rank in range(transport.size)]
+    transport.open(group_store(transport.group, str(ranks_per_host)), hosts, 20)
+    return transport
+
+
+def wait_for_unsent_message(transport: HostTransport, seconds: float) -> None:
+    message = Message(torch.zeros(1), 1 - transport.rank, 1, receive=True)
+    transport.post([message], "")[0].wait(timedelta(seconds=seconds))
+
+
+@pytest.mark.ranks(2, 3, 5)
+def test_tags_distinguish_the_two_neighbors(rank: int, world_size: int) -> None:
+    left, right = (rank - 1) % world_size, (rank + 1) % world_size
+    for transport in [open_transport(ranks_per_host) for ranks_per_host in (1, 2, 8)]:
+        for length in (0, 3, 100_000):
+            from_left, from_right = torch.zeros(length), torch.zeros(length)
+            messages = [
+                Message(from_right, right, 2, receive=True),
+                Message(from_left, left, 1, receive=True),
+                Message(torch.full((length,), 10.0 + rank), right, 1, receive=False),
+                Message(torch.full((length,), 20.0 + rank), left, 2, receive=False),
+            ]
+            for work in transport.post(messages, ""):
+                work.wait(TIMEOUT)
+            assert (from_left == 10 + left).all()
+            assert (from_right == 20 + right).all()
+        transport.barrier(20)
+
+
+@pytest.mark.ranks(2)
+def test_gloo_wait_advances_same_host_messages(rank: int) -> None:
+    sockets, gloo = open_transport(2), open_transport(1)
+    x, y = torch.full((100_000,), rank), torch.tensor(rank)
+    if rank == 0:
+        (earlier,) = sockets.post([Message(x, 1, 1, receive=True)], "")
+        gloo.post([Message(y, 1, 1, receive=True)], "")[0].wait(TIMEOUT)
+        earlier.wait(TIMEOUT)
+        assert x[-1] == y == 1
+    else:
+        sockets.post([Message(x, 0, 1, receive=False)], "")[0].wait(TIMEOUT)
+        gloo.post([Message(y, 0, 1, receive=False)], "")[0].wait(TIMEOUT)
+    dist.barrier()
+
+
+@pytest.mark.parametrize("ranks_per_host", [1, 2])
+@pytest.mark.ranks(2)
+def test_abort_fails_both_ends_and_spares_the_user_group(rank: int, ranks_per_host: int) -> None:
+    transport = open_transport(ranks_per_host)
+    dist.barrier()
+    if rank == 0:
+        threading.Timer(0.2, transport.abort).start()
+    with pytest.raises(ConnectionLostError) as caught:
+        wait_for_unsent_message(transport, 20)
+    assert caught.value.peer == 1 - rank
+    total = torch.ones(1)
+    dist.all_reduce(total)
+    assert total == 2
+
+
+@pytest.mark.ranks(2)
+def test_gloo_timeout_closes_the_connection(rank: int) -> None:
+    transport = open_transport(1)
+    dist.barrier()
+    with pytest.raises(ConnectionLostError if rank else TransportTimeoutError):
+        wait_for_unsent_message(transport, 20 if rank else 0.3)
+
+
+@pytest.mark.ranks(2, 3)
+def test_connection_failure_names_the_remedies(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    if rank == 1:
+        monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
+    expected = ContextError if rank == 1 else PeerLost
+    with pytest.raises(expected, match=r'(?s)GLOO_SOCKET_IFNAME.*verify="off"'):
+        Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
+
+
+def lazy_ring(monkeypatch: pytest.MonkeyPatch) -> Exchange:
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    assert exchange.shift(torch.tensor(exchange.rank)) == (exchange.rank - 1) % exchange.size
+    return exchange
+
+
+@pytest.mark.ranks(6)
+def test_large_groups_connect_only_to_the_peers_they_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = lazy_ring(monkeypatch)
+    before = count_sockets()
+    dist.barrier()
+    assert exchange.all_reduce(torch.ones(())) == 6
+    assert count_sockets() == before + 3  # the ranks that are not neighbors
+
+
+def count_sockets() -> int:
+    return sum(path.is_socket() for path in Path("/proc/self/fd").iterdir())
+
+
+@pytest.mark.ranks(4)
+def test_mismatch_is_detected_while_connecting(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = lazy_ring(monkeypatch)
+    dist.barrier()
+    with pytest.raises(ExchangeMismatch, match="offset=2"):
+        exchange.shift(torch.ones(1), 2 if rank < 2 else 1)
+
+
+@pytest.mark.ranks(4)
+def test_timeout_applies_while_connecting(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = lazy_ring(monkeypatch)
+    dist.barrier()
+    if rank == 0:
+        start = time.monotonic()
+        with pytest.raises(ExchangeTimeout, match="rank 2"):
+            exchange.shift(torch.ones(1), 2, timeout=0.3)
+        assert time.monotonic() - start < 0.3 + 3
+    dist.barrier()
