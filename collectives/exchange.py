@@ -1,4 +1,4 @@
-"""What users hold: an Exchange lists its operations and binds to a group at first use."""
+"""The Exchange class, which binds a topology to a process group and exposes the operations."""
 
 from __future__ import annotations
 
@@ -34,34 +34,38 @@ E = TypeVar("E", bound="Exchange")
 
 
 class Exchange:
-    """Exchanges tensors with neighbors, differentiably, in every runtime.
+    """Differentiable communication between the ranks of a topology.
 
-    Every rank calls the same operations in the same order. Results are new tensors, never views of
-    an input; on one rank they are copies. An Exchange may be made before any rank is known (in
-    ``LightningModule.__init__``): it looks for its ranks at first use. It can be pickled and
-    deep-copied; a copy looks for its ranks anew.
+    All ranks must call the same operations in the same order. Results are new tensors, never views
+    of an input. An Exchange binds to its process group on first use, so it can be created before
+    the ranks are known, for example in ``LightningModule.__init__``. It can be pickled and
+    deep-copied.
 
-    The gradient is that of the **sum over ranks** of the losses. DDP then divides by the number of
-    ranks: with a mean local loss the DDP gradient equals the single-process one, with no factor.
+    Gradients are those of the **sum over ranks** of the losses. DDP divides by the world size, so a
+    local mean loss gives the same gradient as a single process with the global batch.
 
     Args:
-        topology: A Ring, Mesh, Graph or Schedule, or a function of the number of ranks that makes
-            one: ``Exchange(Ring, adapter)``. It is pickled with the Exchange, which a lambda cannot
-            be: ``partial(Mesh.balanced, ndim=2)`` can.
-        adapter: Finds rank, device and process group: see the package ``adapters``.
-        name: A name for error messages and profilers; ranks must agree on it.
-        timeout: Seconds that a rank waits for an exchange.
-        verify: "auto": ranks that call different exchanges are told so. "always": they compare
-            headers before each exchange, so they know within a round trip; small messages take two
-            to three times as long. "off": neither, and nothing watches over waits. The same on all
-            ranks.
+        topology: A Ring, Mesh, Graph or Schedule, or a function that builds one from the world
+            size, as in ``Exchange(Ring, adapter)``. To keep the Exchange picklable, use
+            ``functools.partial`` instead of a lambda.
+        adapter: Provides the rank, device and process group. See the ``adapters`` package.
+        name: A label for error messages and profilers. It must be the same on all ranks.
+        timeout: The timeout of each exchange in seconds.
+        verify: How mismatched calls are detected, the same on all ranks. With "auto", peers compare
+            a header on the host before each exchange of accelerator tensors, and CPU tensors are
+            protected by message tags. "always" compares headers for CPU tensors too, which reports
+            a mismatch sooner. "off" sends no control messages: a mismatch on an accelerator is then
+            undefined behavior, and absent gradients arrive as zeros.
+
+    Raises:
+        ArgumentError: An argument has the wrong type or value.
 
     Example:
         >>> from collectives.testing import simulate
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     mine = torch.tensor([float(exchange.rank)])
-        ...     from_left, from_right = exchange.exchange(to_left=mine, to_right=mine)
+        ...     x = torch.tensor([float(exchange.rank)])
+        ...     from_left, from_right = exchange.exchange(to_left=x, to_right=x)
         ...     return from_left.item(), from_right.item()
         >>> simulate(3, program)
         [(2.0, 1.0), (0.0, 2.0), (1.0, 0.0)]
@@ -129,7 +133,7 @@ class Exchange:
 
     @property
     def communicator(self) -> Communicator:
-        """The communicator of the group; found at first use, and again after a fork."""
+        """The communicator of this exchange's process group."""
         if torch.compiler.is_dynamo_compiling():
             _bind_while_compiling(self.handle)
         elif self._communicator is None or not self._communicator.usable():
@@ -137,7 +141,7 @@ class Exchange:
         return self._communicator  # type: ignore[return-value]  # bound
 
     def bind(self) -> None:
-        """Look for the ranks, unless they are known already."""
+        """Bind to the process group, unless already bound. Operations do this implicitly."""
         if self._communicator is not None and self._communicator.usable():
             return
         if self._closed:
@@ -147,13 +151,13 @@ class Exchange:
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
-                f"this Exchange belongs to {self._last_size} ranks, but here is no process group"
+                f"this Exchange belongs to {self._last_size} ranks, but there is no process group"
                 " (it was destroyed, or this is a copy in another process): nothing would be"
                 " exchanged. Use it where the group is, or give the adapter alone=True"
             )
         self._topology = _resolve(self._topology_source, context.size)
         text = repr(self._topology)
-        digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"  # a graph of many edges is long
+        digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"  # abbreviates large graphs
         self.identity = self.identity._replace(topology=text if len(text) < 1000 else digest)
         self._communicator = registry.get(context)
         self._last_size = context.size
@@ -163,36 +167,35 @@ class Exchange:
 
     @property
     def rank(self) -> int:
-        """Position of this process in the topology."""
+        """The rank of this process within the topology."""
         return self.communicator.rank
 
     @property
     def size(self) -> int:
-        """Number of ranks of the topology."""
+        """The number of ranks in the topology."""
         return self.communicator.size
 
     @property
     def device(self) -> torch.device:
-        """Where exchanged tensors live."""
+        """The device of this rank. Exchanged tensors must be on it or on the CPU."""
         return self.communicator.device
 
     @property
     def topology(self) -> Topology:
-        """The topology, with its number of ranks."""
+        """The topology, instantiated for the world size."""
         self.communicator  # noqa: B018 - binds
         return self._topology  # type: ignore[return-value]  # bound
 
     # ---- backward and steps ----------------------------------------------------------------------
 
     def join(self, loss: Tensor) -> Tensor:
-        """Tie all exchanges since the last join to ``loss``: call it before ``backward()``.
+        """Make ``loss`` depend on all exchanges since the last join. Call it before ``backward()``.
 
-        Then every rank runs the backward of every exchange, in the same order, even where its own
-        loss does not depend on one (a causal skip, a detached term, an unused output). Otherwise
-        the ranks whose loss does would wait for it. The value is unchanged. With several losses,
-        join each where it is computed. LightningAdapter does it by itself.
+        Every rank then runs the backward of every exchange in the same order, even if its own loss
+        does not use the result. Without this, the ranks that do use it would wait. With several
+        losses, join each one where it is computed. Under a Lightning Trainer this is automatic.
 
-        Every rank must call it. Gradient: passes through.
+        All ranks must call this. The gradient passes through unchanged.
 
         Args:
             loss: A floating-point tensor.
@@ -207,13 +210,16 @@ class Exchange:
 
     @disable_compile
     def mark_step(self, *numbers: int) -> None:
-        """Tell where the training loop stands: ranks that are out of step no longer match.
+        """Mark a step boundary, so that exchanges from different steps can never match.
 
-        Every rank calls it between two steps, with the same numbers, such as epoch and step.
+        Exchanges of the previous step that were never joined are dropped and their graphs freed.
+
+        Args:
+            numbers: Identifies the step, such as the epoch and batch index. The same on all ranks.
 
         Raises:
-            DeadExchange: The last backward ran only some of the exchanges of its step.
-            PendingDropped: A started exchange was thrown away without ``wait()``.
+            DeadExchange: The last backward pass skipped some exchanges of its step.
+            PendingDropped: A ``Pending`` was discarded without ``wait()``.
         """
         if any(type(n) is not int for n in numbers):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
@@ -222,16 +228,16 @@ class Exchange:
         communicator.set_step(numbers)
         communicator.order.check()
 
-    # ---- what it has done ------------------------------------------------------------------------
+    # ---- introspection ---------------------------------------------------------------------------
 
     def stats(self) -> dict[str, float]:
-        """Return what this Exchange has moved on this rank, for a logger; the numbers only grow.
+        """Return this rank's cumulative traffic counters, including the backward pass.
 
         Returns:
-            ``exchanges`` (backward included), ``messages_sent``, ``bytes_sent``,
-            ``bytes_received``, ``bytes`` (both), ``seconds`` (from posting to arrival), ``wait_ms``
-            (milliseconds of these that this rank stood still), and the same of each operation, such
-            as ``shift/bytes``. Copies within the rank are not counted.
+            The keys ``exchanges``, ``messages_sent``, ``bytes_sent``, ``bytes_received``, ``bytes``
+            (both directions), ``seconds`` (from start to completion on the host) and ``wait_ms``
+            (time that the host was blocked). Each also appears per operation, as in
+            ``shift/bytes``. Local copies and control messages are not counted.
         """
         self.communicator  # noqa: B018 - binds
         total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
@@ -242,14 +248,14 @@ class Exchange:
         return dict(total)
 
     def flight_record(self) -> FlightRecord:
-        """Return the last 64 exchanges of this rank's group: names, shapes and times, never values.
+        """Return the names, shapes and timestamps of the group's last 64 exchanges on this rank.
 
-        ``.save(folder)`` writes them. From the files of all ranks, ``python -m collectives
-        flight-record folder`` says who was where, and ``timeline folder`` draws who waited when.
+        Call ``.save(folder)`` on every rank, then analyze the files with ``python -m collectives
+        flight-record folder`` or plot them with ``python -m collectives timeline folder``.
         """
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; take its flight record before close()")
-        return (self._communicator or self.communicator).flight_record()  # of an ended group too
+        return (self._communicator or self.communicator).flight_record()  # avoids rebinding
 
     def explain(
         self,
@@ -259,28 +265,29 @@ class Exchange:
         axis: Axis = None,
         pairs: p2p.Pairs = (),
     ) -> str:
-        """Say who sends what to whom; this rank's line is marked. Nothing is sent.
+        """Describe where each rank would send its tensors, without communicating.
 
-        Works before the ranks are up if the topology has a fixed size.
+        This works before the process group exists if the topology has a fixed size.
         """
         bound = self._communicator
         topology = _resolve(self._topology_source, bound.size if bound else None)
         return p2p.explain(topology, bound.rank if bound else None, operation, offset, axis, pairs)
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- shutdown --------------------------------------------------------------------------------
 
     def abort(self, reason: str) -> None:
-        """Fail on all ranks: what waits raises now, and the group cannot be used any more.
+        """Make the pending and future exchanges on this group raise on all ranks.
 
-        Any rank may call it, from any thread, for a failure outside of an exchange.
+        Any rank may call this from any thread. Results that were already returned stay valid, and
+        the process group itself remains usable, for example to save a checkpoint.
 
         Args:
-            reason: A sentence for the error text of all ranks.
+            reason: The text to include in the error on all ranks.
         """
         self.communicator.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
-        """End this Exchange; the process group stays. Neighbors that wait for it get an error."""
+        """Close this Exchange, but not its process group. Peers that wait for it raise."""
         communicator, self._communicator = self._communicator, None
         closed, self._closed = self._closed, True
         if communicator is not None and not closed and communicator.usable():
@@ -303,7 +310,7 @@ class Exchange:
         self.close()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to this process."""
+        """Exclude the process-local state."""
         return {
             **self.__dict__,
             "_communicator": None,
@@ -326,29 +333,29 @@ class Exchange:
 
 @assume_constant_result
 def _bind_while_compiling(handle: str) -> None:
-    """Run ``bind`` instead of compiling it."""
+    """Call ``bind`` at trace time instead of tracing it."""
     exchange = compiled.find(handle)
     assert isinstance(exchange, Exchange)
     exchange.bind()
 
 
-def _resolve(made_by: Topology | Callable[[int], Topology], size: int | None) -> Topology:
-    topology: object = made_by
-    if not isinstance(made_by, Topology):
+def _resolve(source: Topology | Callable[[int], Topology], size: int | None) -> Topology:
+    topology: object = source
+    if not isinstance(source, Topology):
         if size is None:
             raise TopologyError(
-                f"the topology is made by {made_by!r} when the number of ranks is known, which it"
-                " is not yet; use the exchange first, or give it a topology of a fixed size"
+                f"the topology is built by {source!r} from the world size, which is not known yet;"
+                " use the exchange first, or pass a topology with a fixed size"
             )
-        topology = made_by(size)
+        topology = source(size)
     if not isinstance(topology, Topology):
         raise TopologyError(
             "Exchange: expected a topology or a function of the number of ranks that makes one,"
-            f" got {topology!r} from {made_by!r}"
+            f" got {topology!r} from {source!r}"
         )
     if size is not None and topology.size != size:
         raise TopologyError(
             f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
-            f" {topology.size} processes, or let the size decide: Exchange(Ring, adapter)"
+            f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
         )
     return topology

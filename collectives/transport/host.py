@@ -79,7 +79,8 @@ class HostTransport:
         Raises:
             ContextError: gloo could not connect.
         """
-        store = store.clone()  # blocking waits would lock other threads out of a shared client
+        # Blocking waits would lock other threads out of a shared client.
+        store = store.clone()  # type: ignore[attr-defined]
         lazy = self.size > MAX_FULL_MESH_SIZE
         try:
             backend = new_gloo_backend(
@@ -244,7 +245,7 @@ def _post_probe(backend: Any, peer: int) -> Any:
 
 def _gloo_device(*, lazy: bool) -> object:
     """Choose the network interface in the same way as ``init_process_group``."""
-    gloo = dist.ProcessGroupGloo  # type: ignore[attr-defined]  # not in __all__
+    gloo = dist.ProcessGroupGloo
     if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:
         return gloo.create_device(interface=interface, lazy_init=lazy)
     return gloo.create_default_device(lazy_init=lazy)

@@ -1,9 +1,8 @@
-"""Many ranks in one process: a thread per rank, of which one runs at a time.
+"""Runs many ranks in one process, as threads that take turns.
 
-A rank runs until it waits for a message that is not there yet; then the next one runs. So a
-deadlock is no suspicion after a timeout: it is certain as soon as every rank waits, and the report
-says who waits for whom. Messages behave as on gloo and NCCL: a send is done when its receive has
-been posted, and its tensor is read then.
+A rank runs until it blocks on a message, and then the next rank runs. A deadlock is therefore
+detected exactly, without a timeout. As on gloo and NCCL, a send reads its tensor and completes only
+when the matching receive has been posted.
 """
 
 from __future__ import annotations
@@ -30,8 +29,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# With less, an endless recursion through torch ends in a segmentation fault and not in a
-# RecursionError. Only the part that is used costs memory.
+# With a smaller stack, infinite recursion through torch segfaults instead of raising an error.
 _STACK_BYTES = 1024 * 1024
 _LINES_SHOWN = 8
 _REMEDY = (
@@ -42,11 +40,11 @@ _REMEDY = (
 
 
 class Traffic(NamedTuple):
-    """What one rank sent to another.
+    """The traffic from one rank to another.
 
     Args:
-        messages: Number of messages that arrived.
-        bytes: Their size in all.
+        messages: The number of delivered messages.
+        bytes: Their total size.
     """
 
     messages: int
@@ -54,65 +52,64 @@ class Traffic(NamedTuple):
 
 
 class RankEnded(SystemExit):
-    """Ends a rank when the run is over. A SystemExit, since threads end silently with it."""
+    """Terminates a rank. It derives from SystemExit so that the thread exits silently."""
 
 
 @dataclass(slots=True, eq=False)
-class _End:
-    """One end of a message, posted by ``rank``."""
+class _PostedMessage:
+    """A send or receive posted by ``rank``."""
 
     rank: int
     message: Message
     exchange: object
     done: bool = False
-    copy: bytes | None = None  # the bytes that a buffered send read early
+    copy: bytes | None = None  # the data of a buffered send
 
     def __str__(self) -> str:
         tensor, peer, tag, receive, _ = self.message
         what = f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
-        way = f"receives {what} from" if receive else f"sends {what} to"
-        return f"rank {self.rank} {way} rank {peer} (tag {tag}) in {self.exchange}"
+        direction = f"receives {what} from" if receive else f"sends {what} to"
+        return f"rank {self.rank} {direction} rank {peer} (tag {tag}) in {self.exchange}"
 
 
 class World:
-    """The ranks of one simulated run and the messages between them.
+    """The ranks of one simulation and the messages between them.
 
     Args:
-        size: Number of ranks.
-        seed: The seed of a random order in which ranks run; None: they take turns.
-        buffered: Whether a send is copied, and done, when it is posted.
-        tags: Whether messages match by tag, as on gloo; otherwise by order alone, as on NCCL.
+        size: The number of ranks.
+        seed: Seeds a random schedule. By default, ranks run in round-robin order.
+        buffered: Whether sends are copied and complete immediately.
+        tags: Whether payloads are matched by tag, as on gloo, or only by order, as on NCCL.
     """
 
     def __init__(
         self, size: int, *, seed: int | None = None, buffered: bool = False, tags: bool = True
     ) -> None:
         self.size, self.tags = size, tags
-        self.stopping = False  # no rank may go on
-        self.finished = False  # all ranks have ended
+        self.stopping = False
+        self.finished = False  # all threads have exited
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
-        self._posted: dict[tuple[int, int, int], deque[_End]] = {}
-        self._progress: list[tuple[int, object]] = [
-            (0, "no exchange")
-        ] * size  # for each rank: how many, and the last
-        # Who runs: a rank waits for its turn in `_turns`, the scheduler for the rank in `_paused`.
+        self._posted: dict[tuple[int, int, int], deque[_PostedMessage]] = {}
+        # The number of exchanges that each rank has posted, and the latest one.
+        self._progress: list[tuple[int, object]] = [(0, "no exchange")] * size
+        # A rank blocks on its queue in `_turns`, and the scheduler blocks on `_paused`.
         self._turns: list[SimpleQueue[None]] = [SimpleQueue() for _ in range(size)]
         self._paused: SimpleQueue[None] = SimpleQueue()
         self._ready = deque(range(size))
-        self._waiting: dict[int, Sequence[_End]] = {}
+        self._waiting: dict[int, Sequence[_PostedMessage]] = {}
         self._running = 0
-        # What went wrong: an error for every rank, and the first exception that left a program.
+        # The error to raise on all ranks, and the first exception that escaped a program.
         self._error: tuple[type[ExchangeError], str] | None = None
         self._failure: BaseException | None = None
 
     def run(self, program: Callable[[SimulatedTransport], T]) -> list[T]:
-        """Run ``program`` on every rank, and return what it returned, by rank.
+        """Run ``program`` on every rank, and return the results in rank order.
 
         Raises:
-            ExchangeMismatch: The ranks wait for each other for ever, or a message was left over.
-            BaseException: The first exception that left ``program`` on any rank.
+            ExchangeMismatch: The ranks deadlocked, or a message was never matched.
+            BaseException: The first exception that ``program`` raised on any rank.
         """
         results: dict[int, T] = {}
         grad, inference = torch.is_grad_enabled(), torch.is_inference_mode_enabled()
@@ -134,30 +131,32 @@ class World:
             raise self._failure
         unmatched = [end for ends in self._posted.values() for end in ends]
         if unmatched and self._error is None:
-            raise ExchangeMismatch(_report("messages without their other end", unmatched))
+            raise ExchangeMismatch(_report("unmatched messages", unmatched))
         return [results[rank] for rank in range(self.size)]
 
-    def post(self, rank: int, messages: Sequence[Message], exchange: object) -> list[_End]:
-        """Post ``rank``'s ends of the messages of one exchange.
+    def post(
+        self, rank: int, messages: Sequence[Message], exchange: object
+    ) -> list[_PostedMessage]:
+        """Post the sends and receives of one exchange on ``rank``.
 
         Raises:
-            ExchangeError: The two ends of a message do not fit, or the run has failed before.
+            ExchangeError: A send and its receive are incompatible, or the simulation has failed.
         """
         self._check(rank)
-        if self._random is not None:  # others may overtake
+        if self._random is not None:  # lets other ranks run first
             self._ready.append(rank)
             self._pause(rank)
         self._progress[rank] = self._progress[rank][0] + 1, exchange
-        ends = [_End(rank, message, exchange) for message in messages]
+        ends = [_PostedMessage(rank, message, exchange) for message in messages]
         for end in ends:
             self._match(end)
         return ends
 
-    def wait(self, rank: int, ends: Sequence[_End]) -> None:
-        """Return when ``rank``'s messages have been moved.
+    def wait(self, rank: int, ends: Sequence[_PostedMessage]) -> None:
+        """Yield to other ranks until the messages have been delivered.
 
         Raises:
-            ExchangeError: They never will be.
+            ExchangeError: The simulation deadlocked or failed.
         """
         if not _done(ends):
             self._check(rank)
@@ -167,7 +166,7 @@ class World:
             self._check(rank)
 
     def fail_everywhere(self, kind: type[ExchangeError], text: str) -> None:
-        """Make every rank raise this error: where it waits now, or at its next exchange."""
+        """Raise an error on every rank, in its current wait or at its next exchange."""
         if self._error is None:
             self._error = kind, text
         self._ready.extend(sorted(self._waiting))
@@ -175,8 +174,8 @@ class World:
 
     # ---- messages ----
 
-    def _match(self, end: _End) -> None:
-        """Move the message if its other end has been posted; otherwise keep this one."""
+    def _match(self, end: _PostedMessage) -> None:
+        """Deliver the message if its counterpart has been posted, and queue it otherwise."""
         tensor, peer, tag, receive, control = end.message
         if self._buffered and not receive:
             end.copy, end.done = ctypes.string_at(tensor.data_ptr(), tensor.nbytes), True
@@ -197,25 +196,25 @@ class World:
             del self._waiting[other.rank]
             self._ready.append(other.rank)
 
-    def _move(self, send: _End, recv: _End) -> None:
+    def _move(self, send: _PostedMessage, recv: _PostedMessage) -> None:
         source, target = send.message.tensor, recv.message.tensor
         if (source.dtype, source.numel()) != (target.dtype, target.numel()):
-            text = _report("the two ends of a message do not fit", [send, recv])
+            text = _report("a send does not match its receive", [send, recv])
             self.fail_everywhere(ExchangeMismatch, text)
             raise ExchangeMismatch(text)
-        # Bytes, as on a wire: neither autograd nor the mode of this thread has a say.
+        # A raw copy bypasses autograd and dispatch modes, as a real transport does.
         ctypes.memmove(target.data_ptr(), send.copy or source.data_ptr(), source.nbytes)
         send.done = recv.done = True
 
     def _explain_deadlock(self) -> str:
-        # The ranks that came least far are nearest to the cause: the others wait because of them.
+        # The ranks with the least progress are closest to the root cause.
         ranks = sorted(self._waiting, key=lambda rank: (self._progress[rank][0], rank))
         waiting = [next(end for end in self._waiting[rank] if not end.done) for rank in ranks]
         ended = [
-            f"rank {rank} has ended; its last was {self._progress[rank][1]}"
+            f"rank {rank} has finished; its last exchange was {self._progress[rank][1]}"
             for rank in sorted({end.message.peer for end in waiting} - self._waiting.keys())
         ]
-        what = f"no rank can go on: {len(waiting)} of {self.size} ranks wait for a message"
+        what = f"deadlock: {len(waiting)} of {self.size} ranks wait for a message"
         at = {end.rank: end.exchange for end in waiting}
         pairs = [(end.rank, end.message.peer) for end in waiting if end.message.peer in at]
         differences = [
@@ -226,12 +225,12 @@ class World:
         ]
         return _report(what, [*differences, *ended, *waiting])
 
-    # ---- who runs ----
+    # ---- scheduling ----
 
     def _run_threads(self, main: Callable[[int], None]) -> None:
-        """Run ``main(rank)`` in a thread per rank; return when all threads have ended."""
+        """Run ``main(rank)`` on one thread per rank, and join all threads."""
         threads: list[threading.Thread] = []
-        # Each thread that computes starts as many more: all ranks together get what we have.
+        # Each thread gets its own intra-op pool, so divide the cores among the ranks.
         cores = torch.get_num_threads()
         torch.set_num_threads(max(1, cores // self.size))
         try:
@@ -245,7 +244,7 @@ class World:
             finally:
                 threading.stack_size(stack)
             self._schedule()
-        except BaseException:  # Ctrl-C, while a rank may compute for a long time
+        except BaseException:  # on Ctrl-C, also interrupt the running rank
             if self._running < len(threads):
                 ident = ctypes.c_ulong(threads[self._running].ident or 0)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(RankEnded))
@@ -269,7 +268,7 @@ class World:
             self._await_pause()
 
     def _await_pause(self) -> None:
-        # In slices: a signal may reach another thread, and then it does not end this one's wait.
+        # Poll, because a signal delivered to another thread would not interrupt this wait.
         while True:
             with suppress(Empty):
                 return self._paused.get(timeout=0.5)
@@ -288,7 +287,7 @@ class World:
             self._failure = error
             if hasattr(error, "add_note"):  # Python 3.11
                 error.add_note(f"on rank {rank} of {self.size} of the simulation")
-        if self._error is None:  # otherwise each rank meets that error, and may handle it
+        if self._error is None:  # otherwise, let each rank handle the shared error
             self.stopping = True
 
     def _check(self, rank: int) -> None:
@@ -305,14 +304,14 @@ class World:
 
 
 class SimulatedTransport:
-    """One rank's end of a :class:`World`: a :class:`~collectives.transport.Transport`."""
+    """The :class:`~collectives.transport.Transport` of one simulated rank."""
 
     def __init__(self, world: World, rank: int) -> None:
         self._world = world
         self.rank, self.size, self.tagged = rank, world.size, world.tags
 
     def __deepcopy__(self, memo: dict[int, object]) -> SimulatedTransport:
-        """Return itself: a copied module exchanges in the same world."""
+        """Return ``self``, so that a copied module stays in the same simulation."""
         return self
 
     def post(self, messages: Sequence[Message], description: object) -> list[SimulatedWork]:
@@ -321,40 +320,40 @@ class SimulatedTransport:
         return [SimulatedWork(partial(self._world.wait, self.rank, ends))]
 
     def alive(self) -> bool:
-        """Return whether the simulation still runs."""
+        """Return whether the simulation is still running."""
         return not self._world.stopping
 
     def abort(self) -> None:
-        """Make every rank fail where it waits, or at its next exchange."""
+        """Fail every rank, in its current wait or at its next exchange."""
         text = f"simulate: rank {self.rank} of {self.size} has aborted its group"
         self._world.fail_everywhere(PeerLost, text)
 
 
 class SimulatedWork:
-    """The messages of one exchange on their way."""
+    """The handle to the messages of one simulated exchange."""
 
     def __init__(self, wait: Callable[[], None]) -> None:
         self._wait = wait
 
     def wait(self, timeout: timedelta | None = None) -> None:  # noqa: ARG002
-        """Return when all have moved; see :meth:`World.wait` for the errors.
+        """Wait for delivery; see :meth:`World.wait` for the errors.
 
         Args:
-            timeout: Not used: a wait without an end is noticed at once.
+            timeout: Ignored, because deadlocks are detected immediately.
         """
         self._wait()
 
 
-def _done(ends: Sequence[_End]) -> bool:
+def _done(ends: Sequence[_PostedMessage]) -> bool:
     return all(end.done for end in ends)
 
 
-def _difference(mine: object, theirs: object) -> str:
-    compare = getattr(mine, "difference", None)
-    return "" if compare is None else str(compare(theirs))
+def _difference(local: object, remote: object) -> str:
+    compare = getattr(local, "difference", None)
+    return "" if compare is None else str(compare(remote))
 
 
-def _report(what: str, facts: Iterable[object]) -> str:
-    lines = [str(fact) for fact in facts]
+def _report(what: str, items: Iterable[object]) -> str:
+    lines = [str(item) for item in items]
     more = [f"... and {len(lines) - _LINES_SHOWN} more"] if len(lines) > _LINES_SHOWN else []
     return "\n  ".join([f"simulate: {what}", *lines[:_LINES_SHOWN], *more, _REMEDY])

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class CallSite(NamedTuple):
-    """A line of the user's code. It is looked up when it is printed, which takes long."""
+    """A location in user code. The line number is resolved lazily, because that is slow."""
 
     code: CodeType | None
     offset: int
@@ -20,12 +20,12 @@ class CallSite(NamedTuple):
         return f"{self.code.co_filename}:{next(lines, None) or self.code.co_firstlineno}"
 
 
-_OURS = ("collectives.", "torch.")
+_LIBRARY_PREFIXES = ("collectives.", "torch.")
 
 
 def find_call_site(frame: FrameType | None = None) -> CallSite:
-    """Return where the code stands that called this library; of another thread, by its frame."""
+    """Return the innermost frame outside this library and torch, starting from ``frame``."""
     found: FrameType | None = frame or sys._getframe(1)
-    while found is not None and found.f_globals.get("__name__", "").startswith(_OURS):
+    while found is not None and found.f_globals.get("__name__", "").startswith(_LIBRARY_PREFIXES):
         found = found.f_back
     return CallSite(found.f_code, found.f_lasti) if found is not None else CallSite(None, 0)

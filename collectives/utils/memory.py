@@ -11,39 +11,39 @@ from contextlib import suppress
 
 import torch
 
-LARGE = 2**20  # bytes; for smaller tensors torch.empty is as fast
-_MOST_KEPT = 2**28  # bytes
-_kept: list[mmap.mmap] = []  # blocks of tensors that are gone
+_MIN_BLOCK_BYTES = 2**20  # below this size, torch.empty is just as fast
+_MAX_CACHED_BYTES = 2**28
+_free_blocks: list[mmap.mmap] = []
 
 
 def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Do what ``torch.empty`` does; large tensors on the CPU get the memory of earlier ones.
+    """Return an uninitialized tensor, reusing freed memory for large CPU tensors.
 
-    New memory is cleared by Linux at the first write, which takes as long as copying the data. So
-    up to 256 MiB of such memory stay with the process.
+    Linux zeroes new pages on first write, which takes as long as receiving the data. Up to 256 MiB
+    of freed blocks are therefore cached.
     """
     nbytes = math.prod(size) * dtype.itemsize
-    if nbytes < LARGE or device.type != "cpu" or sys.platform != "linux":
+    if nbytes < _MIN_BLOCK_BYTES or device.type != "cpu" or sys.platform != "linux":
         return torch.empty(size=size, dtype=dtype, device=device)
-    with suppress(OSError):  # too little memory
+    with suppress(OSError):  # out of memory
         block = _find_block(nbytes)
-        view = memoryview(block)[:nbytes]  # torch drops it when no tensor uses the memory any more
-        weakref.finalize(view, _keep, block).atexit = False
+        view = memoryview(block)[:nbytes]  # released together with the storage
+        weakref.finalize(view, _recycle, block).atexit = False
         return torch.frombuffer(view, dtype=dtype).view(size).data
-    _kept.clear()  # torch may need their memory
+    _free_blocks.clear()  # return the memory to the system
     return torch.empty(size=size, dtype=dtype, device=device)
 
 
 def _find_block(nbytes: int) -> mmap.mmap:
-    for block in reversed(tuple(_kept)):  # the last one may still be in the processor's cache
+    for block in reversed(tuple(_free_blocks)):  # the newest may still be in the CPU cache
         if nbytes <= len(block) <= 1.25 * nbytes:
-            with suppress(ValueError):  # another thread was faster
-                _kept.remove(block)
+            with suppress(ValueError):  # another thread took it
+                _free_blocks.remove(block)
                 return block
     return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
-def _keep(block: mmap.mmap) -> None:
-    _kept.append(block)
-    while sum(map(len, _kept)) > _MOST_KEPT:
-        del _kept[:1]
+def _recycle(block: mmap.mmap) -> None:
+    _free_blocks.append(block)
+    while sum(map(len, _free_blocks)) > _MAX_CACHED_BYTES:
+        del _free_blocks[:1]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -13,28 +12,28 @@ T = TypeVar("T")
 
 
 class CallTimeoutError(Exception):
-    """A call did not return in time. It is left behind in its thread."""
+    """A call timed out. It keeps running on its daemon thread."""
 
 
-_EXIT_PATIENCE = 1.0  # seconds that the end of the process waits for calls left behind
-_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+_EXIT_TIMEOUT = 1.0  # seconds to wait for abandoned calls at interpreter exit
+_THREAD_NAME = "collectives-call"
 
 
 def call_with_timeout(
     function: Callable[[], T], seconds: float, check: Callable[[], None] | None = None
 ) -> T:
-    """Return what ``function`` returns, waiting at most so many seconds.
+    """Call ``function`` on a daemon thread and return its result.
 
-    Some calls of torch (its store, connecting) can block for ever, deaf to Ctrl-C. So the call runs
-    in a thread of its own, which is left behind when the time is up.
+    Store and connection calls in torch can block indefinitely and ignore Ctrl-C. Running them on
+    another thread keeps the caller responsive.
 
     Args:
-        function: Called once.
-        seconds: To wait for it.
-        check: Called 20 times a second while waiting; what it raises ends the wait.
+        function: The function to call.
+        seconds: The timeout.
+        check: Called every 50 ms while waiting. It may raise to end the wait.
 
     Raises:
-        CallTimeoutError: It did not return in time.
+        CallTimeoutError: The function did not return in time.
     """
     results: list[T] = []
     errors: list[BaseException] = []
@@ -45,14 +44,13 @@ def call_with_timeout(
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
             errors.append(error)
 
-    thread = threading.Thread(target=run, name="collectives-bounded", daemon=True)
-    _threads.add(thread)
+    thread = threading.Thread(target=run, name=_THREAD_NAME, daemon=True)
     thread.start()
     end = time.monotonic() + seconds
     while thread.is_alive():
         thread.join(min(0.05, max(0.0, end - time.monotonic())))
         if thread.is_alive() and time.monotonic() > end:
-            raise CallTimeoutError(f"no answer within {seconds:g} s")
+            raise CallTimeoutError(f"no response within {seconds:g} s")
         if check is not None and thread.is_alive():
             check()
     if errors:
@@ -61,10 +59,11 @@ def call_with_timeout(
 
 
 def _join_threads() -> None:
-    # A thread that returns from C++ while the interpreter ends would abort the process.
-    end = time.monotonic() + _EXIT_PATIENCE
-    for thread in list(_threads):
-        thread.join(max(0.0, end - time.monotonic()))
+    # A thread that returns from C++ during interpreter shutdown would abort the process.
+    end = time.monotonic() + _EXIT_TIMEOUT
+    for thread in threading.enumerate():
+        if thread.name == _THREAD_NAME:
+            thread.join(max(0.0, end - time.monotonic()))
 
 
 atexit.register(_join_threads)

@@ -126,7 +126,7 @@ def new_gloo_backend(
 
     The public constructor can connect lazily only through a process-wide environment variable.
     """
-    gloo: Any = dist.ProcessGroupGloo  # type: ignore[attr-defined]
+    gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
     options._devices, options._timeout = [device], timeout
     return gloo(store, rank, size, options)

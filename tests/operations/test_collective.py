@@ -1,4 +1,4 @@
-"""Collective operations, against one process that has what all ranks have."""
+"""Tests that compare the collectives with the same computation in a single process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
 
 SIZES = (1, 2, 3, 5)
-LINES: list[tuple[Topology, str | None]] = [
+LAYOUTS: list[tuple[Topology, str | None]] = [
     *((Ring(size, periodic=size != 3), None) for size in SIZES),
     (Graph(3, [(0, 1)]), None),
     (Mesh((1, 2), axes=("y", "x")), "x"),
@@ -26,10 +26,10 @@ LINES: list[tuple[Topology, str | None]] = [
 ]
 
 
-@pytest.fixture(params=["one exchange", "round a ring"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """How data travels: by default its size decides."""
-    if request.param == "round a ring":
+@pytest.fixture(params=["direct", "ring"])
+def algorithm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Force the algorithm, which normally depends on the input size."""
+    if request.param == "ring":
         monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", 0)
     return str(request.param)
 
@@ -39,29 +39,32 @@ def tensor(rank: int, *shape: int, dtype: torch.dtype = torch.float64) -> Tensor
     return torch.randn(shape, dtype=torch.float64, generator=generator).to(dtype)
 
 
-def ranks_of_line(topology: Topology, rank: int, axis: str | None) -> Sequence[int]:
+def participants(topology: Topology, rank: int, axis: str | None) -> Sequence[int]:
     if axis is None:
         return range(topology.size)
     assert isinstance(topology, Cartesian)
     return topology.along(axis, rank)
 
 
-def swapped(xs: Sequence[Tensor], dim: int, cat_dim: int) -> list[Tensor]:
+def all_to_all_reference(xs: Sequence[Tensor], dim: int, cat_dim: int) -> list[Tensor]:
     parts = [x.tensor_split(len(xs), dim) for x in xs]
-    return [torch.cat([mine[q] for mine in parts], cat_dim) for q in range(len(xs))]
+    return [torch.cat([local[q] for local in parts], cat_dim) for q in range(len(xs))]
 
 
-# What a rank calls, and what it means for the list of all ranks' tensors, of 5 x 4 elements.
+# Each distributed call, with its reference on the list of all (5, 4) inputs.
 Distributed = Callable[[Exchange, Tensor, "str | None"], Tensor]
 OPERATIONS: dict[str, tuple[Distributed, Callable[[Sequence[Tensor]], Sequence[Tensor]]]] = {
     "all_gather": (
         lambda e, x, axis: e.all_gather({"a": [x.t()]}, -1, axis=axis, shapes="same")["a"][0],
         lambda xs: [torch.cat([x.t() for x in xs], 1)] * len(xs),
     ),
-    "all_to_all": (lambda e, x, axis: e.all_to_all(x, axis=axis), lambda xs: swapped(xs, 0, 0)),
+    "all_to_all": (
+        lambda e, x, axis: e.all_to_all(x, axis=axis),
+        lambda xs: all_to_all_reference(xs, 0, 0),
+    ),
     "all_to_all, two dims": (
         lambda e, x, axis: e.all_to_all(x, 1, 0, axis=axis),
-        lambda xs: swapped(xs, 1, 0),
+        lambda xs: all_to_all_reference(xs, 1, 0),
     ),
     "broadcast": (
         lambda e, x, axis: e.broadcast(x, 0, axis=axis),
@@ -86,67 +89,66 @@ OPERATIONS: dict[str, tuple[Distributed, Callable[[Sequence[Tensor]], Sequence[T
 }
 
 
-def some_equal(rank: int) -> Tensor:
-    """Values of which some are largest on several ranks."""
+def with_ties(rank: int) -> Tensor:
+    """Return an input in which some maxima are tied between ranks."""
     x = tensor(rank, 5, 4)
     x[:, 1] = 1.0 + rank % 2
     return x.requires_grad_()
 
 
 def loss(result: Tensor, rank: int) -> Tensor:
-    """A loss of its own for each rank, that weighs every element."""
+    """Return a rank-specific loss that depends on every element."""
     weights = torch.linspace(1, 2, result.numel(), dtype=result.dtype).view(result.shape)
     return (rank + 1) * (weights * result.sin()).sum()
 
 
-Results = dict[str, tuple[Tensor, Tensor]]  # of each operation: what it returns, and a gradient
+Results = dict[str, tuple[Tensor, Any]]  # the result and input gradient of each operation
 
 
 def all_operations(adapter: Adapter, topology: Topology, axis: str | None) -> Results:
     exchange = Exchange(topology, adapter)
     found = {}
     for name, (call, _) in OPERATIONS.items():
-        x = some_equal(exchange.rank)
+        x = with_ties(exchange.rank)
         result = call(exchange, x * 1, axis)
         exchange.join(loss(result, exchange.rank)).backward()
-        assert x.grad is not None
         found[name] = result.detach(), x.grad
     return found
 
 
 def on_one_process(topology: Topology, axis: str | None) -> list[Results]:
-    """Return the same for all ranks; gradients are those of the sum of all ranks' losses."""
+    """Return each rank's expected result, and the gradient of the summed losses."""
     found: list[Results] = [{} for _ in range(topology.size)]
     for name, (_, reference) in OPERATIONS.items():
-        xs = [some_equal(rank) for rank in range(topology.size)]
+        xs = [with_ties(rank) for rank in range(topology.size)]
         results = []
         for rank in range(topology.size):
-            ranks = ranks_of_line(topology, rank, axis)
+            ranks = participants(topology, rank, axis)
             results.append(reference([xs[r] * 1 for r in ranks])[ranks.index(rank)])
         total = torch.stack([loss(y, rank) for rank, y in enumerate(results)]).sum()
-        grads = torch.autograd.grad(total, xs, materialize_grads=True)
+        grads = torch.autograd.grad(total, xs, allow_unused=True)
         for rank, pair in enumerate(zip(results, grads, strict=True)):
             found[rank][name] = pair
     return found
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("algorithm")
 @pytest.mark.parametrize("tags", [True, False])
-@pytest.mark.parametrize(("topology", "axis"), LINES, ids=str)
-def test_values_and_gradients_are_those_of_one_process(
+@pytest.mark.parametrize(("topology", "axis"), LAYOUTS, ids=str)
+def test_values_and_gradients_match_a_single_process(
     topology: Topology, axis: str | None, tags: bool
 ) -> None:
     simulation = Simulation(topology.size, seed=1, tags=tags)
     found = simulation.run(all_operations, topology, axis)
     torch.testing.assert_close(found, on_one_process(topology, axis), rtol=1e-12, atol=1e-12)
-    for rank, mine in enumerate(found):
-        first = found[ranks_of_line(topology, rank, axis)[0]]
-        assert all(map(torch.equal, mine["all_reduce"], first["all_reduce"])), "other bits"
+    for rank, local in enumerate(found):
+        first = found[participants(topology, rank, axis)[0]]
+        assert all(map(torch.equal, local["all_reduce"], first["all_reduce"]))
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("algorithm")
 @pytest.mark.parametrize("size", SIZES)
-def test_every_backward_is_the_adjoint_and_uneven_sizes_are_asked_for(size: int) -> None:
+def test_backward_is_the_adjoint_with_uneven_sizes(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         x, uneven = tensor(exchange.rank, 5, 2), tensor(exchange.rank, exchange.rank % 3, 2)
@@ -161,9 +163,9 @@ def test_every_backward_is_the_adjoint_and_uneven_sizes_are_asked_for(size: int)
     simulate(size, program)
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("algorithm")
 @pytest.mark.parametrize("size", SIZES)
-def test_gradients_can_be_differentiated_again(size: int) -> None:
+def test_double_backward(size: int) -> None:
     def program(adapter: Adapter) -> Tensor:
         exchange = Exchange(Ring, adapter)
         x = tensor(exchange.rank, 4).requires_grad_()
@@ -173,38 +175,49 @@ def test_gradients_can_be_differentiated_again(size: int) -> None:
         assert x.grad is not None
         return x.grad
 
-    # The value of each rank is the square of size * x**3, summed over all x; there are size ranks.
+    # The total loss is size * sum((size * x**3) ** 2).
     for rank, grad in enumerate(simulate(size, program)):
         torch.testing.assert_close(grad, 30 * size**3 * tensor(rank, 4) ** 4)
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_heads_are_split_and_tokens_joined_and_back(size: int) -> None:
+def test_ulysses_round_trip_with_uneven_heads_and_tokens(size: int) -> None:
     """deepspeedai/DeepSpeed#6392: neither 7 heads nor the tokens divide evenly."""
     tokens = [3 + rank for rank in range(size)]
     whole = tensor(0, sum(tokens), 7, 2)
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        mine = whole.split(tokens)[exchange.rank]
-        heads = exchange.all_to_all(mine, 1, 0)
+        local = whole.split(tokens)[exchange.rank]
+        heads = exchange.all_to_all(local, 1, 0)
         assert torch.equal(heads, whole.tensor_split(size, 1)[exchange.rank])
-        assert torch.equal(exchange.all_to_all(heads, 0, 1, sizes=tokens), mine)
+        assert torch.equal(exchange.all_to_all(heads, 0, 1, sizes=tokens), local)
 
     simulate(size, program)
 
 
-def test_each_rank_sends_as_much_as_it_likes_to_each() -> None:
+def test_mesh_rows_with_different_sizes_stay_in_step() -> None:
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(Mesh((2, 3), axes=("y", "x")), adapter)
+        x = torch.ones(1 if exchange.rank < 3 else collective.MAX_DIRECT_BYTES)
+        x = exchange.reduce_scatter(exchange.all_gather(x, axis="x"), axis="x")
+        x = exchange.broadcast(exchange.all_reduce(x, axis="x"), 0, axis="x")
+        return exchange.all_reduce(x[0], axis="y").item()
+
+    assert simulate(6, program) == [18] * 6
+
+
+def test_all_to_all_with_different_sizes_per_rank() -> None:
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
         sizes = [(exchange.rank + 2 * q) % 4 for q in range(3)]
-        mine = torch.full((sum(sizes),), exchange.rank)
-        return exchange.all_to_all(mine, sizes=sizes).tolist()
+        local = torch.full((sum(sizes),), exchange.rank)
+        return exchange.all_to_all(local, sizes=sizes).tolist()
 
     assert simulate(3, program) == [[1, 2, 2], [0, 0, 1, 1, 1], [1, 2, 2]]
 
 
-def test_sizes_cost_one_exchange_unless_they_are_known() -> None:
+def test_known_sizes_skip_shape_discovery() -> None:
     def program(adapter: Adapter) -> list[float]:
         exchange = Exchange(Ring, adapter)
         found = []
@@ -217,9 +230,9 @@ def test_sizes_cost_one_exchange_unless_they_are_known() -> None:
     assert simulate(2, program) == [[2, 3, 4]] * 2
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("algorithm")
 @pytest.mark.parametrize("size", SIZES)
-def test_results_are_new_tensors_and_nothing_is_kept_for_backward(size: int) -> None:
+def test_results_do_not_alias_and_nothing_is_saved_for_backward(size: int) -> None:
     def program(adapter: Adapter) -> int:
         exchange = Exchange(Ring, adapter)
         x, kept = torch.ones(6, requires_grad=True), [0]
@@ -234,9 +247,9 @@ def test_results_are_new_tensors_and_nothing_is_kept_for_backward(size: int) -> 
     assert max(simulate(size, program)) <= 8  # the divisor of the mean
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("algorithm")
 @pytest.mark.parametrize("needed", [True, False])
-def test_a_metric_under_grad_needs_no_backward_but_a_loss_does(needed: bool) -> None:
+def test_skipped_backward_is_reported_only_if_an_input_requires_grad(needed: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         loss = exchange.shift(torch.ones(3, requires_grad=True)).sum()
@@ -252,7 +265,7 @@ def test_a_metric_under_grad_needs_no_backward_but_a_loss_does(needed: bool) -> 
 
 
 @pytest.mark.ranks(2, timeout=200)
-def test_they_stand_in_one_compiled_graph(rank: int) -> None:
+def test_fullgraph_compile(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
 
     def step(x: Tensor) -> Tensor:
@@ -270,32 +283,32 @@ def test_they_stand_in_one_compiled_graph(rank: int) -> None:
 
 
 ONES = torch.ones(4)
-REFUSALS: dict[str, tuple[Callable[[Any], object], str]] = {
+INVALID_CALLS: dict[str, tuple[Callable[[Any], object], str]] = {
     "a number": (lambda e: e.all_gather({"a": ONES[0]}), r"dim 0, got shape \(\)"),
     "no such dim": (lambda e: e.all_to_all(ONES, 0, -2), "dim -2"),
     "a name for a dim": (lambda e: e.all_gather(ONES, "x"), "dim must be an int, got 'x'"),
     "no tensor": (lambda e: e.all_reduce([1.0]), "float at tree"),
     "sparse": (lambda e: e.all_reduce(ONES.to_sparse()), "layout"),
     "shapes": (lambda e: e.all_gather(ONES, shapes="even"), "got 'even'"),
-    "too many sizes": (lambda e: e.reduce_scatter(ONES, sizes=[1] * 9), "ints from 0 on"),
-    "sizes below 0": (lambda e: e.all_to_all(ONES, sizes=[-1] * e.size), "ints from 0 on"),
+    "too many sizes": (lambda e: e.reduce_scatter(ONES, sizes=[1] * 9), "non-negative ints"),
+    "sizes below 0": (lambda e: e.all_to_all(ONES, sizes=[-1] * e.size), "non-negative ints"),
     "no sizes": (lambda e: e.all_to_all(ONES, sizes=3), "got 3"),
     "sizes that do not fit": (lambda e: e.all_gather(ONES, sizes=[3] * e.size), "tensor has 4"),
     "parts that do not fit": (lambda e: e.reduce_scatter(ONES, sizes=[3] * e.size), "tensor has 4"),
     "no such op": (lambda e: e.all_reduce(ONES, "min"), "got 'min'"),
-    "a mean of integers": (lambda e: e.all_reduce(ONES.long(), "mean"), "int64 have no mean"),
-    "a sum of flags": (lambda e: e.reduce_scatter(ONES.bool()), "bool have no sum"),
-    "a largest complex number": (lambda e: e.all_reduce(ONES + 1j, "max"), "have no max"),
+    "a mean of integers": (lambda e: e.all_reduce(ONES.long(), "mean"), "mean is not supported"),
+    "a sum of flags": (lambda e: e.reduce_scatter(ONES.bool()), "sum is not supported"),
+    "a largest complex number": (lambda e: e.all_reduce(ONES + 1j, "max"), "max is not supported"),
     "no such source": (lambda e: e.broadcast(ONES, e.size), "source must be in 0"),
     "a flag for a source": (lambda e: e.broadcast(ONES, False), "got False"),
 }
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_bad_input_is_refused_before_anything_is_sent(size: int) -> None:
+def test_invalid_arguments_are_rejected_before_sending(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(lambda size: Mesh((1, size), axes=("y", "x")), adapter)
-        for call, text in REFUSALS.values():
+        for call, text in INVALID_CALLS.values():
             with pytest.raises(ArgumentError, match=text):
                 call(exchange)
         with pytest.raises(TopologyError, match="'y', 'x'"):
@@ -306,7 +319,7 @@ def test_bad_input_is_refused_before_anything_is_sent(size: int) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.bits8, torch.bool, torch.int16])
-def test_all_data_types_are_gathered(dtype: torch.dtype) -> None:
+def test_uncommon_dtypes(dtype: torch.dtype) -> None:
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
         x = torch.tensor([exchange.rank, 1], dtype=torch.uint8).view(dtype)

@@ -165,7 +165,7 @@ def test_blocking_sends_around_a_ring_wait_for_ever_unless_they_are_buffered() -
             wait(post(adapter, Message(torch.ones(1), peer, 5, receive)))
 
     report = report_of(3, program)
-    assert "no rank can go on: 3 of 3 ranks wait" in report
+    assert "deadlock: 3 of 3 ranks wait" in report
     assert "rank 2 sends float32[1] to rank 0 (tag 5) in a test" in report
     simulate(3, program, buffered=True)
 
@@ -221,7 +221,10 @@ def send_without_receive(adapter: SimulatedAdapter) -> None:
         (no_grad_on_one_rank, "rank 1|grad|no grad"),
         (missing_join, "rank 0 has ended|backward|loss = exchange.join(loss)"),
         (other_order, "rank 0|shift(offset=1|shift(offset=-1"),
-        (one_step_less, "rank 0 has ended; its last was a test|rank 1 receives float32[1] from"),
+        (
+            one_step_less,
+            "rank 0 has finished; its last exchange was a test|rank 1 receives float32[1] from",
+        ),
         (other_size, "do not fit|rank 0 sends float32[1] to|rank 1 receives float32[2] from"),
         (send_without_receive, "without their other end|rank 0 sends float32[1] to rank 1"),
     ],
@@ -238,7 +241,7 @@ def test_a_report_is_raised_in_every_rank_and_may_be_handled_there() -> None:
         if adapter.rank == 0:
             return "ended"
         for _ in range(2):  # the second time at once
-            with pytest.raises(ExchangeMismatch, match="no rank can go on"):
+            with pytest.raises(ExchangeMismatch, match="deadlock"):
                 pass_on(adapter)
         return "handled"
 
