@@ -1,4 +1,4 @@
-"""``python -m collectives``: commands for what does not start, has failed, or takes too long."""
+"""The ``python -m collectives`` command line: diagnostics for startup, failures and speed."""
 
 from __future__ import annotations
 
@@ -9,51 +9,50 @@ from pathlib import Path
 from .engine.flight_recorder import load, report
 from .errors import ArgumentError, ContextError
 from .tools.bench import measure_pairs
-from .tools.doctor import examine
+from .tools.doctor import run_doctor
 from .tools.timeline import write_timeline
 
 
 def main() -> int:
-    """Run the command line; return the exit status: 1 where something is wrong."""
+    """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m collectives", description="Neighbor exchange for PyTorch."
     )
     commands = parser.add_subparsers(dest="command", required=True)
     doctor = commands.add_parser(
         "doctor",
-        help="say what keeps ranks from starting or exchanging, and what to do; under a launcher"
-        " for all ranks: torchrun --nproc-per-node 2 -m collectives doctor",
+        help="diagnose startup and connectivity problems; to check a whole job, run it under the"
+        " launcher: torchrun --nproc-per-node 2 -m collectives doctor",
     )
     bench = commands.add_parser(
         "bench",
-        help="measure latency and bandwidth between each pair of ranks; under a launcher too",
+        help="measure latency and bandwidth between each pair of ranks; also runs under a launcher",
     )
     for command in (doctor, bench):
         command.add_argument(
-            "--timeout", type=float, default=30.0, metavar="S", help="seconds to wait for others"
+            "--timeout", type=float, default=30.0, metavar="S", help="seconds to wait for peers"
         )
-    record = commands.add_parser("flight-record", help="say who was where when an exchange failed")
+    record = commands.add_parser("flight-record", help="show each rank's state at a failure")
     timeline = commands.add_parser(
         "timeline",
-        help="draw what each rank sent, waited for and computed, from the files of"
-        " exchange.flight_record().save(folder) or of a failure; writes timeline.png and"
-        " timeline.json, for https://ui.perfetto.dev, into the working directory",
+        help="plot each rank's compute, wait and transfer times from flight records; writes"
+        " timeline.png and timeline.json (for https://ui.perfetto.dev) to the working directory",
     )
     for command in (record, timeline):
         command.add_argument(
             "folder",
             type=Path,
             nargs="?",
-            help="with the files of all hosts; default: of this host",
+            help="directory with the flight records of all ranks (default: this host's records)",
         )
-    chosen = parser.parse_args()
-    if chosen.command == "doctor":
-        examine(chosen.timeout)
-    if chosen.command == "bench":
-        examine(chosen.timeout, measure_pairs)
+    args = parser.parse_args()
+    if args.command == "doctor":
+        run_doctor(args.timeout)
+    if args.command == "bench":
+        run_doctor(args.timeout, measure_pairs)
     try:
-        records = load(chosen.folder)
-        if chosen.command == "flight-record":
+        records = load(args.folder)
+        if args.command == "flight-record":
             sys.stdout.write(report(records) + "\n")
         else:
             for path in write_timeline(records, Path()):

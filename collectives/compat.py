@@ -18,6 +18,8 @@ A single process without a process group can exchange with itself as rank 0.
 
 from __future__ import annotations
 
+import weakref
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -64,7 +66,7 @@ def neighbour_exchange_with_grad(
     from_rank: int, to_rank: int, tensor: Tensor, group: ProcessGroup | None = None
 ) -> Tensor:
     """Differentiable version of :func:`neighbour_exchange`. Pass the loss to :func:`join`."""
-    exchange = _exchange_for(group or default_group(), tensor.device)
+    exchange = _exchange_for(_weak(group or default_group()), tensor.device)
     to, source = (_group_rank(exchange, group, rank) for rank in (to_rank, from_rank))
     plan = Plan("neighbour_exchange", (Transfer(to),), (Transfer(source),))
     return communicate(exchange, plan, [tensor])[0]
@@ -101,7 +103,7 @@ def neighbour_exchange_bidir_with_grad(
     group: ProcessGroup | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Differentiable version of :func:`neighbour_exchange_bidir`. Pass the loss to :func:`join`."""
-    exchange = _exchange_for(group or default_group(), tensor_to_left.device)
+    exchange = _exchange_for(_weak(group or default_group()), tensor_to_left.device)
     left, right = (_group_rank(exchange, group, rank) for rank in (left_rank, right_rank))
     sends = (Transfer(left, 0), Transfer(right, 1))
     plan = Plan("neighbour_exchange_bidir", sends, (Transfer(right, 0), Transfer(left, 1)))
@@ -111,7 +113,7 @@ def neighbour_exchange_bidir_with_grad(
 
 def join(loss: Tensor, group: ProcessGroup | None = None) -> Tensor:
     """Attach the group's exchanges to ``loss`` before ``backward()``. See ``Exchange.join``."""
-    exchange = _exchange_for(group or default_group(), loss.device)
+    exchange = _exchange_for(_weak(group or default_group()), loss.device)
     joined = exchange.join(loss)
     if joined.requires_grad or not torch.is_grad_enabled():
         return joined
@@ -168,7 +170,7 @@ class RingComm:
 
     def __init__(self, process_group: ProcessGroup | None = None) -> None:
         self._group = process_group or default_group()
-        context = _Adapter(self._group, None).context()
+        context = _Adapter(_weak(self._group), None).context()
         self.rank, self.world_size = context.rank, context.size
         self._next, self._previous = (self.rank + 1) % context.size, (self.rank - 1) % context.size
         members = _global_ranks(self._group)
@@ -209,7 +211,7 @@ class RingComm:
                 f"RingComm.commit: nothing is queued {self._rank_label}; call send_recv first"
             )
         sends, buffers, self._sends, self._buffers = self._sends, self._buffers, [], []
-        exchange = _exchange_for(self._group, sends[0].device)
+        exchange = _exchange_for(_weak(self._group), sends[0].device)
         plan = Plan("RingComm", (Transfer(self._next),), (Transfer(self._previous),))
         with torch.no_grad():
             self._pending = start_trees(exchange, plan, [sends], [buffers], [buffers])
@@ -252,16 +254,24 @@ class RingComm:
 
 
 class _Adapter:
-    def __init__(self, group: ProcessGroup | None, device: torch.device | None) -> None:
-        self._choice, self._device = GroupChoice(group), device
+    def __init__(
+        self, group: weakref.ref[ProcessGroup] | None, device: torch.device | None
+    ) -> None:
+        self._group, self._device = group, device
 
     def context(self) -> Context:
+        choice = GroupChoice(None if self._group is None else self._group())
         hint = "call torch.distributed.init_process_group() first"
-        return bind_torch(self._choice, "script", hint, device=self._device)
+        return bind_torch(choice, "script", hint, device=self._device)
 
 
-def _exchange_for(group: ProcessGroup | None, device: torch.device) -> Exchange:
-    """Return a temporary Exchange. State that outlives a call is in the group's communicator."""
+def _weak(group: ProcessGroup | None) -> weakref.ref[ProcessGroup] | None:
+    """Return a weak reference, so that the cache below does not keep a destroyed group alive."""
+    return None if group is None else weakref.ref(group)
+
+
+@lru_cache(maxsize=8)  # Creating an Exchange costs several times as much as a small message.
+def _exchange_for(group: weakref.ref[ProcessGroup] | None, device: torch.device) -> Exchange:
     return Exchange(lambda size: Graph(size, ()), _Adapter(group, device), name="compat")
 
 

@@ -1,4 +1,4 @@
-"""How Sphinx builds this documentation: ``make docs``."""
+"""The Sphinx configuration for ``make docs``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
 
 autodoc_member_order = "bysource"
-autodoc_typehints = "none"  # the docstrings say it in words
+autodoc_typehints = "none"  # The docstrings describe the types.
 autodoc_preserve_defaults = True
 add_module_names = False
 napoleon_use_rtype = False
@@ -36,21 +36,21 @@ napoleon_custom_sections = [("Source", "notes_style")]
 
 
 def check_links(app: Sphinx, error: Exception | None) -> None:
-    """Refuse links and pictures that lead to no file, or to no place in it."""
+    """Fail the build if a link or image points to a missing file or anchor."""
     pages = {path.resolve(): path.read_text() for path in Path(app.outdir).glob("**/*.html")}
-    places = {path: re.findall(r' id="(.*?)"', text) for path, text in pages.items()}
+    anchors = {path: re.findall(r' id="(.*?)"', text) for path, text in pages.items()}
     dead = set()
     for page, text in pages.items():
         for link in re.findall(r' (?:href|src)="(.*?)"', text):
             url = urlsplit(link)
             path = (page.parent / unquote(url.path)).resolve() if url.path else page
-            there = path.exists() and url.fragment in ["", *places.get(path, [])]
-            if not (url.scheme or url.netloc or there):
+            exists = path.exists() and url.fragment in ["", *anchors.get(path, [])]
+            if not (url.scheme or url.netloc or exists):
                 dead.add(f"{page.name}: {link}")
     if dead and not error:
         raise SphinxError("dead links:\n" + "\n".join(sorted(dead)))
 
 
 def setup(app: Sphinx) -> None:
-    """Check the links of what was built."""
+    """Register the link check."""
     app.connect("build-finished", check_links)

@@ -1,4 +1,4 @@
-"""Draw the pictures of the documentation into ``docs/images``. Run: ``python -m docs.draw``."""
+"""Generate the figures in ``docs/images``. Run with ``python -m docs.draw``."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from collectives.engine.flight_recorder import load
 from collectives.tools.timeline import plot_timeline
 
 IMAGES = Path(__file__).parent / "images"
-BLUE, ORANGE, DARK, GREY = "#1c6fd1", "#d9560b", "#22384f", "#8a97a5"
+BLUE, ORANGE, DARK, GRAY = "#1c6fd1", "#d9560b", "#22384f", "#8a97a5"
 
 
-def picture(name: str, width: int, height: int, *parts: str) -> None:
-    """Write an SVG on a white sheet, which GitHub's dark mode leaves white."""
+def write_svg(name: str, width: int, height: int, *parts: str) -> None:
+    """Write an SVG with a white background, so that it stays legible in dark mode."""
     arrows = "".join(
         f'<marker id="{color[1:]}" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="11"'
         f' markerHeight="11" markerUnits="userSpaceOnUse" orient="auto">'
         f'<path d="M0 0 8 4 0 8z" fill="{color}"/></marker>'
-        for color in (BLUE, ORANGE, GREY)
+        for color in (BLUE, ORANGE, GRAY)
     )
     (IMAGES / name).write_text(
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}"'
@@ -46,20 +46,20 @@ def arrow(path: str, color: str) -> str:
 
 
 def label(x: float, y: float, text: str, color: str = DARK, style: str = "") -> str:
-    """Return a text around a point."""
+    """Return a text element centered on a point."""
     return f'<text x="{x}" y="{y + 5}" fill="{color}" {style}>{text}</text>'
 
 
 def tensor(x: float, y: float, name: str, color: str) -> str:
-    """Return a tensor on its way."""
+    """Return a labeled box that represents a tensor in flight."""
     box = f'<rect x="{x - 13}" y="{y - 11}" width="26" height="22" rx="4" fill="{color}"/>'
     return box + label(x, y, name, "white", 'font-weight="bold"')
 
 
 def draw_halo() -> None:
-    """Four ranks of a 2 x 2 mesh: each gets a border of its neighbors' values."""
+    """Draw the shards of a 2 x 2 mesh before and after a halo exchange."""
     colors = (BLUE, ORANGE, "#2b8a3e", "#7048a8")
-    parts = [label(125, 28, "a tensor in four shards"), arrow("M226 187H302", GREY)]
+    parts = [label(125, 28, "a tensor in four shards"), arrow("M226 187H302", GRAY)]
     parts.append(label(455, 28, "each shard with its halo"))
 
     def box(x: int, y: int, size: int, color: str, opacity: float = 1) -> str:
@@ -75,36 +75,36 @@ def draw_halo() -> None:
             parts += [box(x, y, 80, color), label(x + 40, y + 40, f"rank {rank}", "white")]
         for i in range(-1, 5):
             for j in range(-1, 5):
-                if {i, j} & {-1, 4}:  # on the border; beyond the mesh are zeros
+                if {i, j} & {-1, 4}:  # This is a halo cell. Cells outside the mesh are gray.
                     owner = ((4 * row + i) // 4, (4 * column + j) // 4)
                     inside = set(owner) <= {0, 1}
-                    halo = colors[2 * owner[0] + owner[1]] if inside else GREY
+                    halo = colors[2 * owner[0] + owner[1]] if inside else GRAY
                     x, y = apart[0] + 20 * j, apart[1] + 20 * i
                     parts.append(box(x, y, 20, halo, 0.45 if inside else 0.2))
-    picture("halo.svg", 620, 338, *parts)
+    write_svg("halo.svg", 620, 338, *parts)
 
 
-def be_rank(rank: int, folder: str) -> None:
-    """Be one of three ranks that pass a tensor round; rank 1 is late once."""
+def record_rank(rank: int, folder: str) -> None:
+    """Record a few shifts on one of three ranks. Rank 1 is a straggler in one step."""
     with RawDDPAdapter(rank=rank, size=3, device="cpu") as adapter:
         exchange = Exchange(Ring, adapter)
         for step in range(4):
             exchange.shift(torch.zeros(1024))
-            sleep(0.08 if (rank, step) == (1, 1) else 0.03)  # computes
+            sleep(0.08 if (rank, step) == (1, 1) else 0.03)  # This stands in for computation.
         exchange.shift(torch.zeros(1024))
         exchange.flight_record().save(folder)
 
 
 def draw_timeline() -> None:
-    """What ``python -m collectives timeline`` shows of a real run."""
+    """Draw the output of ``python -m collectives timeline`` for a real run."""
     with TemporaryDirectory() as folder:
-        spawn(be_rank, (folder,), nprocs=3)
+        spawn(record_rank, (folder,), nprocs=3)
         figure = plot_timeline(load(folder)).figure
     figure.savefig(IMAGES / "timeline.svg", metadata={"Date": None})
 
 
 def draw_exchange() -> None:
-    """Four ranks in a ring: each sends one tensor to its left and one to its right."""
+    """Draw a two-way exchange on a ring of four ranks."""
     xs, y = (110, 270, 430, 590), 106
     parts = [
         '<text x="350" y="38" font-family="Menlo, Consolas, DejaVu Sans Mono, monospace"'
@@ -128,32 +128,32 @@ def draw_exchange() -> None:
     for rank, x in enumerate(xs):
         parts.append(f'<circle cx="{x}" cy="{y}" r="32" fill="{DARK}"/>')
         parts.append(label(x, y, f"rank {rank}", "white"))
-    picture("exchange.svg", 700, 245, *parts)
+    write_svg("exchange.svg", 700, 245, *parts)
 
 
 def draw_call() -> None:
-    """The files that a call goes through, and its gradients on their way back."""
+    """Draw the modules that a call passes through in the forward and backward passes."""
     steps = {
         "your training step": "exchange.exchange(to_left=a, to_right=b)",
         "operations/p2p.py": "a plan: who sends what to whom",
-        "autograd/communicate.py": "the one differentiable step",
+        "autograd/communicate.py": "records the call for autograd",
         "engine/messages.py": "plan and shapes become tagged messages",
-        "engine/communicator.py": "posts all, waits for all, explains failures",
+        "engine/communicator.py": "posts messages, waits, reports failures",
         "transport/": "same host, gloo, NCCL, or simulated",
     }
     parts = []
-    for step, (place, text) in enumerate(steps.items()):
+    for step, (module, text) in enumerate(steps.items()):
         y = 16 + 78 * step
-        color = DARK if step else GREY
+        color = DARK if step else GRAY
         parts.append(f'<rect x="70" y="{y}" width="360" height="50" rx="8" fill="{color}"/>')
-        parts.append(label(250, y + 16, place, "white", 'font-weight="bold"'))
+        parts.append(label(250, y + 16, module, "white", 'font-weight="bold"'))
         parts.append(label(250, y + 34, text, "white"))
         if step:
             parts.append(arrow(f"M210 {y - 28}V{y - 1}", BLUE))
             parts.append(arrow(f"M290 {y}V{y - 27}", ORANGE))
     parts.append(label(165, 80, "forward", BLUE))
     parts.append(label(340, 80, "backward", ORANGE))
-    picture("call.svg", 500, 472, *parts)
+    write_svg("call.svg", 500, 472, *parts)
 
 
 if __name__ == "__main__":

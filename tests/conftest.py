@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Settings and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from hypothesis import settings
 
 pytest_plugins = ["collectives.testing.plugin", "pytester", "tests.support.accelerator"]
 
-settings.register_profile("steady", deadline=None, derandomize=True)
-settings.load_profile("steady")
+settings.register_profile("deterministic", deadline=None, derandomize=True)
+settings.load_profile("deterministic")
 
-os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # tests that fail on purpose leave no files
-# torch's store asks for the name of every address that connects to it: a resolver that does not
-# answer would hold it for 5 s.
+os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # Expected failures should not write files.
+# TCPStore does a reverse DNS lookup per client, which takes 5 s if the resolver is unreachable.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 
 @pytest.fixture(autouse=True)
-def no_group_is_left() -> Iterator[None]:
+def check_no_leaked_process_group() -> Iterator[None]:
     yield
     if dist.is_initialized():
         dist.destroy_process_group()

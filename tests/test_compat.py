@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -36,8 +39,19 @@ def test_gradients_return_to_the_sender(rank: int, world_size: int) -> None:
     weights = [0.0, *(float(r + 1) for r in range(1, world_size))]
     expected = [weights[left], 100 * weights[right], float(right != 0)]
     for x, weight in zip((to_left, to_right, onward), expected, strict=True):
-        assert x.grad is not None
-        assert x.grad.tolist() == [weight] * 2
+        torch.testing.assert_close(x.grad, torch.full((2,), weight) if weight else None)
+
+
+@pytest.mark.ranks(2)
+def test_destroyed_group_is_not_kept_alive(rank: int) -> None:
+    group = dist.new_group()
+    compat.neighbour_exchange(1 - rank, 1 - rank, torch.ones(1), group)
+    dist.barrier()
+    dist.destroy_process_group(group)
+    reference = weakref.ref(group)
+    del group
+    gc.collect()
+    assert reference() is None
 
 
 def test_non_differentiable_loss_error_names_the_with_grad_variant() -> None:
@@ -96,5 +110,5 @@ def test_ring_comm_rejects_out_of_order_calls() -> None:
     with pytest.raises(ExchangeError, match=r"send_recv: .* is in flight"):
         comm.send_recv(x)
     x.add_(1)
-    with pytest.raises(ExchangeError, match=r"RingComm.*modified in place between"):
+    with pytest.raises(ExchangeError, match=r"RingComm.*modified in place before"):
         comm.wait()

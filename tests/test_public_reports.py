@@ -1,8 +1,8 @@
-"""What people reported of exchanges on plain torch, Lightning and Fabric: each is right here.
+"""Regression tests for communication bugs reported against PyTorch, Lightning and other projects.
 
-Each program stands for the reports in its docstring, and ``@gives`` says what rank r returns, by
-the ranks of its neighbors on a ring. Reports of halos, rings, graphs and launchers are tested
-beside the operations that they are about.
+Each scenario cites its reports. ``@expects`` computes a rank's expected result from the ranks
+``(left, rank, right)``. Reports about halos, ring loops, graphs and launchers are covered in the
+tests of those features.
 """
 
 from __future__ import annotations
@@ -34,36 +34,36 @@ from collectives.testing import Simulation, simulate
 
 SIZES = (1, 2, 3, 5)
 Program = Callable[[Exchange], object]
-Right = Callable[[int, int, int], object]  # of the ranks on the left, here and on the right
-REPORTS: dict[str, tuple[Program, Right]] = {}
+Expected = Callable[[int, int, int], object]
+REPORTS: dict[str, tuple[Program, Expected]] = {}
 
 
-def gives(right: Right) -> Callable[[Program], Program]:
-    """Add a program to the table, with the right value."""
+def expects(expected: Expected) -> Callable[[Program], Program]:
+    """Register a scenario together with its expected result."""
 
     def add(program: Program) -> Program:
-        REPORTS[program.__name__] = program, right
+        REPORTS[program.__name__] = program, expected
         return program
 
     return add
 
 
 def check(adapter: Adapter, name: str) -> None:
-    program, right = REPORTS[name]
+    program, expected = REPORTS[name]
     exchange = Exchange(Ring, adapter)
     rank, size = exchange.rank, exchange.size
-    assert program(exchange) == right((rank - 1) % size, rank, (rank + 1) % size)
+    assert program(exchange) == expected((rank - 1) % size, rank, (rank + 1) % size)
 
 
 @pytest.mark.parametrize("tags", [True, False], ids=["tags", "order"])
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", REPORTS)
-def test_it_is_right(name: str, size: int, tags: bool) -> None:
+def test_scenario_in_the_simulator(name: str, size: int, tags: bool) -> None:
     Simulation(size, seed=size, tags=tags).run(check, name)
 
 
 @pytest.mark.ranks(1, 2, 3, timeout=60)
-def test_it_is_right_on_real_ranks() -> None:
+def test_scenarios_on_real_ranks() -> None:
     for name in REPORTS:
         check(RawDDPAdapter(), name)
 
@@ -72,20 +72,19 @@ def full(value: float, *shape: int, grad: bool = False) -> Tensor:
     return torch.full(shape, float(value), requires_grad=grad)
 
 
-def gradient(x: Tensor) -> float:
-    """Return the one value of a gradient that is the same everywhere."""
-    assert x.grad is not None
-    return float(x.grad.unique())
+def gradient(x: Tensor) -> float | None:
+    """Return the value of a gradient whose elements are all equal, or None if it is absent."""
+    return None if x.grad is None else float(x.grad.unique())
 
 
 # ---- values, sides, order ------------------------------------------------------------------------
 
 
-@gives(lambda left, _, right: [left + 0.2, right + 0.1, 10 * (left + 1), 1000 * (right + 1)])
-def each_side_gets_what_was_meant_for_it(exchange: Exchange) -> object:
+@expects(lambda left, _, right: [left + 0.2, right + 0.1, 10 * (left + 1), 1000 * (right + 1)])
+def sides_are_not_swapped(exchange: Exchange) -> object:
     """pytorch/pytorch#2744, NVIDIA/nccl#389: on two ranks values and gradients were swapped.
 
-    pytorch/pytorch#106164, NVIDIA/physicsnemo#1400: one rank, its own neighbor, was an error.
+    pytorch/pytorch#106164, NVIDIA/physicsnemo#1400: sending to the same rank failed.
     """
     to_left, to_right = (full(exchange.rank + x, 2, grad=True) for x in (0.1, 0.2))
     from_left, from_right = exchange.exchange(to_left=to_left, to_right=to_right)
@@ -94,43 +93,45 @@ def each_side_gets_what_was_meant_for_it(exchange: Exchange) -> object:
     return [*values, gradient(to_left), gradient(to_right)]
 
 
-@gives(lambda left, *_: {"a": left, "b": 10 + left, "c": 20 + left})
-def a_dict_filled_in_another_order_arrives_by_name(exchange: Exchange) -> object:
-    """NVIDIA/apex#19: dicts had another order in each process."""
+@expects(lambda left, *_: {"a": left, "b": 10 + left, "c": 20 + left})
+def dicts_are_matched_by_key(exchange: Exchange) -> object:
+    """NVIDIA/apex#19: dict order differed between processes."""
     names = ["a", "b", "c"]
     order = names[exchange.rank % 3 :] + names[: exchange.rank % 3]
-    arrived = exchange.shift({name: full(10 * names.index(name) + exchange.rank) for name in order})
-    return {name: x.item() for name, x in arrived.items()}
+    received = exchange.shift(
+        {name: full(10 * names.index(name) + exchange.rank) for name in order}
+    )
+    return {name: x.item() for name, x in received.items()}
 
 
-@gives(lambda left, rank, right: [100 + left, 200 + rank, 300 + right])
-def many_exchanges_on_their_way_keep_apart(exchange: Exchange) -> object:
-    """pytorch/gloo#308: tags tell them apart on gloo and not on NCCL."""
+@expects(lambda left, rank, right: [100 + left, 200 + rank, 300 + right])
+def concurrent_exchanges_do_not_mix(exchange: Exchange) -> object:
+    """pytorch/gloo#308: gloo matches concurrent messages by tag, but NCCL has no tags."""
     pending = [exchange.start_shift(full(100 + 100 * k + exchange.rank), 1 - k) for k in range(3)]
     return [p.wait().item() for p in pending]
 
 
-@gives(lambda left, _, right: [left, right])
+@expects(lambda left, _, right: [left, right])
 def all_ranks_may_send_at_once(exchange: Exchange) -> object:
-    """NVIDIA/nccl#479, pytorch/pytorch#108378: all ranks waited in send()."""
-    mine = full(exchange.rank, 100_000)
-    return [exchange.shift(mine, offset)[-1].item() for offset in (1, -1)]
+    """NVIDIA/nccl#479, pytorch/pytorch#108378: all ranks deadlocked in send()."""
+    local = full(exchange.rank, 100_000)
+    return [exchange.shift(local, offset)[-1].item() for offset in (1, -1)]
 
 
 # ---- shapes, data types, memory ------------------------------------------------------------------
 
 
-@gives(lambda left, _, right: [[left] * (left + 1), [right] * (right + 2)])
-def uneven_rows_arrive_whole(exchange: Exchange) -> object:
+@expects(lambda left, _, right: [[left] * (left + 1), [right] * (right + 2)])
+def uneven_batches_are_not_truncated(exchange: Exchange) -> object:
     """Lightning-AI/pytorch-lightning#7773, pytorch/pytorch#56112: the last batch is shorter."""
-    mine = [full(exchange.rank, exchange.rank + n) for n in (1, 2)]
-    sides = exchange.exchange(to_left=mine[1], to_right=mine[0], shapes="discover")
+    local = [full(exchange.rank, exchange.rank + n) for n in (1, 2)]
+    sides = exchange.exchange(to_left=local[1], to_right=local[0], shapes="discover")
     return [x.tolist() for x in sides]
 
 
-@gives(lambda *_: [True] * 4)
+@expects(lambda *_: [True] * 4)
 def views_of_any_strides_can_be_sent(exchange: Exchange) -> object:
-    """pytorch/pytorch#62283, #77554, #161324: strides were ignored, or refused."""
+    """pytorch/pytorch#62283, #77554, #161324: strides were ignored or rejected."""
     base = torch.arange(48.0).reshape(1, 2, 4, 6)
     views = [
         base.transpose(1, 3),
@@ -146,71 +147,71 @@ complex64 complex128 float8_e4m3fn float8_e5m2 float8_e8m0fnu float4_e2m1fn_x2 b
 DTYPES = [getattr(torch, name) for name in _NAMES.split() if hasattr(torch, name)]
 
 
-@gives(lambda left, *_: [[left % 2] * 2 * dtype.itemsize for dtype in DTYPES])
-def every_data_type_arrives_bit_by_bit(exchange: Exchange) -> object:
+@expects(lambda left, *_: [[left % 2] * 2 * dtype.itemsize for dtype in DTYPES])
+def every_dtype_is_bit_exact(exchange: Exchange) -> object:
     """pytorch/pytorch#111131, #113557, pytorch/gloo#454, Lightning-AI/torchmetrics#1809."""
     bits = [torch.full((2 * d.itemsize,), exchange.rank % 2, dtype=torch.uint8) for d in DTYPES]
-    arrived = exchange.shift([x.view(dtype) for x, dtype in zip(bits, DTYPES, strict=True)])
-    return [x.view(torch.uint8).tolist() for x in arrived]
+    received = exchange.shift([x.view(dtype) for x, dtype in zip(bits, DTYPES, strict=True)])
+    return [x.view(torch.uint8).tolist() for x in received]
 
 
-@gives(lambda left, *_: [(0, 3), (), left])
-def tensors_without_elements_or_dimensions_travel(exchange: Exchange) -> object:
-    """pytorch/pytorch#140741, #84099: they were skipped on one side, and the others waited."""
+@expects(lambda left, *_: [(0, 3), (), left])
+def empty_and_scalar_tensors(exchange: Exchange) -> object:
+    """pytorch/pytorch#140741, #84099: one side skipped empty tensors, and its peer hung."""
     empty, number = exchange.shift((torch.empty(0, 3), full(exchange.rank)))
     return [tuple(empty.shape), tuple(number.shape), number.item()]
 
 
-@gives(lambda left, rank, _: [1000 * left, int(left != rank)])
-def a_thousand_small_tensors_are_one_message(exchange: Exchange) -> object:
-    """pytorch/pytorch#50092, #174288: so many of them came wrongly, or slowly."""
-    arrived = exchange.shift([full(exchange.rank)] * 1000)
-    return [torch.stack(arrived).sum().item(), exchange.stats()["messages_sent"]]
+@expects(lambda left, rank, _: [1000 * left, int(left != rank)])
+def small_tensors_are_coalesced(exchange: Exchange) -> object:
+    """pytorch/pytorch#50092, #174288: many small messages were corrupted or slow."""
+    received = exchange.shift([full(exchange.rank)] * 1000)
+    return [torch.stack(received).sum().item(), exchange.stats()["messages_sent"]]
 
 
-@gives(lambda left, *_: left)
-def what_was_sent_may_be_written_to_afterwards(exchange: Exchange) -> object:
-    """pytorch/tutorials#3009, #3052: the neighbor got what was written after it was sent."""
-    mine = full(exchange.rank, 100_000)
-    pending = exchange.start_shift(mine)
-    mine.fill_(9)
-    with pytest.raises(ExchangeError, match="modified in place between start and wait"):
+@expects(lambda left, *_: left)
+def inputs_can_be_modified_after_completion(exchange: Exchange) -> object:
+    """pytorch/tutorials#3009, #3052: writes after the send changed the received data."""
+    local = full(exchange.rank, 100_000)
+    pending = exchange.start_shift(local)
+    local.fill_(9)
+    with pytest.raises(ExchangeError, match="modified in place before wait"):
         pending.wait()
-    mine.fill_(exchange.rank)
-    arrived = exchange.shift(mine)
-    mine.fill_(9)
-    return arrived[-1].item()
+    local.fill_(exchange.rank)
+    received = exchange.shift(local)
+    local.fill_(9)
+    return received[-1].item()
 
 
-@gives(lambda left, *_: [left, left])
-def a_second_wait_gives_the_same(exchange: Exchange) -> object:
-    """pytorch/pytorch#30723, #149177: it blocked until the timeout."""
+@expects(lambda left, *_: [left, left])
+def wait_is_idempotent(exchange: Exchange) -> object:
+    """pytorch/pytorch#30723, #149177: a second wait() blocked until the timeout."""
     pending = exchange.start_shift(full(exchange.rank))
     return [pending.wait().item(), pending.wait().item()]
 
 
-@gives(lambda left, *_: [Tensor, left])
-def a_subclass_travels_as_the_tensor_that_it_wraps(exchange: Exchange) -> object:
+@expects(lambda left, *_: [Tensor, left])
+def parameters_arrive_as_plain_tensors(exchange: Exchange) -> object:
     """pytorch/pytorch#113123, NVIDIA/physicsnemo#1147."""
-    arrived = exchange.shift(nn.Parameter(full(exchange.rank)))
-    return [type(arrived), arrived.item()]
+    received = exchange.shift(nn.Parameter(full(exchange.rank)))
+    return [type(received), received.item()]
 
 
 # ---- gradients -----------------------------------------------------------------------------------
 
 
-@gives(lambda left, _, right: [right + 1, 2 * (left + 1)])
+@expects(lambda left, _, right: [right + 1, 2 * (left + 1)])
 def gradients_flow_back_to_the_sender(exchange: Exchange) -> object:
-    """pytorch/pytorch#121587, #152127, mlfoundations/open_clip#618: they were dropped silently."""
+    """pytorch/pytorch#121587, #152127, mlfoundations/open_clip#618: gradients were dropped."""
     x, y = full(1, 2, grad=True), full(1, 2, grad=True)
     received = exchange.exchange(to_left=2 * y, to_right=x)
     ((received.from_left + received.from_right) * (exchange.rank + 1)).sum().backward()
     return [gradient(x), gradient(y)]
 
 
-@gives(lambda _, rank, right: [10.0 if right == 0 else 0.0, 0.0 if right == 0 else 1000.0])
-def each_rank_may_use_another_term_of_the_loss(exchange: Exchange) -> object:
-    """Haochen-Wang409/U2PL#16, Lightning-AI/pytorch-lightning#12190: it hung, or mixed them up."""
+@expects(lambda _, rank, right: [10.0 if right == 0 else None, None if right == 0 else 1000.0])
+def ranks_may_use_different_loss_terms(exchange: Exchange) -> object:
+    """Haochen-Wang409/U2PL#16, Lightning-AI/pytorch-lightning#12190: backward deadlocked."""
     u, v = full(1, 2, grad=True), full(1, 2, grad=True)
     moved_u, moved_v = exchange.shift(u), exchange.shift(v)
     loss = 10 * moved_u if exchange.rank == 0 else 1000 * moved_v
@@ -223,13 +224,13 @@ OPERATIONS: list[Callable[[Exchange, Tensor], Tensor]] = [
     lambda e, x: e.all_reduce(x),
     lambda e, x: e.all_gather(x),
     lambda e, x: e.all_to_all(x),
-    lambda e, x: Exchange(Ring, e._adapter).shift(x),  # first used inside the checkpoint
+    lambda e, x: Exchange(Ring, e._adapter).shift(x),  # First used inside the checkpoint.
 ]
 
 
-@gives(lambda *_: [True] * len(OPERATIONS))
-def a_checkpoint_that_saves_every_operator_changes_nothing(exchange: Exchange) -> object:
-    """pytorch/torchtitan#1672: "tensor … has been mutated", or another gradient."""
+@expects(lambda *_: [True] * len(OPERATIONS))
+def selective_checkpointing_preserves_gradients(exchange: Exchange) -> object:
+    """pytorch/torchtitan#1672: "tensor … has been mutated", or a wrong gradient."""
 
     def policy(*_: object, **__: object) -> CheckpointPolicy:
         return CheckpointPolicy.MUST_SAVE
@@ -266,13 +267,13 @@ def block_loss(images: Tensor, texts: Tensor, matching: float) -> Tensor:
 
 
 @pytest.mark.ranks(1, 2, 3)
-def test_the_ddp_gradient_of_a_ring_loss_needs_no_factor(rank: int, world_size: int) -> None:
+def test_ddp_gradient_of_ring_loss_matches_single_process(rank: int, world_size: int) -> None:
     """lightly-ai/lightly#1977, ShiqiYu/OpenGait#36, texttron/tevatron#143, facebookresearch/
-    fairseq#494: it was multiplied by the number of ranks, or had to be."""
+    fairseq#494: gradients were off by a factor of the world size."""
     torch.manual_seed(1)
     batch = torch.randn(2, 3 * world_size, 5, dtype=torch.float64)
-    alone, model = Towers(), DistributedDataParallel(Towers())
-    images, texts = alone(*batch)
+    reference, model = Towers(), DistributedDataParallel(Towers())
+    images, texts = reference(*batch)
     block_loss(images, texts, 1).backward()
     exchange = Exchange(Ring, RawDDPAdapter())
     images, texts = model(*batch[:, 3 * rank : 3 * rank + 3])
@@ -281,11 +282,11 @@ def test_the_ddp_gradient_of_a_ring_loss_needs_no_factor(rank: int, world_size: 
         texts = exchange.shift(texts)
         loss = loss + block_loss(images, texts, 0)
     exchange.join(loss).backward()
-    for found, expected in zip(model.parameters(), alone.parameters(), strict=True):
+    for found, expected in zip(model.parameters(), reference.parameters(), strict=True):
         torch.testing.assert_close(found.grad, expected.grad, rtol=1e-12, atol=1e-14)
 
 
-# ---- ranks that do not do the same ---------------------------------------------------------------
+# ---- mismatched calls ----------------------------------------------------------------------------
 
 
 def swapped(exchange: Exchange) -> None:
@@ -294,7 +295,7 @@ def swapped(exchange: Exchange) -> None:
         Exchange(Ring, exchange._adapter, name=name).shift(full(1, 2))
 
 
-def without_a_batch(exchange: Exchange) -> None:
+def skipped_batch(exchange: Exchange) -> None:
     for step in range(3):
         if (exchange.rank, step) != (0, 1):
             exchange.mark_step(0, step)
@@ -305,26 +306,26 @@ def sends(one: Tensor, other: Tensor) -> Callable[[Exchange], object]:
     return lambda exchange: exchange.shift(other if exchange.rank else one)
 
 
-# What the two ranks do, and what each of them is told.
+# Each entry holds a program for two ranks and the strings that its error must contain.
 MISMATCHES: dict[str, tuple[Callable[[Exchange], object], tuple[str, ...]]] = {
-    "pytorch/pytorch#113376, #50092: another order": (swapped, ("name", "'a'", "'b'")),
+    "pytorch/pytorch#113376, #50092: different order": (swapped, ("name", "'a'", "'b'")),
     "NVIDIA/nccl#1938: shorter": (sends(full(1, 3), full(1, 5)), ("float32[3]", "float32[5]")),
     "pytorch/gloo#456: longer": (sends(full(1, 5), full(1, 3)), ("float32[3]", "float32[5]")),
-    "pytorch/pytorch#102354: another data type": (
+    "pytorch/pytorch#102354: different data type": (
         sends(full(1, 2), full(1, 2).int()),
         ("float32[2]", "int32[2]"),
     ),
-    "pytorch/pytorch#62283: another shape of the same size": (
+    "pytorch/pytorch#62283: different shape of the same size": (
         sends(full(1, 2, 3), full(1, 3, 2)),
         ("float32[2, 3]", "float32[3, 2]"),
     ),
-    "Lightning-AI/pytorch-lightning#5243: a batch skipped": (without_a_batch, ("step",)),
+    "Lightning-AI/pytorch-lightning#5243: a batch skipped": (skipped_batch, ("step",)),
 }
 
 
 @pytest.mark.parametrize("name", MISMATCHES)
-def test_ranks_that_do_not_fit_are_told_why(name: str) -> None:
-    """Plain torch gives other values without a word, or the receiving process dies."""
+def test_mismatch_is_explained_in_the_simulator(name: str) -> None:
+    """In these cases, torch.distributed silently returns wrong data or crashes the receiver."""
     program, words = MISMATCHES[name]
     with pytest.raises(ExchangeMismatch) as caught:
         simulate(2, lambda adapter: program(Exchange(Ring, adapter)))
@@ -332,17 +333,17 @@ def test_ranks_that_do_not_fit_are_told_why(name: str) -> None:
 
 
 @pytest.mark.ranks(2, timeout=60)
-def test_real_ranks_that_do_not_fit_are_told_why() -> None:
+def test_mismatch_is_explained_on_real_ranks() -> None:
     for name, (program, words) in MISMATCHES.items():
-        group = dist.new_group()  # the one before is broken
+        group = dist.new_group()  # A mismatch makes a group's communicator unusable.
         with pytest.raises(ExchangeMismatch) as caught:
             program(Exchange(Ring, RawDDPAdapter(group), timeout=10))
         assert all(word in str(caught.value) for word in words), name
 
 
 @pytest.mark.ranks(2, 3)
-def test_a_rank_that_raises_is_named_to_the_others(rank: int, world_size: int) -> None:
-    """Lightning-AI/pytorch-lightning#8130, #11841, #20806: they waited for it."""
+def test_exception_is_reported_to_peers(rank: int, world_size: int) -> None:
+    """Lightning-AI/pytorch-lightning#8130, #11841, #20806: the other ranks hung."""
     last = rank == world_size - 1
 
     def program() -> None:
@@ -362,18 +363,17 @@ def test_a_rank_that_raises_is_named_to_the_others(rank: int, world_size: int) -
 
 @pytest.mark.ranks(4)
 def test_ranks_are_positions_in_the_group(rank: int) -> None:
-    """pytorch/pytorch#140460, #118593, hpcaitech/ColossalAI#6070: they were mixed with global ones.
+    """pytorch/pytorch#140460, #118593, hpcaitech/ColossalAI#6070: group ranks were taken as global.
 
-    pytorch/pytorch#75755: who is no member was let through. NVIDIA/Megatron-LM makes a group for
-    each axis of a mesh; here none is made.
+    pytorch/pytorch#75755: non-members were not rejected. Mesh axes must not create extra groups.
     """
     members = [0, 1, 3]
     exchange = Exchange(Ring, RawDDPAdapter(dist.new_group(members)))
     groups = len(dist.distributed_c10d._world.pg_map)
     if rank in members:
-        place = members.index(rank)
-        assert (exchange.rank, exchange.size) == (place, 3)
-        assert exchange.shift(full(rank)).item() == members[place - 1]
+        group_rank = members.index(rank)
+        assert (exchange.rank, exchange.size) == (group_rank, 3)
+        assert exchange.shift(full(rank)).item() == members[group_rank - 1]
     else:
         with pytest.raises(ContextError, match="not a member"):
             exchange.shift(full(rank))
@@ -384,8 +384,8 @@ def test_ranks_are_positions_in_the_group(rank: int) -> None:
 
 
 @pytest.mark.ranks(3)
-def test_a_group_may_be_made_by_its_members_alone(rank: int) -> None:
-    """pytorch/pytorch#134314, #28247: the others had to call new_group too."""
+def test_group_created_only_by_its_members(rank: int) -> None:
+    """pytorch/pytorch#134314, #28247: non-members had to call new_group too."""
     if rank != 1:
         group = dist.new_group([0, 2], use_local_synchronization=True)
         assert Exchange(Ring, RawDDPAdapter(group)).shift(full(rank)).item() == 2 - rank
@@ -406,7 +406,7 @@ def saved(module: Module) -> Any:
 
 
 @pytest.mark.ranks(1, 2)
-def test_a_module_with_an_exchange_can_be_copied_in_every_way(rank: int, world_size: int) -> None:
+def test_module_with_exchange_can_be_copied_and_saved(rank: int, world_size: int) -> None:
     """pytorch/pytorch#73825, Lightning-AI/pytorch-lightning#17369, #18238: a module that holds a
     process group can neither be copied nor saved."""
     module = Module()

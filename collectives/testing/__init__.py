@@ -1,7 +1,7 @@
-"""What helps to test code that exchanges tensors.
+"""Utilities for testing distributed code.
 
-``simulate`` runs many ranks in this process, ``check_adjoint`` tests a backward. Nothing here
-imports a test framework; the pytest plugin is ``collectives.testing.plugin``.
+``simulate`` runs several ranks in one process, and ``check_adjoint`` verifies a backward pass.
+Neither needs a test framework. The pytest plugin is in ``collectives.testing.plugin``.
 """
 
 from ..transport.simulator import Traffic

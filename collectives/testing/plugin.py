@@ -1,6 +1,6 @@
 """Pytest plugin: ``@pytest.mark.ranks(n)`` runs the body of a test on n real ranks.
 
-Load it by ``pytest_plugins = ["collectives.testing.plugin"]`` in the top-level conftest.py. ::
+Enable it with ``pytest_plugins = ["collectives.testing.plugin"]`` in the top-level conftest.py. ::
 
     @pytest.mark.ranks(1, 2, 3)
     def test_every_rank_gets_the_sum(rank, world_size):
@@ -8,10 +8,9 @@ Load it by ``pytest_plugins = ["collectives.testing.plugin"]`` in the top-level 
         dist.all_reduce(total)
         assert total == world_size * (world_size - 1) // 2
 
-Fixtures run once, in pytest's process, and every rank gets a copy of their values; ``rank`` and
-``monkeypatch`` are each rank's own. The ranks are copies of pytest's process as it was after
-collection: what a test module imports at its top costs them nothing, an import inside a test is
-paid by every rank. A rank may leave before the others with ``os._exit(0)``.
+Fixtures run once in the pytest process, and each rank receives a pickled copy of their values. Only
+``rank`` and ``monkeypatch`` are created per rank. Ranks are forked after collection: they inherit
+module-level imports but repeat imports inside a test. A rank may exit early with ``os._exit(0)``.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ _SERVER = pytest.StashKey[RankServer]()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Options:
-    """Keywords of the marker."""
+    """The keyword arguments of the ``ranks`` marker."""
 
     timeout: float = 30.0
     backend: str | None = "gloo"
@@ -48,7 +47,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "ranks(*sizes, timeout=30, backend='gloo'): run the body of this test on every rank of a"
-        " new process group, once for each of sizes; timeout in seconds; backend=None: no group.",
+        " new process group, once per world size. The timeout is in seconds. With backend=None,"
+        " no group is created.",
     )
 
 
@@ -94,9 +94,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> object | None:
         warnings=list(warnings.filters),
     )
     outcomes = pyfuncitem.config.stash[_SERVER].run(job)
-    for number, outcome in enumerate(outcomes):
+    for index, outcome in enumerate(outcomes):
         if outcome.output:
-            pyfuncitem.add_report_section("call", f"rank {number}", outcome.output)
+            pyfuncitem.add_report_section("call", f"rank {index}", outcome.output)
     kinds = {outcome.kind for outcome in outcomes}
     if not kinds <= {"passed", "skipped"}:
         pytest.fail(_describe(outcomes), pytrace=False)
@@ -107,7 +107,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> object | None:
 
 @pytest.fixture
 def rank(world_size: int) -> None:
-    """The number of the rank, for the body of a test with ``@pytest.mark.ranks`` alone."""
+    """The rank of this process. Only valid in the body of a ``@pytest.mark.ranks`` test."""
 
 
 def _is_marked(item: pytest.Item) -> bool:
@@ -115,45 +115,47 @@ def _is_marked(item: pytest.Item) -> bool:
 
 
 def _arguments(item: pytest.Function) -> Mapping[str, bytes]:
-    """Return what each rank needs to call the test; empty: it has the value itself."""
+    """Pickle the test's arguments. Empty bytes mark values that the rank provides itself."""
     arguments: dict[str, bytes] = {}
     params = item.callspec.params
     for name in inspect.signature(item.obj).parameters.keys() & item.funcargs.keys():
         value = item.funcargs[name]
         is_parameter = name in params and value is params[name]
-        own = is_parameter or name in ("rank", "monkeypatch")
-        arguments[name] = b"" if own else _pickle(name, value)
+        is_local = is_parameter or name in ("rank", "monkeypatch")
+        arguments[name] = b"" if is_local else _pickle(name, value)
     return arguments
 
 
 def _pickle(name: str, value: object) -> bytes:
     try:
         return pickle.dumps(value)
-    except Exception as error:  # noqa: BLE001 - pickle raises whatever an object raises
+    except Exception as error:  # noqa: BLE001 - Pickling can raise any exception.
         reason = str(error)
     pytest.fail(
-        f"ranks: expected a fixture whose value can be sent to the ranks, got {name!r} ({reason});"
-        " make it inside the test",
+        f"ranks: expected a picklable fixture value, got {name!r} ({reason});"
+        " create the value inside the test",
         pytrace=False,
     )
 
 
 def _describe(outcomes: Sequence[Outcome]) -> str:
-    """Return what happened, the likely cause first and in full."""
-    # A rank that died makes others fail, perhaps before its death is noticed; one that still runs
-    # waits for the others.
+    """Summarize a failed test, starting with the full report of the likely root cause."""
+    # Crashes sort first because peers may fail before the crash is noticed. Ranks that are still
+    # running are usually just waiting for a failed peer.
     order = {"died": 0, "failed": 1, "running": 2, "skipped": 3, "passed": 4}
-    ranks = sorted(range(len(outcomes)), key=lambda r: (order[outcomes[r].kind], outcomes[r].at))
+    ranks = sorted(
+        range(len(outcomes)), key=lambda r: (order[outcomes[r].kind], outcomes[r].timestamp)
+    )
     first, *others = (f"rank {rank} of {len(outcomes)}" for rank in ranks)
-    how = {
+    labels = {
         "failed": "failed",
-        "running": "still ran at the end: its output shows where",
+        "running": "did not finish (see its captured output)",
         "skipped": "skipped",
         "passed": "passed",
     }
     cause = outcomes[ranks[0]]
-    lines = [f"{first} {how.get(cause.kind) or cause.headline}", cause.text]
+    lines = [f"{first} {labels.get(cause.kind) or cause.headline}", cause.text]
     for name, rank in zip(others, ranks[1:], strict=True):
-        it = outcomes[rank]
-        lines.append(f"{name} {how.get(it.kind, '')}: {it.headline}".rstrip(": "))
+        outcome = outcomes[rank]
+        lines.append(f"{name} {labels.get(outcome.kind, '')}: {outcome.headline}".rstrip(": "))
     return "\n".join(lines)

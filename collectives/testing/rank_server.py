@@ -1,8 +1,7 @@
-"""The process that ranks of a test are forked from, and what a rank does.
+"""A fork server that starts the ranks of ``@pytest.mark.ranks`` tests. Requires Linux or macOS.
 
-The server is a copy of pytest's process, made right after collection. So it has imported torch and
-all test modules, and it knows every test with its parameters: no code has to be sent to a rank.
-Every test gets new processes, which costs some milliseconds a rank. Needs Linux or macOS.
+The server is forked from pytest right after collection, so it already has torch and every test
+loaded. It forks new ranks for each test, which takes a few milliseconds per rank.
 """
 
 from __future__ import annotations
@@ -34,19 +33,19 @@ from _pytest.assertion import pytest_runtest_protocol as explain_comparisons
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-_GRACE = 2.0  # seconds for the other ranks once one has failed: most only wait for it
-_DUMP = 0.5  # seconds for a rank to write down where it is, at the timeout
+_GRACE_SECONDS = 2.0  # How long peers may keep running after a rank has failed.
+_STACK_DUMP_SECONDS = 0.5  # How long a rank has to dump its stack after a timeout.
 
 
 class Job(NamedTuple):
     """A test to run.
 
     Args:
-        nodeid: Which one.
+        nodeid: The pytest node ID.
         size: Number of ranks.
         timeout: The time limit of the whole test, in seconds.
-        backend: The backend of the default process group; None: no group.
-        arguments: Values of fixtures by name, pickled; empty: the rank has the value itself.
+        backend: The backend of the default process group, or ``None`` to create no group.
+        arguments: Pickled fixture values. Empty bytes mark values that the rank provides itself.
         environ: Environment variables.
         folder: Working directory.
         warnings: Filters, as in ``warnings.filters``.
@@ -63,47 +62,48 @@ class Job(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """How a test ended on one rank.
+    """The result of a test on one rank.
 
     Args:
-        kind: "died" without a word, or was still "running" at the end.
-        at: When, by ``time.monotonic()``.
-        headline: One line.
-        text: The failure as pytest shows it.
-        output: What the rank has printed.
+        kind: The status. ``"died"`` means that the process exited without reporting a result, and
+            ``"running"`` that it had to be killed.
+        timestamp: The value of ``time.monotonic()`` when the test ended.
+        headline: A one-line summary.
+        text: The failure report, formatted by pytest.
+        output: The captured stdout and stderr.
     """
 
     kind: Literal["passed", "skipped", "failed", "died", "running"]
-    at: float
+    timestamp: float
     headline: str = ""
     text: str = ""
     output: str = ""
 
 
 class RankServer:
-    """Starts the server, and talks to it.
+    """Starts the fork server and submits tests to it.
 
     Args:
         items: The tests that it may be asked to run.
     """
 
     def __init__(self, items: Sequence[pytest.Function]) -> None:
-        self._connection, theirs = Pipe()
+        self._connection, child_end = Pipe()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python 3.12 warns of other threads, such as numpy's
+            warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads.
             self._pid = os.fork()
         if self._pid == 0:
             self._connection.close()
-            _serve(theirs, {item.nodeid: item for item in items})
-        theirs.close()
+            _serve(child_end, {item.nodeid: item for item in items})
+        child_end.close()
 
     def run(self, job: Job) -> list[Outcome]:
-        """Run a test and return how it ended, by rank."""
+        """Run a test and return the outcome on each rank."""
         self._connection.send_bytes(pickle.dumps(job))
         return cast("list[Outcome]", pickle.loads(self._connection.recv_bytes()))
 
     def close(self) -> None:
-        """End the server, and what still runs of a test that was interrupted."""
+        """Stop the server and any ranks of an interrupted test."""
         self._connection.close()
         os.waitpid(self._pid, 0)
 
@@ -112,35 +112,35 @@ class RankServer:
 
 
 def _serve(connection: Connection, items: Mapping[str, pytest.Function]) -> NoReturn:
-    os.setpgid(0, 0)  # Ctrl-C is for pytest alone
+    os.setpgid(0, 0)  # Only the pytest process should receive Ctrl-C.
     warnings.simplefilter("ignore")
-    gc.freeze()  # else each rank's first collection would copy all that it looks at
+    gc.freeze()  # Garbage collection in a rank would otherwise trigger copy-on-write.
     try:
         while True:
             job: Job = pickle.loads(connection.recv_bytes())
             with tempfile.TemporaryDirectory(prefix="ranks-") as folder:
                 outcomes = _run(connection, items[job.nodeid], job, Path(folder))
             connection.send_bytes(pickle.dumps(outcomes))
-    except (EOFError, OSError):  # pytest has ended
+    except (EOFError, OSError):  # The pytest process has exited.
         os._exit(0)
     finally:
         os._exit(1)
 
 
 def _run(control: Connection, item: pytest.Function, job: Job, folder: Path) -> list[Outcome]:
-    """Run a test on new ranks. Raises EOFError when pytest ends meanwhile."""
-    ranks: dict[Connection, int] = {}  # to the number of the rank
+    """Run a test on newly forked ranks. Raise ``EOFError`` if pytest exits in the meantime."""
+    ranks: dict[Connection, int] = {}
     pids = []
     for rank in range(job.size):
         (folder / f"output-{rank}").touch()
-        ours, theirs = Pipe()
+        parent_end, child_end = Pipe()
         pids.append(os.fork())
         if pids[-1] == 0:
-            _be_rank(item, job, rank, theirs, folder)
-        theirs.close()
-        ranks[ours] = rank
+            _rank_main(item, job, rank, child_end, folder)
+        child_end.close()
+        ranks[parent_end] = rank
     outcomes: dict[int, Outcome] = {}
-    end = time.monotonic() + job.timeout + _DUMP
+    end = time.monotonic() + job.timeout + _STACK_DUMP_SECONDS
     try:
         while len(outcomes) < job.size and time.monotonic() < end:
             running = [connection for connection, rank in ranks.items() if rank not in outcomes]
@@ -150,22 +150,24 @@ def _run(control: Connection, item: pytest.Function, job: Job, folder: Path) -> 
                 rank = ranks[cast("Connection", ready)]
                 outcomes[rank] = _outcome(cast("Connection", ready), pids[rank])
                 if outcomes[rank].kind in ("failed", "died"):
-                    end = min(end, time.monotonic() + _GRACE)
+                    end = min(end, time.monotonic() + _GRACE_SECONDS)
     finally:
         for pid in pids:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(pid, signal.SIGKILL)  # with all that the rank has started
+                os.killpg(pid, signal.SIGKILL)  # This includes the rank's child processes.
             with suppress(ChildProcessError):
                 os.waitpid(pid, 0)
         for connection in ranks:
             connection.close()
-    left = Outcome("running", time.monotonic())
-    return [outcomes.get(r, left)._replace(output=_output(folder, r)) for r in range(job.size)]
+    unfinished = Outcome("running", time.monotonic())
+    return [
+        outcomes.get(r, unfinished)._replace(output=_output(folder, r)) for r in range(job.size)
+    ]
 
 
 def _output(folder: Path, rank: int) -> str:
     text = (folder / f"output-{rank}").read_text(errors="replace")
-    # Stacks written by faulthandler: without the frames below the test.
+    # Remove the test runner's frames from faulthandler's stack dumps.
     return re.sub(r'  File "[^"]*/rank_server\.py".*\n(  File .*\n)*', "", text)
 
 
@@ -174,19 +176,19 @@ def _outcome(connection: Connection, pid: int) -> Outcome:
         return cast("Outcome", pickle.loads(connection.recv_bytes()))
     except (EOFError, OSError):
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    if code == 0:  # os._exit(0): it left on purpose
+    if code == 0:  # The test called os._exit(0) deliberately.
         return Outcome("passed", time.monotonic())
-    how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with {code}"
-    return Outcome("died", time.monotonic(), how)
+    reason = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with {code}"
+    return Outcome("died", time.monotonic(), reason)
 
 
 # ---- in a rank -----------------------------------------------------------------------------------
 
 
-def _be_rank(
+def _rank_main(
     item: pytest.Function, job: Job, rank: int, connection: Connection, folder: Path
 ) -> NoReturn:
-    """Run the test as one of its ranks. Leaves without destroying the group, which can hang."""
+    """Run the test as one rank. The process group is never destroyed, because that can hang."""
     try:
         os.setpgid(0, 0)
         _redirect_output(folder / f"output-{rank}")
@@ -196,8 +198,8 @@ def _be_rank(
         faulthandler.cancel_dump_traceback_later()
         connection.send_bytes(pickle.dumps(outcome))
         if outcome.kind != "failed":
-            # Peers may still read from this rank's sockets: the server ends all at once. After a
-            # failure they shall notice.
+            # Peers may still be receiving, so stay alive until the server kills all ranks. A failed
+            # rank exits instead, which unblocks its peers.
             signal.pause()
     finally:
         os._exit(1)
@@ -205,7 +207,7 @@ def _be_rank(
 
 def _call(item: pytest.Function, job: Job, rank: int, folder: Path) -> Outcome:
     explanation = explain_comparisons(item)
-    next(explanation)  # until it is closed, failed asserts say more
+    next(explanation)  # Enable pytest's detailed assertion messages.
     try:
         _prepare(job)
         if job.backend is not None:
@@ -214,7 +216,7 @@ def _call(item: pytest.Function, job: Job, rank: int, folder: Path) -> Outcome:
                 init_method=f"file://{folder}/store",
                 rank=rank,
                 world_size=job.size,
-                # Who waits in vain says so itself, before the test is ended.
+                # A blocked collective should raise its own error before the test times out.
                 timeout=timedelta(seconds=max(1.0, job.timeout / 2)),
             )
         result = item.obj(**_arguments(item, job, rank))
@@ -222,21 +224,21 @@ def _call(item: pytest.Function, job: Job, rank: int, folder: Path) -> Outcome:
             raise TypeError(f"expected a test that returns None, got {result!r}")  # noqa: TRY301
     except pytest.skip.Exception as skip:
         return Outcome("skipped", time.monotonic(), str(skip))
-    except BaseException as error:  # noqa: BLE001 - shown by pytest
-        at = time.monotonic()
+    except BaseException as error:  # noqa: BLE001 - The error is reported to pytest.
+        timestamp = time.monotonic()
         headline = f"{type(error).__name__}: {error}".partition("\n")[0]
         text = str(item.repr_failure(pytest.ExceptionInfo.from_exception(error)))
-        return Outcome("failed", at, headline, text)
+        return Outcome("failed", timestamp, headline, text)
     return Outcome("passed", time.monotonic())
 
 
 def _arguments(item: pytest.Function, job: Job, rank: int) -> dict[str, object]:
-    own = {**item.callspec.params, "rank": rank, "monkeypatch": pytest.MonkeyPatch()}
-    return {name: pickle.loads(x) if x else own[name] for name, x in job.arguments.items()}
+    local = {**item.callspec.params, "rank": rank, "monkeypatch": pytest.MonkeyPatch()}
+    return {name: pickle.loads(x) if x else local[name] for name, x in job.arguments.items()}
 
 
 def _prepare(job: Job) -> None:
-    """Take over what pytest's process has now, and begin as a new process does."""
+    """Apply pytest's current environment and warning filters, and reset the random seeds."""
     os.environ.clear()
     os.environ.update(job.environ)
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
@@ -245,7 +247,7 @@ def _prepare(job: Job) -> None:
     cast("list[object]", warnings.filters).extend(job.warnings)
     random.seed(0)
     torch.manual_seed(0)
-    torch.set_num_threads(1)  # there are more ranks than cores
+    torch.set_num_threads(1)  # There may be more ranks than cores.
 
 
 def _redirect_output(path: Path) -> None:

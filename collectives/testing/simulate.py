@@ -1,4 +1,4 @@
-"""Run a program on many ranks inside this process: no GPU, no launcher, no process group."""
+"""Run a distributed program in one process, without a launcher or a process group."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class SimulatedAdapter:
-    """Finds the context of one simulated rank: the adapter to give to an Exchange."""
+    """The adapter of one simulated rank. Pass it to ``Exchange``."""
 
     transport: SimulatedTransport
 
@@ -38,7 +38,7 @@ class SimulatedAdapter:
         return self.transport.size
 
     def context(self) -> Context:
-        """Return where this rank stands: all ranks are on one host, on the CPU."""
+        """Return the context of this rank. All simulated ranks use the CPU of one host."""
         return Context(
             rank=self.rank,
             size=self.size,
@@ -52,28 +52,25 @@ class SimulatedAdapter:
 
 
 class Simulation:
-    """Ranks that are threads of this process, of which one runs at a time.
+    """Runs ranks as cooperatively scheduled threads, one at a time.
 
-    Failures are exact and need no timeout. If no rank can go on, or the two ends of a message do
-    not fit, :class:`~collectives.errors.ExchangeMismatch` is raised in every rank, where it waits
-    or at its next exchange. If a rank fails in another way, the others are ended where they wait.
+    Deadlocks and mismatched messages are detected immediately, without a timeout, and raise
+    :class:`~collectives.errors.ExchangeMismatch` on every rank. If a rank raises any other
+    exception, the remaining ranks are stopped.
 
-    The ranks share what a process has once: torch's global random generator (give each rank a
-    ``torch.Generator``), the default dtype, the environment, globals of modules. Each starts with
-    the grad mode of the caller; enter autocast and the like inside the function. Ranks may wait for
-    each other by messages only, not by locks.
+    The ranks share process-wide state, such as the default dtype and the global random generator,
+    so give each rank its own ``torch.Generator``. They inherit the caller's grad mode but no other
+    thread-local state, such as autocast. Ranks must not wait for each other with locks.
 
     Args:
-        world_size: Number of ranks, up to some thousands.
-        seed: The seed of a random order in which the ranks run, the same for the same seed.
-            None: they take turns.
-        buffered: Whether a send is copied, and done, at once. Programs that need this wait for ever
-            on gloo and NCCL.
-        tags: Whether messages match by tag, as on gloo. Without tags they match by order alone, as
-            on NCCL.
+        world_size: The number of ranks, up to a few thousand.
+        seed: The seed of a reproducible random schedule. By default, ranks run round-robin.
+        buffered: Whether sends copy their data and complete immediately. Programs that rely on
+            this can deadlock on gloo and NCCL.
+        tags: Whether messages are matched by tag, as in gloo, or only by order, as in NCCL.
 
     Raises:
-        ArgumentError: ``world_size`` is not a positive number.
+        ArgumentError: ``world_size`` is not a positive integer.
 
     Example:
         >>> simulation = Simulation(3, seed=7)
@@ -93,27 +90,25 @@ class Simulation:
     ) -> None:
         if type(world_size) is not int or world_size < 1:
             raise ArgumentError(
-                f"simulate: expected at least 1 rank, got {world_size!r}; simulate(4, program)"
+                f"simulate: expected at least 1 rank, got {world_size!r}; try simulate(4, program)"
             )
         self._new_world = partial(World, world_size, seed=seed, buffered=buffered, tags=tags)
-        #: What arrived in the last run, by (source, destination).
+        #: The messages and bytes delivered in the last run, by (source, destination).
         self.traffic: Mapping[tuple[int, int], Traffic] = {}
 
     def run(self, fn: Callable[[SimulatedAdapter, Unpack[Ts]], T], *args: Unpack[Ts]) -> list[T]:
         """Run ``fn(adapter, *args)`` on every rank.
 
         Args:
-            fn: The program of a rank; ``adapter`` goes into its Exchange.
-            args: Passed on, the same objects to every rank.
+            fn: The function to run. It receives the rank's adapter as its first argument.
+            args: Additional arguments. All ranks receive the same objects, not copies.
 
         Returns:
-            What ``fn`` returned, by rank.
+            The return value of ``fn`` on each rank.
 
         Raises:
-            ExchangeMismatch: The ranks wait for each other for ever, the two ends of a message do
-                not fit, or messages are left over.
-            BaseException: The first exception that left ``fn`` on any rank, with a note
-                that names the rank.
+            ExchangeMismatch: The ranks deadlocked, or a send and a receive did not match.
+            BaseException: The first exception that ``fn`` raised on any rank is re-raised.
         """
         world = self._new_world()
         self.traffic = world.traffic
@@ -129,7 +124,7 @@ def simulate(
 ) -> list[T]:
     """Run ``fn(adapter, *args)`` on ``world_size`` ranks inside this process.
 
-    The short form of :class:`Simulation`, which explains the arguments, results and errors.
+    See :class:`Simulation` for the arguments, results and errors.
 
     Example:
         >>> simulate(3, lambda adapter, factor: factor * adapter.rank, 10)

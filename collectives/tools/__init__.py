@@ -1,1 +1,1 @@
-"""What ``python -m collectives`` runs: doctor, bench, timeline."""
+"""The implementations of the ``python -m collectives`` commands."""

@@ -1,10 +1,8 @@
-"""``python -m collectives bench``: how fast each pair of ranks exchanges.
-
-``race`` is what ``make bench`` measures with, too.
-"""
+"""``python -m collectives bench``: measure latency and bandwidth between each pair of ranks."""
 
 from __future__ import annotations
 
+import io
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -16,7 +14,7 @@ import torch
 
 from ..exchange import Exchange
 
-_FEWEST, _MOST = 2, 1000  # calls in a turn
+_MIN_CALLS, _MAX_CALLS = 2, 1000  # Bounds on the number of calls per measurement.
 
 
 def race(
@@ -26,33 +24,33 @@ def race(
     rounds: int = 7,
     seconds: float = 0.05,
 ) -> dict[str, list[float]]:
-    """Time calls that all ranks make together.
+    """Time several distributed functions in interleaved rounds. Every rank must call this.
 
-    They have their turns one after the other, round after round, since the speed of a machine
-    changes by more than what is to be seen. So compare only times of the same round.
+    Machine speed often drifts by more than the differences being measured, so only compare times
+    from the same round.
 
     Args:
-        exchange: Over the ranks that make the calls. They all call this function.
-        calls: What to time, by name.
-        rounds: How many turns each call has.
-        seconds: How long a turn should take, in which a call is made 2 to 1,000 times.
+        exchange: An Exchange over the participating ranks.
+        calls: The functions to time, by name.
+        rounds: The number of measurements per function.
+        seconds: The target duration of one measurement, which makes 2 to 1,000 calls.
 
     Returns:
-        The seconds that each call took in each round: the median, on the slowest rank.
+        For each function and round, the median seconds per call on the slowest rank.
     """
 
     def measure(call: Callable[[], object], count: int) -> float:
-        call()  # pays for the rank that came last
+        call()  # An untimed call absorbs the skew between ranks.
         times = []
         for _ in range(count):
-            begun = time.perf_counter()
+            start = time.perf_counter()
             call()
-            times.append(time.perf_counter() - begun)
-        mine = torch.tensor([median(times)], dtype=torch.float64, device=exchange.device)
-        return exchange.all_gather(mine, shapes="same").max().item()
+            times.append(time.perf_counter() - start)
+        local = torch.tensor([median(times)], dtype=torch.float64, device=exchange.device)
+        return exchange.all_gather(local, shapes="same").max().item()
 
     counts = {
-        name: max(_FEWEST, min(_MOST, int(seconds / measure(call, 3))))
+        name: max(_MIN_CALLS, min(_MAX_CALLS, int(seconds / measure(call, 3))))
         for name, call in calls.items()
     }
     samples: dict[str, list[float]] = {name: [] for name in calls}
@@ -60,33 +58,34 @@ def race(
     for _ in range(rounds):
         for name in names:
             samples[name].append(measure(calls[name], counts[name]))
-        names.append(names.pop(0))  # each round begins with another one
+        names.append(names.pop(0))  # Rotate the order to avoid bias.
     return samples
 
 
 def measure_pairs(exchange: Exchange) -> None:
-    """Print on rank 0 what each pair of ranks needs to exchange 4 bytes, and 16 MiB.
+    """Print the 4-byte latency and 16 MiB bandwidth of each pair of ranks on rank 0.
 
-    One pair exchanges at a time, both ways at once. Every rank must call it.
+    Pairs are measured one at a time, sending in both directions. Every rank must call this.
     """
-    say = sys.stdout.write if exchange.rank == 0 else len
-    say("ranks      4 bytes  16 MiB each way\n")
+    output = sys.stdout if exchange.rank == 0 else io.StringIO()
+    output.write("ranks      4 bytes  16 MiB each way\n")
     for pair in combinations(range(exchange.size), 2):
         count = 2**22 if exchange.rank in pair else 0
         blocks = {n: torch.zeros(min(n, count), device=exchange.device) for n in (1, 2**22)}
 
         def swap(block: torch.Tensor, pair: tuple[int, int] = pair) -> None:
             received = exchange.permute(block, [pair, pair[::-1]])
-            received[:1].tolist()  # waits for an accelerator
+            received[:1].tolist()  # Synchronize with the device.
 
         calls = {str(n): partial(swap, block) for n, block in blocks.items()}
         small, large = map(median, race(exchange, calls, rounds=3, seconds=0.01).values())
-        say(f"{pair[0]:>3} {pair[1]:<3} {format_ranks(small):>9}  {2**24 / large / 1e9:.2f} GB/s\n")
-    sys.stdout.flush()
+        bandwidth = f"{2**24 / large / 1e9:.2f} GB/s"
+        output.write(f"{pair[0]:>3} {pair[1]:<3} {format_duration(small):>9}  {bandwidth}\n")
+    output.flush()
 
 
-def format_ranks(seconds: float) -> str:
-    """Return a duration in a unit that suits it."""
+def format_duration(seconds: float) -> str:
+    """Format a duration in seconds, milliseconds or microseconds."""
     for unit, scale in (("s", 1.0), ("ms", 1e-3)):
         if seconds >= scale:
             return f"{seconds / scale:.3g} {unit}"

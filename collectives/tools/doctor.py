@@ -1,8 +1,8 @@
-"""``python -m collectives doctor``: says what keeps ranks from starting or exchanging.
+"""``python -m collectives doctor``: diagnose startup and connectivity problems.
 
-Every rank looks for problems by itself: each check is a function that yields findings. It tells
-them to rank 0 through the rendezvous store, and if nobody has one, all ranks exchange for real.
-A process that no launcher started is copied, so that there are two ranks on this host.
+Each rank runs local checks and reports its findings to rank 0 through the rendezvous store. If
+there is no problem, the ranks run a test exchange. Without a launcher, the process forks to
+create a second local rank.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from ..topology import Ring
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 
-_PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # where no launcher is
-_PATIENCE = 6.0  # seconds for the resolver, whose own first try takes 5, and for connecting
+_LOCAL_PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # Used without a launcher.
+_NETWORK_TIMEOUT = 6.0  # In seconds; long enough for a DNS lookup to retry once.
 
 
 class Finding(NamedTuple):
-    """What is wrong, what to do, and whether it keeps ranks from starting or exchanging."""
+    """A diagnostic message with its remedy. With ``problem=False``, it is only a warning."""
 
-    what: str
+    message: str
     remedy: str
     problem: bool = True
 
@@ -58,18 +58,18 @@ class Finding(NamedTuple):
 
 
 def check_launcher() -> Iterator[Finding]:
-    """Find variables that name half of a rank, and a Slurm job whose tasks were not started."""
+    """Check for incomplete launcher variables, and for a Slurm job started without srun."""
     if missing := unfinished_launch(os.environ):
         remedy = "start with torchrun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
-        yield Finding(missing, f"{remedy}; unset what a script has left behind")
+        yield Finding(missing, f"{remedy}; unset any stale values")
     tasks = os.environ.get("SLURM_NTASKS", "1")
     if tasks != "1" and find_launch(os.environ) is None:
-        what = f"Slurm gave this job {tasks} tasks, but srun did not start this process"
-        yield Finding(what, "put srun before python, or use torchrun with one task per node")
+        message = f"Slurm gave this job {tasks} tasks, but srun did not start this process"
+        yield Finding(message, "put srun before python, or use torchrun with one task per node")
 
 
-def check_values() -> Iterator[Finding]:
-    """Find a variable of this library that says nothing sensible."""
+def check_library_settings() -> Iterator[Finding]:
+    """Check the ``COLLECTIVES_*`` environment variables."""
     try:
         check_settings()
     except ArgumentError as error:
@@ -77,9 +77,9 @@ def check_values() -> Iterator[Finding]:
 
 
 def check_address() -> Iterator[Finding]:
-    """Look whether rank 0 can listen at ``MASTER_ADDR`` and ``MASTER_PORT``, or already does."""
-    launch = find_launch(os.environ) or _PAIR
-    if launch is _PAIR and "MASTER_ADDR" not in os.environ:
+    """Check that ``MASTER_ADDR`` is reachable and that ``MASTER_PORT`` is free."""
+    launch = find_launch(os.environ) or _LOCAL_PAIR
+    if launch is _LOCAL_PAIR and "MASTER_ADDR" not in os.environ:
         return
     try:
         host, port = address_of(launch, os.environ)
@@ -87,70 +87,77 @@ def check_address() -> Iterator[Finding]:
         yield Finding(str(error), "")
         return
     if not _resolve(host):
-        yield Finding(f"MASTER_ADDR={host} does not resolve", "correct it, or give a number")
+        yield Finding(f"MASTER_ADDR={host} does not resolve", "correct it or use an IP address")
     elif launch.rank == 0 and not _torchrun_has_store():
         try:
-            # Rank 0 listens on its own host, by whatever name the others know it.
-            target = host if launch is _PAIR else "localhost"
-            socket.create_connection((target, port), _PATIENCE).close()
+            # Rank 0 listens locally, regardless of the address that its peers use.
+            target = host if launch is _LOCAL_PAIR else "localhost"
+            socket.create_connection((target, port), _NETWORK_TIMEOUT).close()
         except ConnectionRefusedError:
-            return  # the host answers, and the port is free
+            return  # The host is reachable and the port is free.
         except OSError as error:
             remedy = "correct it, or open the firewall between the hosts"
             yield Finding(f"MASTER_ADDR={host} cannot be reached: {error}", remedy)
         else:
-            remedy = "leave it and --master-port out, choose another, or end the job that has it"
+            remedy = "choose another port, or stop the job that is using it"
             yield Finding(f"MASTER_PORT={port} is in use on {host}", remedy)
 
 
 def check_interface() -> Iterator[Finding]:
-    """Find an interface in ``GLOO_SOCKET_IFNAME`` that does not exist."""
+    """Check that every interface in ``GLOO_SOCKET_IFNAME`` exists."""
     value = os.environ.get("GLOO_SOCKET_IFNAME", "")
     known = [name for _, name in socket.if_nameindex()]
     for name in filter(None, value.split(",")):
         if name not in known:
-            what = f"GLOO_SOCKET_IFNAME={value}: this host has no interface {name}"
-            yield Finding(what, f"set it to one of {', '.join(known)}, or leave it out")
+            message = f"GLOO_SOCKET_IFNAME={value}: this host has no interface {name}"
+            yield Finding(message, f"set it to one of {', '.join(known)}, or unset it")
 
 
 def check_limits() -> Iterator[Finding]:
-    """Find too few open files, and too little shared memory."""
+    """Warn about a low file descriptor limit and about low shared memory."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files < 1024:
-        what = f"this process may have only {files} open files; each rank takes some"
-        yield Finding(what, "run `ulimit -n 65536` before", problem=False)
+        message = f"this process is limited to {files} open files, and each peer needs sockets"
+        yield Finding(message, "run `ulimit -n 65536` first", problem=False)
     shared = Path("/dev/shm")
     if shared.is_dir() and (free := shutil.disk_usage(shared).free) < 2**27:
-        what = f"/dev/shm has only {free >> 20} MiB free; DataLoader workers and NCCL need more"
-        remedy = "start the container with --shm-size=8g, or remove what ended jobs have left there"
-        yield Finding(what, remedy, problem=False)
+        message = f"/dev/shm has only {free >> 20} MiB free; DataLoader workers and NCCL need more"
+        remedy = "start the container with --shm-size=8g, or delete stale files from /dev/shm"
+        yield Finding(message, remedy, problem=False)
 
 
 def check_cores() -> Iterator[Finding]:
-    """Find ranks that compete for the cores, and a GPU that torch does not see."""
+    """Warn about oversubscribed CPU cores and about a GPU that torch cannot use."""
     launch, threads, cores = find_launch(os.environ), torch.get_num_threads(), os.cpu_count() or 1
-    ranks = 1 + (launch.local_rank or 0 if launch else 0)  # on this host, at least
+    ranks = 1 + (launch.local_rank or 0 if launch else 0)  # A lower bound for this host.
     if ranks > 1 and ranks * threads > cores and "OMP_NUM_THREADS" not in os.environ:
-        what = f"several ranks share {cores} cores, and each uses {threads} threads"
-        yield Finding(what, "set OMP_NUM_THREADS to cores / ranks of a host", problem=False)
+        message = f"several ranks share {cores} cores, and each uses {threads} threads"
+        yield Finding(message, "set OMP_NUM_THREADS to the number of cores per rank", problem=False)
     if Path("/dev/nvidia0").exists() and accelerator_kind() is None:
-        what = f"this host has an NVIDIA GPU, but torch {torch.__version__} does not see it"
+        message = f"this host has an NVIDIA GPU, but torch {torch.__version__} does not see it"
         remedy = "install torch for your CUDA version; see CUDA_VISIBLE_DEVICES and nvidia-smi"
-        yield Finding(what, remedy, problem=False)
+        yield Finding(message, remedy, problem=False)
 
 
-_CHECKS = check_launcher, check_values, check_address, check_interface, check_limits, check_cores
+_CHECKS = (
+    check_launcher,
+    check_library_settings,
+    check_address,
+    check_interface,
+    check_limits,
+    check_cores,
+)
 
 
 def _resolve(name: str) -> list[str]:
-    """Return the addresses of a host; [] if the resolver knows none or does not answer."""
-    ask = partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)
+    """Return the addresses of a host, or an empty list if the lookup fails or times out."""
+    lookup = partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)
     with suppress(OSError, UnicodeError, CallTimeoutError):
-        return [str(address[0]) for *_, address in call_with_timeout(ask, _PATIENCE)]
+        return [str(address[0]) for *_, address in call_with_timeout(lookup, _NETWORK_TIMEOUT)]
     return []
 
 
-def _is_of_this_host(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with suppress(OSError), socket.socket(family) as probe:
         probe.bind((address, 0))
@@ -162,31 +169,31 @@ def _torchrun_has_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
-# ---- all ranks together --------------------------------------------------------------------------
+# ---- distributed checks --------------------------------------------------------------------------
 
 
 class Report(NamedTuple):
-    """What a rank tells rank 0: before the exchange, and again after it."""
+    """The status that a rank sends to rank 0 before and after the test exchange."""
 
     findings: Sequence[Finding] = ()
     host: str = "no report"
     torch: str = ""
-    address: str = ""  # or interface, where gloo lets other ranks connect
+    address: str = ""  # The address or interface on which gloo listens.
     device: str = ""
-    latency: str = "not tried"  # time of a shift of 4 bytes
-    bandwidth: str = ""  # bandwidth of a shift of 1 MiB
-    error: str = ""  # error message of the exchange
-    time: float = 0.0  # when the error happened
+    latency: str = "not tried"  # Measured with a 4-byte shift.
+    bandwidth: str = ""  # Measured with a 1 MiB shift.
+    error: str = ""
+    error_index: int = 0  # The order in which the ranks failed.
 
 
-class Job:
-    """The ranks that are examined together, and what they have told so far.
+class Diagnosis:
+    """Runs the diagnosis on one rank. Rank 0 also collects the reports of its peers.
 
     Args:
-        launch: The rank and size of this process.
-        seconds: To wait for the store, for the reports, for the group, and for each exchange.
-        file: Where two processes of this host meet; "": at the address of the launcher's job.
-        then: What all ranks do once they have exchanged.
+        launch: The rank and world size of this process.
+        seconds: The timeout of each stage.
+        file: The path of a ``FileStore``. If empty, the launcher's TCP address is used.
+        on_success: A function that every rank calls after a successful test exchange.
     """
 
     def __init__(
@@ -194,30 +201,30 @@ class Job:
         launch: Launch,
         seconds: float,
         file: str = "",
-        then: Callable[[Exchange], None] | None = None,
+        on_success: Callable[[Exchange], None] | None = None,
     ) -> None:
-        self.launch, self.seconds, self.file, self.then = launch, seconds, file, then
+        self.launch, self.seconds, self.file, self.on_success = launch, seconds, file, on_success
         self.rank, self.size = launch.rank, launch.size
         host = socket.gethostname()
-        # As torch chooses: the first address of the host's name that it can use, or the loopback.
-        usable = filter(_is_of_this_host, _resolve(host))
+        # Like torch, use the first bindable address of the hostname, or else the loopback.
+        usable = filter(_is_local_address, _resolve(host))
         address = os.environ.get("GLOO_SOCKET_IFNAME") or next(usable, "127.0.0.1")
         found = [finding for check in _CHECKS for finding in check()]
-        self.mine = Report(found, host, torch.__version__, address)
-        self.reports = {self.rank: self.mine}  # on rank 0 also those of others, as they come
+        self.report = Report(found, host, torch.__version__, address)
+        self.reports = {self.rank: self.report}  # Rank 0 adds its peers' reports.
 
     def run(self) -> None:
-        """Tell rank 0 what this rank found, and exchange if nobody has a problem."""
+        """Report to rank 0, and run the test exchange if no rank found a problem."""
         store = self.open_store()
         store.set_timeout(timedelta(seconds=3 * self.seconds))
-        store.set(f"found {self.rank}", json.dumps(self.mine))
+        store.set(f"found {self.rank}", json.dumps(self.report))
         if self.rank == 0:
             self.gather(store, "found")
             store.set("exchange", str(not any(finding.problem for finding in self.findings())))
         if store.get("exchange") == b"True":
-            self.reports = {self.rank: self.mine}
-            told = self.exchange(PrefixStore("group", store))
-            store.set(f"tried {self.rank}", json.dumps(told))
+            self.reports = {self.rank: self.report}
+            result = self.exchange(PrefixStore("group", store))
+            store.set(f"tried {self.rank}", json.dumps(result))
             if self.rank == 0:
                 self.gather(store, "tried")
 
@@ -226,24 +233,24 @@ class Job:
         if self.file:
             return FileStore(self.file, self.size)
         host, port = address_of(self.launch, os.environ)
-        if not _resolve(host):  # torch would try for long
+        if not _resolve(host):  # TCPStore would retry until its timeout.
             raise ContextError(f"rank 0 cannot be reached at {host}:{port}")
         is_host = self.rank == 0 and not _torchrun_has_store()
-        host, patience = "localhost" if is_host else host, timedelta(seconds=self.seconds)
-        return TCPStore(host, port, is_master=is_host, timeout=patience, wait_for_workers=False)
+        host, timeout = "localhost" if is_host else host, timedelta(seconds=self.seconds)
+        return TCPStore(host, port, is_master=is_host, timeout=timeout, wait_for_workers=False)
 
     def gather(self, store: Store, step: str) -> None:
-        """Read what the ranks have told, until all have or the time is up."""
+        """Collect reports until all ranks have sent one or the timeout expires."""
         missing, end = set(range(self.size)), time.monotonic() + self.seconds
         while missing and time.monotonic() < end:
             for rank in [rank for rank in missing if store.check([f"{step} {rank}"])]:
-                findings, *facts = json.loads(store.get(f"{step} {rank}"))
-                self.reports[rank] = Report([Finding(*found) for found in findings], *facts)
+                findings, *fields = json.loads(store.get(f"{step} {rank}"))
+                self.reports[rank] = Report([Finding(*found) for found in findings], *fields)
                 missing.remove(rank)
             time.sleep(0.02)
 
     def exchange(self, store: Store) -> Report:
-        """Make a process group, and shift tensors around a ring of all ranks."""
+        """Create a process group and shift tensors around a ring of all ranks."""
         try:
             device = torch.device("cpu") if self.file else pick_device(self.launch.local_rank)
             on_cpu = device.type == "cpu"
@@ -260,32 +267,36 @@ class Job:
             )
             exchange = Exchange(Ring, _DefaultGroup(), name="doctor", timeout=self.seconds)
             small, large = _measure(exchange, 1), _measure(exchange, 2**18)
-            if self.then is not None:
-                self.then(exchange)
+            if self.on_success is not None:
+                self.on_success(exchange)
             assert dist.group.WORLD is not None
             registry.shut_down(dist.group.WORLD, "finished", self.seconds)
         except (CollectivesError, RuntimeError, ValueError) as error:
-            return self.mine._replace(latency="failed", error=str(error), time=time.time())
+            return self.report._replace(
+                latency="failed", error=str(error), error_index=store.add("errors", 1)
+            )
         latency, bandwidth = f"{small * 1e6:.0f} us", f"{2**20 / large / 1e9:.2f} GB/s"
-        return self.mine._replace(device=str(device), latency=latency, bandwidth=bandwidth)
+        return self.report._replace(device=str(device), latency=latency, bandwidth=bandwidth)
 
     def findings(self) -> dict[Finding, list[int]]:
-        """Return what is wrong, and on which ranks; []: it concerns the whole job."""
+        """Map each finding to the affected ranks. An empty list stands for the whole job."""
         found = defaultdict[Finding, list[int]](list)
         for rank, report in sorted(self.reports.items()):
             for finding in report.findings:
                 found[finding].append(rank)
         missing = [rank for rank in range(self.size) if rank not in self.reports]
         if missing and self.rank == 0:
-            what = f"{format_ranks(missing)} of {self.size} did not report"
-            found[Finding(what, "see the output there: it has ended, or cannot reach rank 0")] = []
-        hidden = [rank for rank, x in self.reports.items() if x.address in ("127.0.0.1", "::1")]
-        if hidden and len({report.host for report in self.reports.values()}) > 1:
-            what = "other hosts cannot connect: this host's name resolves to no address outside"
-            remedy = "set GLOO_SOCKET_IFNAME to the interface that leads to the others"
-            found[Finding(what, remedy)] = hidden
-        if errors := [(x.time, x.error) for x in self.reports.values() if x.error]:
-            found[Finding(f"the ranks cannot exchange: {min(errors)[1]}", "")] = []  # the first
+            message = f"{format_ranks(missing)} of {self.size} did not report"
+            found[Finding(message, "check for a crash or a failed connection to rank 0")] = []
+        loopback_ranks = [
+            rank for rank, x in self.reports.items() if x.address in ("127.0.0.1", "::1")
+        ]
+        if loopback_ranks and len({report.host for report in self.reports.values()}) > 1:
+            message = "other hosts cannot connect: this host's name has no external address"
+            remedy = "set GLOO_SOCKET_IFNAME to the interface that connects the hosts"
+            found[Finding(message, remedy)] = loopback_ranks
+        if errors := [(x.error_index, x.error) for x in self.reports.values() if x.error]:
+            found[Finding(f"the ranks cannot exchange: {min(errors)[1]}", "")] = []
         return found
 
     def __str__(self) -> str:
@@ -296,8 +307,8 @@ class Job:
         for finding, ranks in found.items():
             where = f" ({format_ranks(ranks)})" if 0 < len(ranks) < self.size else ""
             title = "PROBLEM" if finding.problem else "warning"
-            lines += wrap(f"{title}  {finding.what}{where}")
-            lines += wrap(f"     do  {finding.remedy}") if finding.remedy else []
+            lines += wrap(f"{title}  {finding.message}{where}")
+            lines += wrap(f"    fix  {finding.remedy}") if finding.remedy else []
             lines.append("")
         rows = [("rank", "host", "torch", "gloo uses", "device", "4 bytes", "1 MiB")]
         rows += [(str(r), *self.reports.get(r, Report())[1:7]) for r in range(self.size)]
@@ -307,54 +318,55 @@ class Job:
 
 
 class _DefaultGroup:
-    """The adapter of the exchange above."""
+    """An adapter for the default process group."""
 
     def context(self) -> Context:
         return bind_torch(GroupChoice(), "doctor", "")
 
 
 def _measure(exchange: Exchange, count: int) -> float:
-    """Return the seconds that a shift of so many numbers takes at best."""
+    """Return the minimum time in seconds to shift ``count`` elements, and verify the data."""
     block, times = torch.full((count,), float(exchange.rank), device=exchange.device), []
     for _ in range(20):
-        began = time.perf_counter()
+        start = time.perf_counter()
         received = exchange.shift(block).cpu()
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start)
         if not bool((received == (exchange.rank - 1) % exchange.size).all()):
-            raise ValueError(f"rank {exchange.rank} received other numbers than were sent")
+            raise ValueError(f"rank {exchange.rank} received corrupted data")
     return min(times)
 
 
-def examine(seconds: float = 30.0, then: Callable[[Exchange], None] | None = None) -> NoReturn:
-    """Print what keeps ranks from starting or exchanging, and end this process.
+def run_doctor(
+    seconds: float = 30.0, on_success: Callable[[Exchange], None] | None = None
+) -> NoReturn:
+    """Run the diagnosis, print the report and exit the process.
 
-    Rank 0 speaks for all: its exit status is 1 where there is a problem. Others only print why they
-    cannot reach it, and end well: a launcher would end rank 0 before it has reported.
+    Rank 0 prints the report and exits with status 1 if there is a problem. The other ranks always
+    exit with status 0, because a launcher would otherwise kill rank 0 before it has reported.
 
     Args:
-        seconds: To wait for other ranks, at each step.
-        then: What all ranks do if they can exchange; then a report is printed only if there is
-            something to report.
+        seconds: The timeout of each stage.
+        on_success: A function that every rank calls after a successful test exchange. If given,
+            the report is printed only if there are findings.
     """
-    launch, file, copy = find_launch(os.environ), "", 0
+    launch, file, child_pid = find_launch(os.environ), "", 0
     if launch is None or launch.size == 1:
-        file, copy = tempfile.mkstemp()[1], os.fork()
-        launch = _PAIR._replace(rank=0 if copy else 1)
-    # Launchers send SIGTERM once a rank has died: then rank 0 prints what it knows.
+        file, child_pid = tempfile.mkstemp()[1], os.fork()
+        launch = _LOCAL_PAIR._replace(rank=0 if child_pid else 1)
+    # Launchers send SIGTERM when a rank dies. Rank 0 should still print a partial report.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    job = Job(launch, seconds, file, then)
+    job = Diagnosis(launch, seconds, file, on_success)
     try:
-        call_with_timeout(
-            job.run, 6 * seconds if then is None else 1e9
-        )  # each exchange has its own limit
+        # The callback may take arbitrarily long, but each of its exchanges has a timeout.
+        call_with_timeout(job.run, 6 * seconds if on_success is None else 1e9)
     except KeyboardInterrupt:
         pass
     except (CollectivesError, RuntimeError, CallTimeoutError) as error:
-        job.reports[job.rank] = job.mine._replace(error=str(error))
+        job.reports[job.rank] = job.report._replace(error=str(error))
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    if (job.rank == 0 and (then is None or job.findings())) or job.reports[job.rank].error:
+    if (job.rank == 0 and (on_success is None or job.findings())) or job.reports[job.rank].error:
         print(job, file=sys.stderr if job.rank else sys.stdout, flush=True)
-    if copy:
-        os.kill(copy, signal.SIGKILL)
+    if child_pid:
+        os.kill(child_pid, signal.SIGKILL)
         Path(file).unlink(missing_ok=True)
     os._exit(job.rank == 0 and any(finding.problem for finding in job.findings()))

@@ -1,4 +1,4 @@
-"""The marker ``ranks``, in pytest runs of their own."""
+"""Tests for the ``ranks`` marker. Each one runs a nested pytest session."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import torch.distributed as dist
 
 
 @pytest.fixture(autouse=True)
-def no_other_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # each run would import them anew
+def disable_plugin_autoload(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # Loading plugins is slow.
 
 
 def run(pytester: pytest.Pytester, source: str, *options: str, **outcomes: int) -> str:
@@ -27,7 +27,7 @@ def run(pytester: pytest.Pytester, source: str, *options: str, **outcomes: int) 
     return str(result.stdout)
 
 
-def test_the_body_is_the_program_of_every_rank(pytester: pytest.Pytester) -> None:
+def test_body_runs_on_every_rank(pytester: pytest.Pytester) -> None:
     source = """
     @pytest.mark.ranks(1, 2, 3)
     def test_sum(rank, world_size):
@@ -37,20 +37,20 @@ def test_the_body_is_the_program_of_every_rank(pytester: pytest.Pytester) -> Non
         assert total == sum(range(world_size))
 
     @pytest.fixture
-    def made_by():
+    def fixture_pid():
         return os.getpid()
 
     @pytest.mark.ranks(2)
     @pytest.mark.parametrize("call", [lambda: "a function", lambda: "another"])
-    def test_fixtures_and_parameters(call, made_by, tmp_path, world_size, default=7):
+    def test_fixtures_and_parameters(call, fixture_pid, tmp_path, world_size, default=7):
         assert (default, "a" in call()) == (7, True)
-        assert made_by != os.getpid()
+        assert fixture_pid != os.getpid()
         (tmp_path / str(dist.get_rank())).touch()
         dist.barrier()
         assert len(list(tmp_path.iterdir())) == world_size
 
     @pytest.mark.ranks(2, backend=None)
-    def test_monkeypatch_is_the_ranks_own(monkeypatch, rank):
+    def test_monkeypatch_is_per_rank(monkeypatch, rank):
         assert not dist.is_initialized()
         monkeypatch.setattr(os, "sep", str(rank))
         assert os.sep == str(rank)
@@ -61,7 +61,7 @@ def test_the_body_is_the_program_of_every_rank(pytester: pytest.Pytester) -> Non
 
     @pytest.mark.ranks(1)
     @pytest.mark.filterwarnings("error:mind the gap")
-    def test_environment_and_warning_filters_are_those_of_pytest(variable):
+    def test_environment_and_warning_filters_are_inherited(variable):
         assert (os.sep, os.environ["VARIABLE"]) == ("/", "value")
         with pytest.raises(UserWarning):
             warnings.warn("mind the gap")
@@ -80,7 +80,7 @@ def test_the_body_is_the_program_of_every_rank(pytester: pytest.Pytester) -> Non
     assert "no GPU here" in text
 
 
-def test_a_failure_names_the_rank_that_began_and_shows_where(pytester: pytest.Pytester) -> None:
+def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) -> None:
     source = """
     @pytest.mark.ranks(2)
     def test_assert(rank):
@@ -113,25 +113,25 @@ def test_a_failure_names_the_rank_that_began_and_shows_where(pytester: pytest.Py
         "*Captured rank 1 call*",
         "rank 1 speaks",
         "rank 0 of 2 was killed by SIGKILL",
-        "rank 0 of 1 still ran at the end*",
+        "rank 0 of 1 did not finish*",
         "*, line 2? in test_timeout",
     ]
     pytest.LineMatcher(text.splitlines()).fnmatch_lines(expected)
 
 
 @pytest.mark.parametrize(
-    ("marker", "argument", "complaint"),
+    ("marker", "argument", "message"),
     [
         ("ranks()", "", "*ranks() takes one or more world sizes, got ()"),
         ("ranks(0)", "", "*ranks() takes one or more world sizes, got (0,)"),
         ("ranks(2, size=3)", "", "*ranks(): *unexpected keyword argument 'size'"),
-        ("ranks(1)", "capsys", "ranks: expected a fixture whose value can be sent*'capsys'*"),
+        ("ranks(1)", "capsys", "ranks: expected a picklable fixture value*'capsys'*"),
         ("filterwarnings('error')", "rank", "*fixture 'world_size' not found"),
     ],
 )
-def test_what_cannot_be_is_refused(
-    pytester: pytest.Pytester, marker: str, argument: str, complaint: str
+def test_invalid_marker_usage_is_rejected(
+    pytester: pytest.Pytester, marker: str, argument: str, message: str
 ) -> None:
     outcome = {"failed": 1} if argument == "capsys" else {"errors": 1}
     text = run(pytester, f"@pytest.mark.{marker}\ndef test_body({argument}): pass", **outcome)
-    pytest.LineMatcher(text.splitlines()).fnmatch_lines([complaint])
+    pytest.LineMatcher(text.splitlines()).fnmatch_lines([message])

@@ -1,4 +1,4 @@
-"""The doctor names what keeps ranks from starting or exchanging, on whichever rank it is."""
+"""Tests for the doctor, bench and flight-record commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from collectives.runtime.launch import Launch
 from collectives.testing import simulate
 from collectives.tools import doctor
 from collectives.tools.bench import measure_pairs
-from collectives.tools.doctor import Job
+from collectives.tools.doctor import Diagnosis
 
 PAIR = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 
@@ -43,13 +43,13 @@ def listener() -> Iterator[socket.socket]:
         yield server
 
 
-def find(environ: Mapping[str, str], *, problem: bool = True) -> list[str]:
+def run_checks(environ: Mapping[str, str], *, problem: bool = True) -> list[str]:
     """Return the problems, or the warnings, that one process finds."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environ.items():
             patch.setenv(name, value)
         found = [finding for check in doctor._CHECKS for finding in check()]
-        return [finding.what for finding in found if finding.problem == problem]
+        return [finding.message for finding in found if finding.problem == problem]
 
 
 # ---- one process ---------------------------------------------------------------------------------
@@ -68,51 +68,53 @@ def find(environ: Mapping[str, str], *, problem: bool = True) -> list[str]:
         ({**PAIR, "MASTER_PORT": "http"}, "MASTER_PORT: expected a number from 1 to 65535"),
     ],
 )
-def test_a_variable_that_is_wrong_is_the_only_problem(
-    environ: dict[str, str], expected: str
-) -> None:
-    (problem,) = find(environ)
+def test_invalid_variable_is_reported_once(environ: dict[str, str], expected: str) -> None:
+    (problem,) = run_checks(environ)
     assert expected in problem
 
 
-def test_a_port_is_a_problem_while_somebody_listens_there(listener: socket.socket) -> None:
+def test_port_in_use_is_reported(listener: socket.socket) -> None:
     environ = {**PAIR, "MASTER_PORT": str(listener.getsockname()[1])}
-    (problem,) = find(environ)
+    (problem,) = run_checks(environ)
     assert "is in use" in problem
-    assert not find({**environ, "RANK": "1"}), "it is rank 0 that listens"
-    assert not find({**environ, "TORCHELASTIC_USE_AGENT_STORE": "True"}), "it is torchrun"
+    assert not run_checks({**environ, "RANK": "1"}), "rank 1 expects rank 0 to use the port"
+    assert not run_checks({**environ, "TORCHELASTIC_USE_AGENT_STORE": "True"}), (
+        "torchrun owns the port"
+    )
     listener.close()
-    assert not find(environ)
+    assert not run_checks(environ)
 
 
-def test_an_address_that_does_not_answer_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_address_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise TimeoutError("timed out")
 
     monkeypatch.setattr(socket, "create_connection", fail)
-    assert find({"MASTER_ADDR": "127.0.0.1"}) == [
+    assert run_checks({"MASTER_ADDR": "127.0.0.1"}) == [
         "MASTER_ADDR=127.0.0.1 cannot be reached: timed out"
     ]
 
 
-def test_scarce_resources_are_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_low_resources_are_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, 4096))
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=2**26))
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 8)
     environ = {**PAIR, "RANK": "1", "LOCAL_RANK": "1"}
-    assert not find(environ)
-    said = " ".join(find(environ, problem=False))
-    assert re.search("256 open files.*64 MiB free.*share 8 cores, and each uses 8 threads", said)
+    assert not run_checks(environ)
+    warnings = " ".join(run_checks(environ, problem=False))
+    assert re.search(
+        "256 open files.*64 MiB free.*share 8 cores, and each uses 8 threads", warnings
+    )
 
 
-# ---- all ranks together --------------------------------------------------------------------------
+# ---- distributed checks --------------------------------------------------------------------------
 
 
-def examine(rank: int, size: int, folder: Path, seconds: float = 15.0) -> str:
-    """Be a rank that the doctor examines; return what it would print here."""
-    job = Job(
+def diagnose(rank: int, size: int, folder: Path, seconds: float = 15.0) -> str:
+    """Run the diagnosis as one rank and return its report."""
+    job = Diagnosis(
         Launch("test", rank, size, rank, 0, one_host=True, job=""), seconds, f"{folder}/store"
     )
     job.run()
@@ -120,8 +122,8 @@ def examine(rank: int, size: int, folder: Path, seconds: float = 15.0) -> str:
 
 
 @pytest.mark.ranks(2, 3, backend=None)
-def test_ranks_without_a_problem_exchange(rank: int, world_size: int, tmp_path: Path) -> None:
-    text = examine(rank, world_size, tmp_path)
+def test_healthy_ranks_run_the_test_exchange(rank: int, world_size: int, tmp_path: Path) -> None:
+    text = diagnose(rank, world_size, tmp_path)
     if rank == 0:
         title, _, _, *table = text.splitlines()
         assert title == "torch-collectives doctor: no problems"
@@ -130,12 +132,12 @@ def test_ranks_without_a_problem_exchange(rank: int, world_size: int, tmp_path: 
 
 
 @pytest.mark.ranks(3, backend=None)
-def test_a_problem_of_one_rank_is_told_by_rank_0_and_nobody_exchanges(
+def test_peer_problem_is_reported_and_skips_the_exchange(
     rank: int, world_size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if rank == 1:
         monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth99")
-    text = examine(rank, world_size, tmp_path)
+    text = diagnose(rank, world_size, tmp_path)
     if rank == 0:
         assert "doctor: 1 problem\n" in text
         assert "has no interface eth99 (rank 1)" in text
@@ -144,34 +146,32 @@ def test_a_problem_of_one_rank_is_told_by_rank_0_and_nobody_exchanges(
 
 
 @pytest.mark.ranks(2, backend=None)
-def test_a_rank_that_does_not_report_is_named(rank: int, tmp_path: Path) -> None:
+def test_missing_rank_is_reported(rank: int, tmp_path: Path) -> None:
     if rank == 0:
-        text = examine(rank, 2, tmp_path, seconds=0.5)
+        text = diagnose(rank, 2, tmp_path, seconds=0.5)
         assert "PROBLEM  rank 1 of 2 did not report" in text
         assert re.search("^1 +no report", text, re.MULTILINE)
 
 
 @pytest.mark.ranks(2, backend=None)
-def test_an_exchange_that_fails_is_a_problem_although_no_check_knows_why(
-    rank: int, tmp_path: Path
-) -> None:
-    text = examine(rank, 2 + rank, tmp_path)  # they do not agree on the size
+def test_failed_test_exchange_is_reported(rank: int, tmp_path: Path) -> None:
+    text = diagnose(rank, 2 + rank, tmp_path)  # The ranks disagree on the world size.
     if rank == 0:
         assert "PROBLEM  the ranks cannot exchange: " in text
         assert "disagree: size" in " ".join(text.split())
 
 
-def test_hosts_that_give_others_their_loopback_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_address_in_multi_host_job_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    monkeypatch.setattr(doctor, "_resolve", lambda _: ["192.0.2.1"])  # of no host
-    job = Job(Launch("srun", 0, 2, 0, 0, one_host=False, job="7"), 1.0)
-    job.reports[1] = job.mine._replace(host="other", address="10.0.0.7")
-    assert "name resolves to no address outside (rank 0)" in " ".join(str(job).split())
+    monkeypatch.setattr(doctor, "_resolve", lambda _: ["192.0.2.1"])  # Not a local address.
+    job = Diagnosis(Launch("srun", 0, 2, 0, 0, one_host=False, job="7"), 1.0)
+    job.reports[1] = job.report._replace(host="other", address="10.0.0.7")
+    assert "name has no external address (rank 0)" in " ".join(str(job).split())
 
 
-def test_a_rank_that_cannot_find_rank_0_says_so_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresolvable_master_addr_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MASTER_ADDR", "no-such-host.invalid")
-    job = Job(Launch("srun", 1, 2, 1, 0, one_host=False, job="7"), 30.0)
+    job = Diagnosis(Launch("srun", 1, 2, 1, 0, one_host=False, job="7"), 30.0)
     with pytest.raises(ContextError, match="rank 0 cannot be reached at no-such-host"):
         job.run()
 
@@ -181,13 +181,15 @@ def test_a_rank_that_cannot_find_rank_0_says_so_at_once(monkeypatch: pytest.Monk
 
 def start(name: str = "doctor", **environ: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "collectives", name]
-    return subprocess.Popen(command, env={**os.environ, **environ}, stdout=-1, text=True)
+    return subprocess.Popen(
+        command, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True
+    )
 
 
 @pytest.mark.parametrize(
     ("command", "table"), [("doctor", "^0 .* GB/s\n1 .* GB/s$"), ("bench", "^ +0 1 .* GB/s$")]
 )
-def test_a_process_by_itself_becomes_two_ranks(command: str, table: str) -> None:
+def test_command_forks_two_ranks_without_a_launcher(command: str, table: str) -> None:
     process = start(command)
     output, _ = process.communicate(timeout=120)
     assert process.returncode == 0
@@ -200,11 +202,11 @@ def test_each_pair_of_ranks_is_measured(capsys: pytest.CaptureFixture[str]) -> N
     assert [line.split()[:2] for line in lines] == [["0", "1"], ["0", "2"], ["1", "2"]]
 
 
-def test_rank_0_prints_what_it_knows_when_the_launcher_ends_it(listener: socket.socket) -> None:
+def test_sigterm_prints_a_partial_report(listener: socket.socket) -> None:
     address = listener.getsockname()
     listener.close()
     process = start(**{**PAIR, "MASTER_PORT": str(address[1])})
-    while process.poll() is None:  # until it waits for rank 1
+    while process.poll() is None:  # Wait until rank 0 has opened the store.
         with suppress(ConnectionRefusedError):
             socket.create_connection(address).close()
             break

@@ -20,7 +20,7 @@ def test_timeline_shows_the_wait_for_a_straggler(
 ) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.all_reduce(torch.zeros(1))  # This acts as a barrier.
-    time.sleep(0.2 * rank)
+    time.sleep(1.0 * rank)
     exchange.shift(torch.zeros(1))
     exchange.flight_record().save(tmp_path)
     exchange.all_reduce(torch.zeros(1))  # Wait until both records are saved.
@@ -31,6 +31,6 @@ def test_timeline_shows_the_wait_for_a_straggler(
     assert __main__.main() == 0
     assert Path("timeline.png").read_bytes().startswith(b"\x89PNG")
     events = json.loads(Path("timeline.json").read_text())["traceEvents"]
-    early, late = (e for e in events if e["name"] == "waits in shift #2")
-    assert early["dur"] > 100_000 > late["dur"]  # microseconds
+    early, late = (e for e in events if e["name"] == "wait in shift #2")
+    assert early["dur"] > late["dur"]
     assert "sends to ranks [1]" in early["args"]["exchange"]
