@@ -31,7 +31,7 @@ from .engine.plan import Plan, Transfer
 from .errors import ArgumentError, ExchangeError
 from .exchange import Exchange
 from .operations.p2p import start_trees
-from .runtime.bind import GroupChoice, bind_torch, default_group
+from .runtime.bind import GroupChoice, GroupOrFunction, bind_torch, default_group
 from .topology import Graph
 
 if TYPE_CHECKING:
@@ -254,24 +254,22 @@ class RingComm:
 
 
 class _Adapter:
-    def __init__(
-        self, group: weakref.ref[ProcessGroup] | None, device: torch.device | None
-    ) -> None:
+    def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
         self._group, self._device = group, device
 
     def context(self) -> Context:
-        choice = GroupChoice(None if self._group is None else self._group())
         hint = "call torch.distributed.init_process_group() first"
-        return bind_torch(choice, "script", hint, device=self._device)
+        return bind_torch(GroupChoice(self._group), "script", hint, device=self._device)
 
 
-def _weak(group: ProcessGroup | None) -> weakref.ref[ProcessGroup] | None:
+def _weak(group: ProcessGroup | None) -> GroupOrFunction | None:
     """Return a weak reference, so that the cache below does not keep a destroyed group alive."""
-    return None if group is None else weakref.ref(group)
+    # On ranks outside the group, new_group() returns an integer instead.
+    return weakref.ref(group) if isinstance(group, dist.ProcessGroup) else group
 
 
 @lru_cache(maxsize=8)  # Creating an Exchange costs several times as much as a small message.
-def _exchange_for(group: weakref.ref[ProcessGroup] | None, device: torch.device) -> Exchange:
+def _exchange_for(group: GroupOrFunction | None, device: torch.device) -> Exchange:
     return Exchange(lambda size: Graph(size, ()), _Adapter(group, device), name="compat")
 
 

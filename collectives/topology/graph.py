@@ -104,7 +104,7 @@ class Graph(Topology):
 
     @staticmethod
     def exponential(size: SupportsIndex) -> Graph:
-        """Return a uniformly weighted graph that connects each rank to rank + 1, + 2, + 4, ...
+        """Return a uniformly weighted graph with edges from each rank to ``rank + 2**k``.
 
         Its spectral gap is ``2 / (1 + ceil(log2(size)))`` for even sizes.
 

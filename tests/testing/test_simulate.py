@@ -165,7 +165,7 @@ def test_blocking_sends_deadlock_unless_buffered() -> None:
             wait(post(adapter, Message(torch.ones(1), peer, 5, receive)))
 
     report = mismatch_report(3, program)
-    assert "no rank can go on: 3 of 3 ranks wait" in report
+    assert "deadlock: 3 of 3 ranks wait" in report
     assert "rank 2 sends float32[1] to rank 0 (tag 5) in a test" in report
     simulate(3, program, buffered=True)
 
@@ -219,11 +219,11 @@ def send_without_receive(adapter: SimulatedAdapter) -> None:
     ("program", "texts"),
     [
         (no_grad_on_one_rank, "rank 1|grad|no grad"),
-        (missing_join, "rank 0 has ended|backward|loss = exchange.join(loss)"),
+        (missing_join, "rank 0 has finished|backward|loss = exchange.join(loss)"),
         (swapped_order, "rank 0|shift(offset=1|shift(offset=-1"),
-        (missing_step, "rank 0 has ended; its last was a test|rank 1 receives float32[1] from"),
-        (mismatched_size, "do not fit|rank 0 sends float32[1] to|rank 1 receives float32[2] from"),
-        (send_without_receive, "without their other end|rank 0 sends float32[1] to rank 1"),
+        (missing_step, "rank 0 has finished|rank 1 receives float32[1] from"),
+        (mismatched_size, "not match|rank 0 sends float32[1] to|rank 1 receives float32[2] from"),
+        (send_without_receive, "unmatched messages|rank 0 sends float32[1] to rank 1"),
     ],
 )
 def test_report_names_the_ranks_and_operations(
@@ -238,7 +238,7 @@ def test_deadlock_error_can_be_caught_on_every_rank() -> None:
         if adapter.rank == 0:
             return "ended"
         for _ in range(2):  # The second call must fail immediately.
-            with pytest.raises(ExchangeMismatch, match="no rank can go on"):
+            with pytest.raises(ExchangeMismatch, match="deadlock"):
                 shift_right(adapter)
         return "handled"
 
