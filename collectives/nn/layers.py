@@ -1,8 +1,8 @@
-"""Layers of torch on a field in shards: each rank computes its part of the unsharded output.
+"""Convolution and pooling layers that operate on one shard of a domain-decomposed field.
 
-Output j of a layer looks at the rows from ``j * stride - before`` on. It belongs to the rank whose
-shard holds row ``j * stride``. So a layer that keeps the size of the field keeps that of each
-shard, and the outputs of all ranks one after another are those of the unsharded layer.
+Output row ``j`` belongs to the rank that holds input row ``j * stride``. Concatenating the outputs
+of all ranks therefore gives the output of the unsharded layer, and a layer that preserves the size
+of the field also preserves the size of every shard.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
-import torch.nn.functional as F  # noqa: N812 - torch's own name for it
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor, nn
-from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 
-from ..engine.plan import find_axis
+from ..autograd.communicate import communicate
+from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
-from ..operations.halo import add_halos, plan_halo
+from ..operations.halo import exchange_edges, plan_halo, recompute_padding
+from ..utils.compiler import disable_compile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -27,41 +28,44 @@ if TYPE_CHECKING:
     from ..operations.p2p import Shapes
 
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
-Numbers = int | tuple[int, ...]
+IntOrTuple = int | tuple[int, ...]
 
 
 class HaloConv(nn.Module):
-    """What :class:`HaloConv1d`, 2d and 3d have in common: torch's layer on a field in shards.
+    """Base class of :class:`HaloConv1d`, :class:`HaloConv2d` and :class:`HaloConv3d`.
 
-    Every rank holds the whole weight and its own shard of the field; shards may have different
-    sizes. The gradients of weight and bias are this rank's part: their **sum over ranks** is the
-    gradient of the unsharded layer, for a loss that is the sum of all ranks' losses. DDP divides it
-    by the number of ranks: with equal shards, means over shards have the gradient of the mean over
-    the field.
+    These layers take the arguments of ``torch.nn.Conv1d``, ``Conv2d`` and ``Conv3d`` and have the
+    same ``state_dict``. Every rank holds all parameters and one shard of the input. Shards may
+    differ in size. To convert an existing model, use :func:`~collectives.parallel.domain_parallel`.
+
+    The parameter gradients of all ranks **sum** to the gradient of the unsharded layer. DDP
+    averages them instead, which is correct if the shards are equal in size and each rank's loss is
+    the mean over its shard.
 
     Args:
-        in_channels: As in torch's layer, as all that is not listed here; state dicts are the same.
-        padding_mode: What lies beyond the field, on a periodic axis too. "circular": the field
-            closes on itself along periodic axes, and beyond the ends of others are zeros.
-        exchange: Over the mesh on which the field lies.
-        dims: Which of the dims (N, C, spatial ones) lies along which axis, as ``{2: "y", 3: "x"}``;
-            negative ones count from the last. Other spatial dims are whole on each rank.
-        shapes: A layer with strides must know the sizes of all shards. "discover": it asks for them
-            at each call. "same": they are those of this rank's; ``fullgraph=True`` needs that.
+        padding_mode: The padding at the boundary of the full field. ``"circular"`` wraps around
+            periodic mesh axes and pads non-periodic ones with zeros. The other modes ignore
+            whether an axis is periodic.
+        exchange: The Exchange over whose mesh the field is sharded.
+        dims: Maps each sharded spatial dimension of the ``(N, C, ...)`` input to a mesh axis, for
+            example ``{2: "y", 3: "x"}``. Negative dimensions count from the end.
+        shapes: How a strided layer learns the sizes of the other shards. ``"discover"`` exchanges
+            them on the host in every call. ``"same"`` assumes equal shards, and is required by
+            ``torch.compile(fullgraph=True)``.
 
     Raises:
-        ArgumentError: ``dims`` names what is no spatial dim.
+        ArgumentError: ``dims`` contains a dimension that is not spatial.
 
     Example:
         >>> from collectives import Exchange, Ring
         >>> from collectives.testing import simulate
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
-        ...     spread = {"exchange": exchange, "dims": {2: "ring"}}
-        ...     conv = HaloConv1d(1, 1, 3, padding=1, bias=False, **spread)
+        ...     sharding = {"exchange": exchange, "dims": {2: "ring"}}
+        ...     conv = HaloConv1d(1, 1, 3, padding=1, bias=False, **sharding)
         ...     torch.nn.init.ones_(conv.weight)
         ...     return conv(torch.full((1, 1, 2), exchange.rank + 1.0)).flatten().tolist()
-        >>> simulate(2, program)  # of the field 1, 1, 2, 2
+        >>> simulate(2, program)  # The full field is 1, 1, 2, 2.
         [[2.0, 4.0], [5.0, 4.0]]
     """
 
@@ -71,10 +75,10 @@ class HaloConv(nn.Module):
         self,
         in_channels: int,
         out_channels: int,
-        kernel_size: Numbers,
-        stride: Numbers = 1,
-        padding: str | Numbers = 0,
-        dilation: Numbers = 1,
+        kernel_size: IntOrTuple,
+        stride: IntOrTuple = 1,
+        padding: str | IntOrTuple = 0,
+        dilation: IntOrTuple = 1,
         groups: int = 1,
         *,
         bias: bool = True,
@@ -85,7 +89,7 @@ class HaloConv(nn.Module):
         dims: Mapping[int, Axis],
         shapes: Shapes = "discover",
     ) -> None:
-        # Of torch's class, which stands behind this one in every subclass.
+        # In every subclass, the next class in the MRO is the torch.nn convolution.
         super().__init__(
             in_channels, out_channels, kernel_size, stride, padding, dilation, groups, bias,
             padding_mode, device, dtype,
@@ -94,60 +98,60 @@ class HaloConv(nn.Module):
         self._windows = _windows(self, dims)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return this rank's part of the output; every rank must call it.
+        """Return this rank's shard of the output. Every rank must call the layer.
 
-        Gradient: flows to the ranks that the rows came from.
+        The backward pass sends the gradients of the halos to the ranks that own those rows.
 
         Args:
-            x: This rank's shard, (N, C, spatial dims) or without N.
+            x: This rank's shard, of shape ``(N, C, *spatial)`` or ``(C, *spatial)``.
 
         Raises:
-            ArgumentError: The field is too small for the kernel, or a shard for the halo.
-            ExchangeError: The exchange failed; the text says why.
+            ArgumentError: The field is smaller than the kernel, or the shard than the halo.
+            ExchangeError: The halo exchange failed.
         """
-        conv: Any = self  # torch's class
+        conv: Any = self  # The attributes below are defined by the torch.nn base class.
+        # Read the parameters now: parametrizations must not run again during recomputation.
+        weight, bias = conv.weight, conv.bias
 
         def compute(x: Tensor) -> Tensor:
-            return self._convolve(
-                x, conv.weight, conv.bias, conv.stride, 0, conv.dilation, conv.groups
-            )
+            return self._convolve(x, weight, bias, conv.stride, 0, conv.dilation, conv.groups)
 
         return _apply(self, x, compute, conv.padding_mode)
 
     def extra_repr(self) -> str:
-        """Return the arguments of torch's layer, and the dims that are split."""
+        """Append the sharded dimensions to the description of the convolution."""
         return f"{super().extra_repr()}, dims={self.dims}"
 
 
 class HaloConv1d(HaloConv, nn.Conv1d):
-    """``torch.nn.Conv1d`` on a field in shards: see :class:`HaloConv`."""
+    """Applies ``torch.nn.Conv1d`` to a sharded field. See :class:`HaloConv`."""
 
     _convolve = staticmethod(F.conv1d)
 
 
 class HaloConv2d(HaloConv, nn.Conv2d):
-    """``torch.nn.Conv2d`` on a field in shards: see :class:`HaloConv`."""
+    """Applies ``torch.nn.Conv2d`` to a sharded field. See :class:`HaloConv`."""
 
     _convolve = staticmethod(F.conv2d)
 
 
 class HaloConv3d(HaloConv, nn.Conv3d):
-    """``torch.nn.Conv3d`` on a field in shards: see :class:`HaloConv`."""
+    """Applies ``torch.nn.Conv3d`` to a sharded field. See :class:`HaloConv`."""
 
     _convolve = staticmethod(F.conv3d)
 
 
 class HaloPool2d(nn.Module):
-    """``torch.nn.MaxPool2d`` or ``AvgPool2d`` on a field in shards.
+    """Applies ``torch.nn.MaxPool2d`` or ``AvgPool2d`` to a sharded field.
 
     Args:
-        pool: The torch layer, without ``return_indices`` and ``ceil_mode``.
-        exchange: As in :class:`HaloConv`.
-        dims: As there.
-        shapes: As there.
+        pool: The pooling layer. ``return_indices`` and ``ceil_mode`` are not supported.
+        exchange: The Exchange over whose mesh the field is sharded.
+        dims: Maps each sharded spatial dimension to a mesh axis. See :class:`HaloConv`.
+        shapes: How the layer learns the sizes of the other shards. See :class:`HaloConv`.
 
     Raises:
-        ArgumentError: ``dims`` names what is no spatial dim; or a layer of another kind.
+        ArgumentError: ``pool`` is unsupported, or ``dims`` contains a non-spatial dimension.
 
     Example:
         >>> from collectives import Exchange, Ring
@@ -155,7 +159,7 @@ class HaloPool2d(nn.Module):
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     pool = HaloPool2d(torch.nn.MaxPool2d(3, 2), exchange=exchange, dims={-1: "ring"})
-        ...     x = torch.arange(4.0).expand(1, 3, 4) + 4 * exchange.rank  # of 0, 1, ..., 7
+        ...     x = torch.arange(4.0).expand(1, 3, 4) + 4 * exchange.rank  # Columns 0 to 7.
         ...     return pool(x).flatten().tolist()
         >>> simulate(2, program)
         [[2.0, 4.0], [6.0]]
@@ -170,17 +174,17 @@ class HaloPool2d(nn.Module):
         shapes: Shapes = "discover",
     ) -> None:
         super().__init__()
-        known = isinstance(pool, nn.MaxPool2d | nn.AvgPool2d)
-        if not known or pool.ceil_mode or getattr(pool, "return_indices", False):
+        supported = isinstance(pool, nn.MaxPool2d | nn.AvgPool2d)
+        if not supported or pool.ceil_mode or getattr(pool, "return_indices", False):
             raise ArgumentError(
-                "HaloPool2d: expected a MaxPool2d or an AvgPool2d without ceil_mode (pad the field"
-                f" instead) and return_indices (they would be places in the shard), got {pool!r}"
+                "HaloPool2d: expected a MaxPool2d or an AvgPool2d without ceil_mode or"
+                f" return_indices, got {pool!r}; domain_parallel supports more kinds of pooling"
             )
         self.pool, self.exchange, self.dims, self.shapes = pool, exchange, dict(dims), shapes
         self._windows = _windows(pool, dims)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return this rank's part of the output, as :meth:`HaloConv.forward` does."""
+        """Return this rank's shard of the output. See :meth:`HaloConv.forward`."""
         pool = self.pool
         if isinstance(pool, nn.MaxPool2d):
             lowest = float("-inf") if x.is_floating_point() else torch.iinfo(x.dtype).min
@@ -195,21 +199,24 @@ class HaloPool2d(nn.Module):
             return _apply(
                 self, x, lambda x: F.avg_pool2d(x, size, stride, divisor_override=divisor)
             )
-        # One more channel, of ones, counts the rows of each window that are not padding.
-        x = torch.cat([x, torch.ones_like(x.narrow(-3, 0, 1))], -3)
-        sums = _apply(self, x, lambda x: F.avg_pool2d(x, size, stride, divisor_override=1))
-        return sums.narrow(-3, 0, x.shape[-3] - 1) / sums.narrow(-3, x.shape[-3] - 1, 1)
+        # Pooling an extra channel of ones gives the fraction of each window that is not padding.
+        # Half-precision inputs are promoted so that the quotient is rounded only once.
+        dtype = torch.promote_types(x.dtype, torch.float32)
+        stacked = torch.cat([x, torch.ones_like(x.narrow(-3, 0, 1), dtype=dtype)], -3)
+        pooled = _apply(self, stacked, lambda x: F.avg_pool2d(x, size, stride))
+        means, fraction = pooled.split([x.shape[-3], 1], -3)
+        return torch.div(means, fraction).to(x.dtype)
 
 
 class _Window(NamedTuple):
-    """A kernel on its way along one dim.
+    """The geometry of a sliding window along one dimension.
 
     Args:
-        axis: Along which the dim is split; None: it is whole on each rank.
-        extent: Rows from the first to the last that it looks at.
-        stride: From one output to the next.
-        before: Padding in front of the field.
-        after: Padding behind it.
+        axis: The mesh axis along which the dimension is sharded, or None if it is not sharded.
+        extent: The kernel size, including dilation.
+        stride: The number of rows between consecutive windows.
+        before: The padding at the start of the field.
+        after: The padding at the end of the field.
     """
 
     axis: Axis
@@ -218,8 +225,8 @@ class _Window(NamedTuple):
     before: int
     after: int
 
-    def outputs(self, sizes: Sequence[int], position: int) -> range:
-        """Return the rows of a shard that have an output, given the sizes of all shards."""
+    def starts(self, sizes: Sequence[int], position: int) -> range:
+        """Return the rows of the padded shard at ``position`` at which a window starts."""
         offset = sum(sizes[:position])
         end = sum(sizes) - offset + self.before + self.after - self.extent + 1
         if position < len(sizes) - 1:
@@ -228,24 +235,24 @@ class _Window(NamedTuple):
 
 
 def _windows(layer: Any, dims: Mapping[int, Axis]) -> list[_Window]:
-    """Return a window for each spatial dim of a layer of torch."""
+    """Return the window of a convolution or pooling layer along each spatial dimension."""
     count = 2 if isinstance(layer, nn.MaxPool2d | nn.AvgPool2d) else len(layer.kernel_size)
     axes: list[Axis] = [None] * count
     for dim, axis in dims.items():
         i = dim + count if dim < 0 else dim - 2
         if not 0 <= i < count or axes[i] is not None or axis is None:
             raise ArgumentError(
-                f"{type(layer).__name__}: dims must say which spatial dim lies along which axis, by"
-                f" dims in 2..{count + 1} or {-count}..-1 and names or numbers, got {dims!r}"
+                f"{type(layer).__name__}: dims must map distinct spatial dimensions"
+                f" (2..{count + 1} or {-count}..-1) to mesh axes, got {dims!r}"
             )
         axes[i] = axis
     windows = []
     for i, axis in enumerate(axes):
-        numbers = layer.kernel_size, layer.stride, layer.padding, getattr(layer, "dilation", 1)
-        kernel, stride, padding, dilation = [n[i] if isinstance(n, tuple) else n for n in numbers]
+        options = layer.kernel_size, layer.stride, layer.padding, getattr(layer, "dilation", 1)
+        kernel, stride, padding, dilation = [n[i] if isinstance(n, tuple) else n for n in options]
         reach = dilation * (kernel - 1)
         before = after = 0 if padding == "valid" else padding
-        if padding == "same":  # an odd number of rows: one more is behind, as in torch
+        if padding == "same":  # Like torch, put the extra row of an odd padding at the end.
             before, after = reach // 2, reach - reach // 2
         windows.append(_Window(axis, reach + 1, stride, before, after))
     return windows
@@ -258,63 +265,86 @@ def _apply(
     mode: PaddingMode = "zeros",
     fill: float = 0,
 ) -> Tensor:
-    """Return this rank's part of ``compute``, which takes all rows that it looks at."""
-    first = x.dim() - len(layer._windows)
-    if first < 1:
+    """Pad ``x`` with its halos and apply ``compute``, which must not add padding of its own."""
+    first_dim = x.dim() - len(layer._windows)
+    if first_dim < 1:
         raise ArgumentError(
             f"{type(layer).__name__}: expected a shard with channels and {len(layer._windows)}"
             f" spatial dims, got shape {tuple(x.shape)} {layer.exchange.communicator.here}"
         )
-    halos, split = [], []
-    pads: list[int] = []  # of the dims that are whole, the last one first
-    for dim, window in enumerate(layer._windows, first):
+    halos, crops = [], []
+    padding: list[int] = []  # The F.pad argument for the dimensions that are not sharded.
+    for dim, window in enumerate(layer._windows, first_dim):
         if window.axis is None:
-            pads = [window.before, window.after, *pads]
+            padding = [window.before, window.after, *padding]
         else:
-            pads = [0, 0, *pads]
-            halo, rows = _plan(layer, x.shape[dim], dim, window, mode)
-            halos.append(halo)
-            split.append((dim - x.dim(), rows, window.extent))
-    x = add_halos(layer.exchange, x, halos, fill=fill)
-    for dim, rows, extent in split:
-        if rows:
-            x = x.narrow(dim, rows[0], rows[-1] - rows[0] + extent)
-        else:  # enough for one output, which is cut off
-            x = F.pad(x, [0, 0] * (-1 - dim) + [0, extent]).narrow(dim, 0, extent)
-    if any(pads):
-        x = F.pad(x, pads, "constant" if mode == "zeros" else mode, fill)
-    y = compute(x)
-    for dim, rows, _ in split:
-        y = y if rows else y.narrow(dim, 0, 0)
+            padding = [0, 0, *padding]
+            halo, starts = _plan(layer, x.shape[dim], dim, window, mode)
+            crops.append((dim - x.dim(), starts, window.extent))
+            if halo.before or halo.after:
+                halos.append(halo)
+    received: list[tuple[int, Tensor, Tensor]] = []
+
+    def attach_halos(x: Tensor) -> Tensor:
+        for dim, front, back in received:
+            x = torch.cat([front, x, back], dim)
+        return x
+
+    def pad_and_compute(x: Tensor) -> Tensor:
+        x = attach_halos(x)
+        for dim, starts, extent in crops:
+            if not starts:  # Kernels reject empty outputs, so compute one row and discard it below.
+                x = F.pad(x, [0, 0] * (-1 - dim) + [0, extent]).narrow(dim, 0, extent)
+            elif (length := starts[-1] - starts[0] + extent) < x.shape[dim]:
+                x = x.narrow(dim, starts[0], length)
+        if any(padding):
+            x = F.pad(x, padding, "constant" if mode == "zeros" else mode, fill)
+        return compute(x)
+
+    for halo in halos:
+        pieces = exchange_edges(layer.exchange, attach_halos(x), halo, fill=fill)
+        received.append((halo.dim, pieces[0], pieces[-1]))
+    y = recompute_padding(pad_and_compute, x) if halos or any(padding) else pad_and_compute(x)
+    for dim, starts, _ in crops:
+        y = y if starts else y.narrow(dim, 0, 0)
     return y
 
 
 def _plan(
     layer: HaloConv | HaloPool2d, size: int, dim: int, window: _Window, mode: PaddingMode
 ) -> tuple[Halo, range]:
-    """Return the halo that a layer needs along one dim, and the rows that have an output."""
-    exchange, name, wraps = layer.exchange, type(layer).__name__, mode == "circular"
+    """Return the halo that a layer needs along ``dim``, and the rows at which its windows start."""
+    exchange, name = layer.exchange, type(layer).__name__
     mesh, axis = find_axis(exchange.topology, window.axis, name)
-    line = mesh.along(axis, exchange.rank)
-    position = line.index(exchange.rank)
-    if window.stride == 1:  # the sizes of other shards do not matter: take any
-        sizes = [window.extent] * len(line)
-    elif layer.shapes == "same":
-        name, sizes = f"{name} of shards with {size} rows", [size] * len(line)
+    ranks = mesh.along(axis, exchange.rank)
+    position = ranks.index(exchange.rank)
+    if layer.shapes not in ("same", "discover"):
+        raise ArgumentError(f"{name}: shapes must be 'same' or 'discover', got {layer.shapes!r}")
+    if window.stride == 1:  # Without a stride, the halo does not depend on the shard sizes.
+        sizes = [window.extent] * len(ranks)
+    elif layer.shapes == "same" or len(ranks) == 1:
+        # The size becomes part of the call signature, so unequal shards raise ExchangeMismatch.
+        name, sizes = f"{name}(shard_size={size}).halo", [size] * len(ranks)
     else:
-        with temporarily_clear_interpreter_stack():
-            sizes = exchange.all_gather(torch.tensor([size]), axis=axis, shapes="same").tolist()
+        sizes = _gather_sizes(exchange, f"{name}(dim={dim}, window={window[1:]})", ranks, size)
     after = 0
-    for i, theirs in enumerate(sizes):
-        rows = window.outputs(sizes, i)
-        if rows:
-            after = max(after, rows[-1] - window.before + window.extent - theirs)
+    for i, shard_size in enumerate(sizes):
+        if starts := window.starts(sizes, i):
+            after = max(after, starts[-1] - window.before + window.extent - shard_size)
     sizes[position] = size
-    rows = window.outputs(sizes, position)
-    if not any(window.outputs(sizes, i) for i in range(len(sizes))):
+    if not any(window.starts(sizes, i) for i in range(len(sizes))):
         raise ArgumentError(
             f"{name}: a window of {window.extent} rows does not fit into a field of {sum(sizes)}"
-            f" with padding {window[3:]} {exchange.communicator.here}"
+            f" rows with padding {window.before, window.after} {exchange.communicator.here}"
         )
-    width, rule = (window.before, after), "zeros" if mode == "circular" else mode
-    return plan_halo(exchange, name, size, dim, axis, width, rule, wraps=wraps), rows
+    width, boundary = (window.before, after), "zeros" if mode == "circular" else mode
+    halo = plan_halo(exchange, name, size, dim, axis, width, boundary, wrap=mode == "circular")
+    return halo, window.starts(sizes, position)
+
+
+@disable_compile
+def _gather_sizes(exchange: Exchange, operation: str, ranks: Sequence[int], size: int) -> list[int]:
+    """All-gather the shard sizes of ``ranks`` as CPU tensors, which avoids a device sync."""
+    transfers = tuple(Transfer(rank) for rank in ranks)
+    sent = [torch.tensor(size, device="cpu")] * len(ranks)
+    return [int(n) for n in communicate(exchange, Plan(operation, transfers, transfers), sent)]

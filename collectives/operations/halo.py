@@ -1,25 +1,25 @@
-"""Halos: a shard of a field with the rows of the neighboring shards around it.
+"""Halo exchange for domain decomposition: pad a shard with rows of the neighboring shards.
 
-One dimension after the other: what is sent along the second includes what came along the first. So
-the corners are right without messages of their own.
+A "row" is one index along a sharded dimension. Dimensions are exchanged one at a time, and each
+exchange includes the halos of the previous ones, so corners need no messages of their own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import torch
 from torch import Tensor
+from torch.utils.checkpoint import checkpoint
 
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer
-from ..errors import ArgumentError, ExchangeError
+from ..errors import ArgumentError
 from ..utils.torch_internals import forward_ad_active, transforms_active
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from ..exchange import Exchange
     from ..topology import Cartesian
@@ -30,15 +30,22 @@ Mode = Literal["zeros", "replicate", "reflect"]
 
 
 class Halo(NamedTuple):
-    """The halo of one rank along one dim."""
+    """Describes how one rank obtains its halo along one dimension.
+
+    Args:
+        dim: The sharded dimension.
+        before: The number of halo rows before the shard.
+        after: The number of halo rows after the shard.
+        plan: Sends the first rows to the left neighbor and the last rows to the right neighbor.
+        mirrored: The halos at the boundary of the field that are copied from the shard itself.
+            Each entry holds an index into ``plan.receives``, the first source row and a row count.
+    """
 
     dim: int
-    before: int  # rows in front of the shard
-    after: int  # rows behind it
-    plan: Plan  # sends the first rows to the left and the last rows to the right
-    # Where nothing comes, rows are made of the shard's own: position in plan.receives, the first
-    # row that is used, and how many are.
-    made: list[tuple[int, int, int]]
+    before: int
+    after: int
+    plan: Plan
+    mirrored: list[tuple[int, int, int]]
 
 
 def halo_exchange(
@@ -51,38 +58,56 @@ def halo_exchange(
     out: Tensor | None = None,
     timeout: float | None = None,
 ) -> Tensor:
-    """Return the shard with the neighbors' rows around it, corners included.
+    """Pad this rank's shard with the adjacent rows of its neighbors, including the corners.
 
-    Every rank must call it, with the same dims, width and mode. Gradient: :func:`halo_reduce`.
+    Every rank must call this method with the same ``dims``, ``width`` and ``mode``. The backward
+    pass is equivalent to :func:`halo_reduce`.
 
     Args:
-        x: This rank's shard. Shards may have different sizes, none smaller than the halo.
-        dims: Which dim of ``x`` is split along which axis, as ``{2: "y", 3: "x"}``.
-        width: Rows of the halo: a number, (before, after), or one of these for each dim.
-        mode: What lies beyond an open end: "zeros", "replicate" (the last row again) or "reflect"
-            (about the last row, which is not repeated). A periodic axis wraps.
-        out: Buffer for the result. If ``x`` is its interior, ``torch.no_grad()`` writes halos only.
-        timeout: Seconds for the exchange of each dim, instead of the Exchange's.
+        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo.
+        dims: Maps each sharded dimension of ``x`` to a mesh axis, for example ``{2: "y", 3: "x"}``.
+        width: The halo width in rows: an int, a ``(before, after)`` pair, or a mapping from each
+            sharded dimension to either.
+        mode: The padding at the ends of a non-periodic axis: ``"zeros"``, ``"replicate"`` or
+            ``"reflect"``, as in ``torch.nn.Conv2d``. A periodic axis always wraps around.
+        out: A buffer for the result. If ``x`` is the interior of this buffer and gradients are
+            disabled, only the halos are written.
+        timeout: Overrides the Exchange's timeout, in seconds per sharded dimension.
 
     Returns:
         A new tensor of the padded shape, or ``out``.
 
     Raises:
-        ArgumentError: Wrong arguments, or a shard that is too small; others: ExchangeMismatch.
+        ArgumentError: An argument is invalid, or the shard is narrower than the halo.
+        ExchangeMismatch: The ranks passed different arguments.
 
     Example:
         >>> from collectives.testing import simulate
         >>> def program(adapter):
         ...     exchange = Exchange(lambda size: Ring(size, periodic=False), adapter)
-        ...     x = torch.arange(2.0) + 2 * exchange.rank  # of the field 0, 1, ..., 5
+        ...     x = torch.arange(2.0) + 2 * exchange.rank  # The full field is 0, 1, ..., 5.
         ...     return exchange.halo_exchange(x, {0: "ring"}, 1, "replicate").tolist()
         >>> simulate(3, program)
         [[0.0, 0.0, 1.0, 2.0], [1.0, 2.0, 3.0, 4.0], [3.0, 4.0, 5.0, 5.0]]
     """
-    halos = _plan_halos(self, "halo_exchange", x, dims, width, mode)
+    halos = _plan_halos(self, "halo_exchange", x, dims, width, mode, is_padded=False)
     if out is not None:
         _check_out(self, x, halos, out)
-    return add_halos(self, x, halos, out=out, timeout=timeout)
+    if _is_recording():
+        for halo in halos:
+            x = torch.cat(exchange_edges(self, x, halo, timeout=timeout), halo.dim)
+        return x if out is None else out.detach().copy_(x)
+    # Writing into a single buffer copies the shard once instead of once per dimension.
+    if out is None:
+        out = x.new_empty(_padded_shape(x, halos))
+    views = _nested_views(x, halos, out)
+    if views[0].data_ptr() != x.data_ptr():
+        views[0].copy_(x)
+    for halo, inner, outer in zip(halos, views, views[1:], strict=False):
+        front, *_, back = exchange_edges(self, inner, halo, timeout=timeout)
+        outer.narrow(halo.dim, 0, halo.before).copy_(front)
+        outer.narrow(halo.dim, outer.shape[halo.dim] - halo.after, halo.after).copy_(back)
+    return out
 
 
 def halo_reduce(
@@ -94,181 +119,191 @@ def halo_reduce(
     *,
     timeout: float | None = None,
 ) -> Tensor:
-    """Return the shard, with all halos added to the rows that they are copies of.
+    """Add each halo to the rows of the rank that owns them, and return the unpadded shard.
 
-    The adjoint of :func:`halo_exchange`: what each rank has summed up in its halo (forces on a
-    neighbor's particles) goes to the rank that owns the row. Every rank must call it.
+    Use this method to return contributions that a rank has accumulated for its neighbors, such as
+    forces on their particles. Every rank must call it. fp16 and bf16 inputs are accumulated in
+    float32. The backward pass is equivalent to :func:`halo_exchange`.
 
     Args:
-        y: A padded shard, as :func:`halo_exchange` returns it for the same other arguments.
-        dims: Which dim of ``y`` is split along which axis.
-        width: Rows of the halo.
-        mode: What lies beyond an open end; with "zeros" it is dropped.
-        timeout: Seconds for the exchange of each dim.
+        y: A padded shard, with the shape that :func:`halo_exchange` returns.
+        dims: Maps each sharded dimension of ``y`` to a mesh axis.
+        width: The halo width in rows, as in :func:`halo_exchange`.
+        mode: The padding at the ends of a non-periodic axis. ``"zeros"`` discards those halos.
+        timeout: Overrides the Exchange's timeout, in seconds per sharded dimension.
+
+    Raises:
+        ArgumentError: An argument is invalid, or the unpadded shard is narrower than the halo.
+        ExchangeMismatch: The ranks passed different arguments.
 
     Example:
         >>> from collectives.testing import simulate
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     return exchange.halo_reduce(torch.ones(4), {0: "ring"}).tolist()
-        >>> simulate(3, program)  # each row is in the halo of one other rank, too
+        >>> simulate(3, program)  # Each row also appears in the halo of one neighbor.
         [[2.0, 2.0], [2.0, 2.0], [2.0, 2.0]]
     """
-    for halo in reversed(_plan_halos(self, "halo_reduce", y, dims, width, mode)):
+    halos = _plan_halos(self, "halo_reduce", y, dims, width, mode, is_padded=True)
+    dtype = y.dtype
+    sum_dtype = torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+    for halo in reversed(halos):
         dim, size = halo.dim, y.shape[halo.dim] - halo.before - halo.after
         front, inner, back = y.split([halo.before, size, halo.after], dim)
-        y = inner.clone()
+        y = inner.to(sum_dtype, copy=True)
         if halo.before or halo.after:
             first, last = communicate(self, halo.plan.reverse(), [back, front], timeout=timeout)
             y.narrow(dim, 0, halo.after).add_(first)
             y.narrow(dim, size - halo.before, halo.before).add_(last)
-        for position, start, rows in halo.made:
-            edge = (back, front)[position].flip(dim)
+        for side, start, rows in halo.mirrored:
+            edge = (back, front)[side].flip(dim).to(sum_dtype)
             y.narrow(dim, start, rows).add_(edge.sum(dim, keepdim=True) if rows == 1 else edge)
-    return y
+    return y.to(dtype)
 
 
-def _recording() -> bool:
-    """Return whether operators are recorded: for a gradient, by a transform or a compiler."""
-    with_grad = torch.is_grad_enabled() or forward_ad_active()
-    return with_grad or transforms_active() or torch.compiler.is_dynamo_compiling()
-
-
-def add_halos(
-    self: Exchange,
-    x: Tensor,
-    halos: Sequence[Halo],
-    *,
-    fill: float = 0,
-    out: Tensor | None = None,
-    timeout: float | None = None,
-) -> Tensor:
-    """Return a shard with its halos; ``fill`` is what comes from nobody."""
-    if _recording():
-        for halo in halos:
-            x = torch.cat(_surround(self, x, halo, fill, timeout), halo.dim)
-        return x if out is None else out.detach().copy_(x)
-    # Write each row to its place in one buffer, the shard only once.
-    if out is None:
-        out = torch.empty(_padded_shape(x, halos), dtype=x.dtype, device=x.device)
-    views = _views(x, halos, out)
-    if views[0].data_ptr() != x.data_ptr():
-        views[0].copy_(x)
-    for halo, inner, outer in zip(halos, views, views[1:], strict=False):
-        front, *_, back = _surround(self, inner, halo, fill, timeout)
-        outer.narrow(halo.dim, 0, halo.before).copy_(front)
-        outer.narrow(halo.dim, outer.shape[halo.dim] - halo.after, halo.after).copy_(back)
-    return out
-
-
-def _surround(
-    self: Exchange, x: Tensor, halo: Halo, fill: float, timeout: float | None
+def exchange_edges(
+    exchange: Exchange, x: Tensor, halo: Halo, *, fill: float = 0, timeout: float | None = None
 ) -> list[Tensor]:
-    """Return the rows in front of a shard, the shard in one or three parts, and those behind it."""
-    dim, between = halo.dim, x.shape[halo.dim] - halo.before - halo.after
-    # My first rows lie behind the left neighbor's shard, my last ones in front of the right one's.
-    if between >= 0:  # the backward of split copies a shard once, that of narrow for each slab
-        parts = x.split([halo.after, between, halo.before], dim)
-        slabs = [parts[0], parts[2]]
+    """Exchange halos along one dimension and return the pieces of the padded shard.
+
+    The first and last pieces are the halos, which hold ``fill`` where there is no neighbor. The
+    pieces between them are views that together cover ``x``.
+    """
+    dim, interior = halo.dim, x.shape[halo.dim] - halo.before - halo.after
+    if interior >= 0:
+        # The backward of split allocates one full-size gradient; narrow allocates one per slice.
+        parts = x.split([halo.after, interior, halo.before], dim)
+        edges = [parts[0], parts[2]]
     else:
         parts = (x,)
-        slabs = [x.narrow(dim, 0, halo.after), x.narrow(dim, between + halo.after, halo.before)]
+        edges = [x.narrow(dim, 0, halo.after), x.narrow(dim, interior + halo.after, halo.before)]
     if halo.before or halo.after:
-        slabs = list(communicate(self, halo.plan, slabs, fill=fill, timeout=timeout))
-    for position, start, rows in halo.made:
-        # Zeros have come. Adding to them keeps the exchange in the graph.
-        slabs[position] = slabs[position] + x.narrow(dim, start, rows).flip(dim)
-    return [slabs[1], *parts, slabs[0]]
+        edges = list(communicate(exchange, halo.plan, edges, fill=fill, timeout=timeout))
+    for side, start, rows in halo.mirrored:
+        # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.
+        edges[side] = edges[side] + x.narrow(dim, start, rows).flip(dim)
+    return [edges[1], *parts, edges[0]]
+
+
+def recompute_padding(pad_and_apply: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
+    """Call ``pad_and_apply(x)``, saving ``x`` for backward instead of its padded copy.
+
+    Recomputation stops at the last saved tensor. A convolution saves its inputs before it runs, so
+    only the padding is repeated. torch.func transforms do not support checkpoints.
+    """
+    if not torch.is_grad_enabled() or transforms_active() or forward_ad_active():
+        return pad_and_apply(x)
+    result = checkpoint(pad_and_apply, x, use_reentrant=False, preserve_rng_state=False)
+    return cast("Tensor", result)
 
 
 def plan_halo(
-    self: Exchange,
-    text: str,
+    exchange: Exchange,
+    operation: str,
     size: int,
     dim: int,
     axis: int,
     width: tuple[int, int],
     mode: Mode,
     *,
-    wraps: bool = True,
+    wrap: bool = True,
 ) -> Halo:
-    """Return the halo of a shard of ``size`` rows; ``wraps``: periodic axes close the field."""
-    mesh, rank, (before, after) = cast("Cartesian", self.topology), self.rank, width
+    """Plan the halo of a shard of ``size`` rows. ``wrap=False`` treats the axis as non-periodic."""
+    mesh, rank, (before, after) = cast("Cartesian", exchange.topology), exchange.rank, width
     left, right = mesh.neighbors(rank, axis, 1)
-    if not wraps:
-        line = mesh.along(axis, rank)
-        left, right = None if rank == line[0] else left, None if rank == line[-1] else right
-    text = f"{text}(dim={dim}, axis={mesh.axes[axis]!r}, width={width}, mode={mode!r})"
+    if not wrap:
+        ranks = mesh.along(axis, rank)
+        left, right = None if rank == ranks[0] else left, None if rank == ranks[-1] else right
+    operation = f"{operation}(dim={dim}, axis={mesh.axes[axis]!r}, width={width}, mode={mode!r})"
     receives = Transfer(right, 0), Transfer(left, 1)
-    plan = Plan(text, (Transfer(left, 0), Transfer(right, 1)), receives)
-    made, needed = [], max(width)
-    for position, rows in enumerate((after, before)):
-        if mode != "zeros" and rows and receives[position].peer is None:
-            # "replicate" repeats the outermost row, "reflect" leaves it out.
+    plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives)
+    mirrored, min_size = [], max(width)
+    for side, rows in enumerate((after, before)):
+        if mode != "zeros" and rows and receives[side].peer is None:
+            # "replicate" repeats the outermost row, whereas "reflect" skips it.
             skip, count = (0, 1) if mode == "replicate" else (1, rows)
-            made.append((position, skip if position else size - skip - count, count))
-            needed = max(needed, skip + count)
-    if size < needed:
-        _refuse(self, plan, size, needed)
-    return Halo(dim, before, after, plan, made)
+            mirrored.append((side, skip if side else size - skip - count, count))
+            min_size = max(min_size, skip + count)
+    if size < min_size:
+        raise ArgumentError(
+            f"{operation}: expected shards of at least {min_size} rows, got {size}"
+            f" {exchange.communicator.here}; use a narrower halo or fewer ranks along this axis"
+        )
+    return Halo(dim, before, after, plan, mirrored)
 
 
-def _refuse(self: Exchange, plan: Plan, size: int, needed: int) -> None:
-    """Raise on all ranks, though others do not know that the shard of this one is too small."""
-    # The others wait in the exchange of the halo. Another one is a mismatch, whose text tells them.
-    # If all shards are too small, all ranks come here, and the group can be used further.
-    expected = f"{plan.operation}: expected shards of at least {needed} rows (or a narrower halo)"
-    flags = [torch.zeros(1, device=self.device)] * 2
-    with suppress(ExchangeError), torch.no_grad():
-        communicate(self, plan._replace(operation=expected), flags)
-    raise _wrong(self, expected, size)
+def _is_recording() -> bool:
+    """Return whether autograd, a torch.func transform or Dynamo is recording operations."""
+    with_grad = torch.is_grad_enabled() or forward_ad_active()
+    return with_grad or transforms_active() or torch.compiler.is_dynamo_compiling()
 
 
 def _plan_halos(
-    self: Exchange, operation: str, x: Tensor, dims: Dims, width: Width, mode: Mode
+    exchange: Exchange,
+    operation: str,
+    x: Tensor,
+    dims: Dims,
+    width: Width,
+    mode: Mode,
+    *,
+    is_padded: bool,
 ) -> list[Halo]:
-    """Return the halos in ascending order of the dims: ranks may have written them in any."""
+    """Validate the arguments and plan the halos, sorted by dimension so that all ranks agree."""
     layout = getattr(x, "layout", type(x))
     if layout is not torch.strided:
-        raise _wrong(self, f"{operation}: expected a dense tensor (stack several fields)", layout)
+        expected = "a dense tensor (combine multiple fields with torch.stack)"
+        raise _invalid(exchange, f"{operation}: expected {expected}", layout)
     if mode not in ("zeros", "replicate", "reflect"):
-        modes = "'zeros', 'replicate' or 'reflect' (a periodic axis wraps by itself)"
-        raise _wrong(self, f"{operation}: mode must be {modes}", mode)
-    axes = {d: self.topology.axis_index(a, operation) for d, a in _by_dim(x, dims).items()}
-    if not axes or len(set(axes.values())) < len(dims):
-        expected = "say which dim lies along which axis, each once, such as {0: 'ring'}"
-        raise _wrong(self, f"{operation}: dims must {expected}, for {x.dim()} dims", dims)
-    widths = _by_dim(x, width) if isinstance(width, Mapping) else dict.fromkeys(axes, width)
-    sides = {d: w if isinstance(w, tuple) else (w, w) for d, w in widths.items()}
-    numbers = [n if type(n) is int and len(s) == 2 else -1 for s in sides.values() for n in s]
-    if sides.keys() != axes.keys() or min(numbers, default=-1) < 0:
-        expected = "a number of rows, (before, after), or one of these for each of the dims"
-        raise _wrong(self, f"{operation}: width must be {expected}", width)
+        expected = "'zeros', 'replicate' or 'reflect' (use a periodic axis for circular padding)"
+        raise _invalid(exchange, f"{operation}: mode must be {expected}", mode)
+    axes = sharded_axes(exchange, operation, x, dims)
+    widths = _normalize_keys(x, width) if isinstance(width, Mapping) else dict.fromkeys(axes, width)
+    pairs = {dim: w if isinstance(w, tuple) else (w, w) for dim, w in widths.items()}
+    valid = all(len(p) == 2 and all(type(n) is int and n >= 0 for n in p) for p in pairs.values())
+    if not valid or pairs.keys() != axes.keys():
+        expected = "a non-negative int, a (before, after) pair, or one of these per sharded dim"
+        raise _invalid(exchange, f"{operation}: width must be {expected}", width)
     halos = []
-    for dim in sorted(axes):
-        size = x.shape[dim] - sum(sides[dim]) * (operation == "halo_reduce")
-        halos.append(plan_halo(self, operation, size, dim, axes[dim], sides[dim], mode))
+    for dim, axis in axes.items():
+        size = x.shape[dim] - (sum(pairs[dim]) if is_padded else 0)
+        halos.append(plan_halo(exchange, operation, size, dim, axis, pairs[dim], mode))
     return halos
 
 
-def _by_dim(x: Tensor, given: object) -> dict[int, Any]:
-    """Return a mapping with its dims counted from 0; an empty one where there are no such dims."""
-    n, items = x.dim(), given.items() if isinstance(given, Mapping) else ()
-    valid = all(type(dim) is int and -n <= dim < n for dim, _ in items)
-    return {dim % n: value for dim, value in items} if valid else {}
+def sharded_axes(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> dict[int, int]:
+    """Validate ``dims`` and return the index of the mesh axis for each dimension, sorted."""
+    named = _normalize_keys(x, dims)
+    axes = {dim: exchange.topology.axis_index(named[dim], operation) for dim in sorted(named)}
+    if not axes or len(set(axes.values())) < len(dims):
+        expected = f"distinct dimensions of a {x.dim()}-D tensor to distinct mesh axes"
+        raise _invalid(exchange, f"{operation}: dims must map {expected}", dims)
+    return axes
 
 
-def _check_out(self: Exchange, x: Tensor, halos: Sequence[Halo], out: Tensor) -> None:
-    """Refuse a buffer that does not fit, or that shares memory with ``x`` at another place."""
+def _normalize_keys(x: Tensor, by_dim: object) -> dict[int, Any]:
+    """Make the keys of ``by_dim`` non-negative; return {} unless all are dimensions of ``x``."""
+    ndim, items = x.dim(), by_dim.items() if isinstance(by_dim, Mapping) else ()
+    valid = all(type(dim) is int and -ndim <= dim < ndim for dim, _ in items)
+    return {dim % ndim: value for dim, value in items} if valid else {}
+
+
+def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[Halo], out: Tensor) -> None:
+    """Check that ``out`` can hold the result, and aliases ``x`` only if ``x`` is its interior."""
     expected = (_padded_shape(x, halos), x.dtype, x.device, False)
-    got = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
-    if got != expected or 0 in out.stride() or transforms_active():
-        what = f"(shape, dtype, device, requires_grad) {expected}, outside of torch.func transforms"
-        raise _wrong(self, f"halo_exchange: out= needs a plain buffer with {what}", got)
-    place = _views(x, halos, out)[0]
-    inside = (place.data_ptr(), place.stride()) == (x.data_ptr(), x.stride())
-    if x.untyped_storage().data_ptr() == out.untyped_storage().data_ptr() and not inside:
-        raise _wrong(self, "halo_exchange: x shares memory with out= but is not its interior", got)
+    actual = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
+    if actual != expected or 0 in out.stride() or transforms_active():
+        message = (
+            "halo_exchange: out= cannot be used in torch.func transforms, and must be a"
+            f" non-expanded tensor with (shape, dtype, device, requires_grad) = {expected}"
+        )
+        raise _invalid(exchange, message, actual)
+    interior = _nested_views(x, halos, out)[0]
+    is_interior = (interior.data_ptr(), interior.stride()) == (x.data_ptr(), x.stride())
+    if x.untyped_storage().data_ptr() == out.untyped_storage().data_ptr() and not is_interior:
+        raise ArgumentError(
+            "halo_exchange: x shares memory with out= but is not its interior"
+            f" {exchange.communicator.here}; pass x.clone()"
+        )
 
 
 def _padded_shape(x: Tensor, halos: Sequence[Halo]) -> tuple[int, ...]:
@@ -276,12 +311,12 @@ def _padded_shape(x: Tensor, halos: Sequence[Halo]) -> tuple[int, ...]:
     return tuple([size + rows.get(dim, 0) for dim, size in enumerate(x.shape)])
 
 
-def _wrong(self: Exchange, expected: str, got: object) -> ArgumentError:
-    return ArgumentError(f"{expected}, got {got!r} {self.communicator.here}")
+def _invalid(exchange: Exchange, message: str, actual: object) -> ArgumentError:
+    return ArgumentError(f"{message}, got {actual!r} {exchange.communicator.here}")
 
 
-def _views(x: Tensor, halos: Sequence[Halo], padded: Tensor) -> list[Tensor]:
-    """Return the place of ``x`` in a buffer, then the same with the halo of one more dim each."""
+def _nested_views(x: Tensor, halos: Sequence[Halo], padded: Tensor) -> list[Tensor]:
+    """Return views of ``padded``, where view ``i`` covers the shard and the first ``i`` halos."""
     views = [padded]
     for halo in reversed(halos):
         views.insert(0, views[0].narrow(halo.dim, halo.before, x.shape[halo.dim]))

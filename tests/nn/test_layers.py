@@ -1,4 +1,4 @@
-"""A layer on shards gives what torch's gives on the whole field, values and gradients."""
+"""Halo layers match their torch.nn counterparts on the full field, in outputs and gradients."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-import torch._dynamo  # DDP does so, in every rank anew
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
+from torch.utils.flop_counter import FlopCounterMode
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
@@ -20,25 +20,25 @@ from collectives.nn import HaloConv1d, HaloConv2d, HaloConv3d, HaloPool2d
 from collectives.testing import simulate
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using padding='same' with even kernel")
-Sizes = tuple[tuple[int, ...], ...]  # of the shards along each axis
+Sizes = tuple[tuple[int, ...], ...]  # The shard sizes along each mesh axis.
 CONVS = {nn.Conv1d: HaloConv1d, nn.Conv2d: HaloConv2d, nn.Conv3d: HaloConv3d}
 
 
 def sharded(plain: Any, exchange: Exchange, **options: Any) -> nn.Module:
-    """The layer on shards that belongs to one of torch's; the last dims lie along the axes."""
+    """Return the halo version of a torch.nn layer, sharding one trailing dim per mesh axis."""
     dims = {i - len(exchange.topology.shape): i for i in range(len(exchange.topology.shape))}  # type: ignore[attr-defined]
     options = {"exchange": exchange, "dims": dims, **options}
     if type(plain) not in CONVS:
         return HaloPool2d(plain, **options)
     names = "in_channels out_channels kernel_size stride padding dilation groups padding_mode"
     options |= {name: getattr(plain, name) for name in names.split()}
-    layer = CONVS[type(plain)](dtype=torch.float64, **options)
+    layer = CONVS[type(plain)](dtype=plain.weight.dtype, **options)
     layer.load_state_dict(plain.state_dict())
     return layer
 
 
-def weighed(y: Tensor) -> Tensor:
-    """A loss whose gradient differs from place to place."""
+def weighted_sum(y: Tensor) -> Tensor:
+    """Return a loss whose gradient differs for every element."""
     return (y * torch.sin(3 * y.detach() + 1)).sum()
 
 
@@ -46,16 +46,16 @@ def gradients(layer: nn.Module, x: Tensor) -> list[Tensor]:
     return [t.grad for t in (x, *layer.parameters()) if t.grad is not None]
 
 
-def join(parts: list[Tensor], shape: tuple[int, ...]) -> Tensor:
-    """The field of all ranks' shards."""
+def assemble(parts: list[Tensor], shape: tuple[int, ...]) -> Tensor:
+    """Concatenate the shards of all ranks into the full field."""
     for dim, n in zip(range(-1, -1 - len(shape), -1), reversed(shape), strict=True):
         parts = [torch.cat(parts[i : i + n], dim) for i in range(0, len(parts), n)]
     return parts[0]
 
 
 def check_equal(plain: nn.Module, mesh: Mesh, sizes: Sizes, **options: Any) -> None:
-    """Compare a layer on shards with torch's on the whole field."""
-    # All negative: zeros of a padding that won a maximum would show.
+    """Compare a halo layer with the torch.nn layer applied to the full field."""
+    # Negative inputs expose a max pool that pads with zeros.
     whole = torch.randn(1, 2, *map(sum, sizes), dtype=torch.float64) - 5
 
     def program(adapter: Adapter) -> list[Tensor]:
@@ -66,19 +66,23 @@ def check_equal(plain: nn.Module, mesh: Mesh, sizes: Sizes, **options: Any) -> N
         x = x.clone().requires_grad_()
         layer = sharded(plain, exchange, **options)
         y = layer(x)
-        exchange.join(weighed(y)).backward()
+        exchange.join(weighted_sum(y)).backward()
         return [y.detach(), *gradients(layer, x)]
 
     outputs, inputs, *weights = zip(*simulate(mesh.size, program), strict=True)
     x = whole.requires_grad_()
     y = plain(x)
     if not y.isfinite().all():
-        reject()  # a dilated window of a pool can miss the field, which has no gradient
-    weighed(y).backward()
-    # A weight's gradient on one rank is that of its shard's outputs: the ranks' sum is the whole.
-    ours = join(list(outputs), mesh.shape), join(list(inputs), mesh.shape), *map(sum, weights)
-    for mine, expected in zip(ours, [y.detach(), *gradients(plain, x)], strict=True):
-        torch.testing.assert_close(mine, expected, rtol=1e-11, atol=1e-11)
+        reject()  # A dilated pooling window can lie entirely in the padding.
+    weighted_sum(y).backward()
+    # The parameter gradients of all ranks sum to the unsharded gradient.
+    ours = (
+        assemble(list(outputs), mesh.shape),
+        assemble(list(inputs), mesh.shape),
+        *map(sum, weights),
+    )
+    for actual, expected in zip(ours, [y.detach(), *gradients(plain, x)], strict=True):
+        torch.testing.assert_close(actual, expected, rtol=1e-11, atol=1e-11)
 
 
 def pairs(low: int, high: int) -> st.SearchStrategy[tuple[int, int]]:
@@ -110,11 +114,11 @@ def layers(draw: st.DrawFn) -> nn.Module:
 @given(
     plain=layers(), shape=st.sampled_from([(1, 1), (1, 2), (2, 1), (2, 2), (3, 2)]), data=st.data()
 )
-def test_a_layer_on_shards_is_that_on_the_whole_field(
+def test_random_layers_match_torch(
     plain: nn.Module, shape: tuple[int, int], data: st.DataObject
 ) -> None:
     sizes = tuple(tuple(data.draw(st.integers(3, 9)) for _ in range(n)) for n in shape)
-    # What the axes do beyond the field does not matter, but for "circular".
+    # Only circular padding depends on whether the axes are periodic.
     periodic = getattr(plain, "padding_mode", "") == "circular" or data.draw(st.booleans())
     try:
         check_equal(plain, Mesh(shape, periodic=periodic), sizes)
@@ -125,12 +129,12 @@ def test_a_layer_on_shards_is_that_on_the_whole_field(
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("stride", [1, 2])
-def test_a_line_of_uneven_shards(size: int, stride: int) -> None:
+def test_uneven_shards(size: int, stride: int) -> None:
     plain = nn.Conv1d(2, 4, 3, stride, padding=1, dtype=torch.float64)
     check_equal(plain, Mesh((size,)), ((5, 3, 4, 1, 2)[:size],))
 
 
-def test_three_dims_and_a_rank_without_any_output() -> None:
+def test_conv3d_and_empty_output_shard() -> None:
     plain = nn.Conv3d(2, 4, 3, 2, padding=1, dtype=torch.float64)
     check_equal(plain, Mesh((1, 2, 2)), ((4,), (3, 2), (4, 3)))
     check_equal(nn.Conv1d(2, 4, 3, 2, dtype=torch.float64), Mesh((3,)), ((4, 3, 1),))
@@ -138,7 +142,7 @@ def test_three_dims_and_a_rank_without_any_output() -> None:
 
 @pytest.mark.parametrize("mode", ["zeros", "reflect", "circular"])
 @pytest.mark.parametrize("padding", [(1, 2), "same"])
-def test_a_dim_that_is_whole_on_each_rank_is_padded_as_torch_does(mode: Any, padding: Any) -> None:
+def test_padding_of_unsharded_dims(mode: Any, padding: Any) -> None:
     plain = nn.Conv2d(2, 4, 4, padding=padding, padding_mode=mode, dtype=torch.float64)
     x = torch.randn(2, 6, 9, dtype=torch.float64)
 
@@ -150,7 +154,7 @@ def test_a_dim_that_is_whole_on_each_rank_is_padded_as_torch_does(mode: Any, pad
     torch.testing.assert_close(torch.cat(simulate(3, program), -1), plain(x))
 
 
-def test_a_globe_closes_in_longitude_only() -> None:
+def test_circular_padding_wraps_only_periodic_axes() -> None:
     plain = nn.Conv2d(1, 2, 3, padding=1, padding_mode="circular", dtype=torch.float64)
     globe = torch.randn(1, 8, 12, dtype=torch.float64)
 
@@ -163,20 +167,20 @@ def test_a_globe_closes_in_longitude_only() -> None:
 
     padded = nn.functional.pad(nn.functional.pad(globe, (1, 1, 0, 0), "circular"), (0, 0, 1, 1))
     expected = nn.functional.conv2d(padded, plain.weight, plain.bias)
-    torch.testing.assert_close(join(simulate(4, program), (2, 2)), expected)
+    torch.testing.assert_close(assemble(simulate(4, program), (2, 2)), expected)
 
 
-def test_equal_shards_need_not_ask_for_sizes() -> None:
+def test_shapes_same_requires_equal_shards() -> None:
     plain = nn.Conv1d(2, 4, 3, 2, padding=1, dtype=torch.float64)
     check_equal(plain, Mesh((3,)), ((3, 3, 3),), shapes="same")
-    with pytest.raises(ExchangeMismatch, match="HaloConv1d of shards with"):
+    with pytest.raises(ExchangeMismatch, match="shard_size=4"):
         check_equal(plain, Mesh((3,)), ((3, 4, 3),), shapes="same")
 
 
-def test_layers_in_another_order_are_told_apart() -> None:
+def test_reordered_layers_raise_mismatch() -> None:
     def program(adapter: Adapter) -> None:
         options: dict[str, Any] = {"exchange": Exchange(Ring, adapter), "dims": {2: "ring"}}
-        layers = [HaloConv1d(1, 1, 1, stride, **options) for stride in (2, 3)]  # without a halo
+        layers = [HaloConv1d(1, 1, 1, stride, **options) for stride in (2, 3)]  # No halos.
         for layer in layers if adapter.context().rank == 0 else layers[::-1]:
             layer(torch.ones(1, 1, 6))
 
@@ -185,7 +189,7 @@ def test_layers_in_another_order_are_told_apart() -> None:
 
 
 @pytest.mark.ranks(4)
-def test_the_mean_over_equal_shards_has_the_gradient_of_the_field_under_ddp(rank: int) -> None:
+def test_ddp_gradient_matches_single_process(rank: int) -> None:
     torch.manual_seed(0)
     plain = nn.Sequential(
         nn.Conv2d(2, 4, 3, padding=1, dtype=torch.float64),
@@ -201,8 +205,8 @@ def test_the_mean_over_equal_shards_has_the_gradient_of_the_field_under_ddp(rank
     y, x = divmod(rank, 2)
     shard = field[..., 6 * y : 6 * y + 6, 4 * x : 4 * x + 4]
     exchange.join(model(shard).square().mean()).backward()
-    for mine, theirs in zip(layers.parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(mine.grad, theirs.grad, rtol=0, atol=1e-14)
+    for actual, expected in zip(layers.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(actual.grad, expected.grad, rtol=0, atol=1e-14)
 
 
 @pytest.mark.parametrize(
@@ -210,12 +214,12 @@ def test_the_mean_over_equal_shards_has_the_gradient_of_the_field_under_ddp(rank
     [
         ({"kernel_size": 7, "padding": 3}, "expected shards of at least 3 rows"),
         ({"kernel_size": 5, "stride": 5}, "a window of 5 rows does not fit into a field of"),
-        ({"kernel_size": 3, "dims": {2: 0, -1: 0}}, "which spatial dim lies along which axis"),
-        ({"kernel_size": 3, "dims": {1: 0}}, r"by dims in 2..2 or -1..-1"),
+        ({"kernel_size": 3, "dims": {2: 0, -1: 0}}, "dims must map distinct spatial dimensions"),
+        ({"kernel_size": 3, "dims": {1: 0}}, r"2..2 or -1..-1"),
     ],
 )
 @pytest.mark.parametrize("size", [1, 2])
-def test_what_cannot_be_computed_is_refused(size: int, arguments: Any, text: str) -> None:
+def test_invalid_convolution_raises(size: int, arguments: Any, text: str) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(lambda size: Ring(size, periodic=False), adapter)
         with pytest.raises((ArgumentError, ExchangeError), match=text):
@@ -226,7 +230,7 @@ def test_what_cannot_be_computed_is_refused(size: int, arguments: Any, text: str
     simulate(size, program)
 
 
-def test_other_refusals() -> None:
+def test_invalid_pooling_raises() -> None:
     options: Any = {"exchange": Exchange(Ring, RawDDPAdapter()), "dims": {2: 0}}
     for pool in (nn.MaxPool2d(2, return_indices=True), nn.AvgPool2d(2, ceil_mode=True), nn.Tanh()):
         with pytest.raises(ArgumentError, match="expected a MaxPool2d or an AvgPool2d without"):
@@ -237,10 +241,104 @@ def test_other_refusals() -> None:
         HaloPool2d(nn.MaxPool2d(3), **options)(torch.zeros(2, 3))
 
 
-def test_a_layer_is_copied_pickled_and_shown_with_its_dims() -> None:
+def test_deepcopy_pickle_and_repr() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     layer = HaloConv1d(1, 1, 3, padding=1, exchange=exchange, dims={2: "ring"})
-    for twin in (copy.deepcopy(layer), pickle.loads(pickle.dumps(layer))):
-        assert torch.equal(twin.weight, layer.weight)
-        assert repr(twin) == repr(layer)
+    for clone in (copy.deepcopy(layer), pickle.loads(pickle.dumps(layer))):
+        assert torch.equal(clone.weight, layer.weight)
+        assert repr(clone) == repr(layer)
     assert repr(layer).endswith("padding=(1,), dims={2: 'ring'})")
+
+
+@pytest.mark.parametrize("size", [2, 5, 32])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("kind", ["convolution", "autocast", "average"])
+def test_half_precision_is_as_accurate_as_torch(kind: str, dtype: torch.dtype, size: int) -> None:
+    torch.manual_seed(0)
+    plain: nn.Module = nn.Conv2d(8, 64, 3, padding=1).to(dtype)
+    if kind == "average":
+        plain = nn.AvgPool2d(3, 1, 1, count_include_pad=False)
+    field = torch.randn(1, 8, 4, 3 * size).to(dtype)
+    cotangent = torch.randn_like(plain(field))
+    if kind == "autocast":
+        plain, field = plain.float(), field.float()
+
+    def run(layer: nn.Module, x: Tensor, grad: Tensor) -> list[Tensor]:
+        x = x.clone().requires_grad_()
+        with torch.autocast("cpu", dtype, enabled=kind == "autocast"):
+            y = layer(x)
+        assert y.dtype == grad.dtype
+        y.backward(grad)
+        return [t.double() for t in (y.detach(), *gradients(layer, x))]
+
+    def program(adapter: Adapter) -> list[Tensor]:
+        exchange = Exchange(Ring, adapter)
+        shards = [t.chunk(size, -1)[exchange.rank] for t in (field, cotangent)]
+        return run(sharded(plain, exchange), *shards)
+
+    outputs, inputs, *weights = zip(*simulate(size, program), strict=True)
+    results = torch.cat(outputs, -1), torch.cat(inputs, -1), *map(sum, weights)
+    exact = run(copy.deepcopy(plain).double(), field.double(), cotangent.double())
+    for actual, baseline, expected in zip(
+        results, run(plain, field, cotangent), exact, strict=True
+    ):
+        assert (actual - expected).norm() <= 1.5 * (baseline - expected).norm()
+
+
+def test_fp16_average_does_not_overflow() -> None:
+    plain = nn.AvgPool2d(3, 1, 1, count_include_pad=False)
+    x = torch.full((1, 3, 3), 40000.0, dtype=torch.float16)
+    for y in simulate(2, lambda adapter: sharded(plain, Exchange(Ring, adapter))(x)):
+        assert torch.equal(y, x)
+
+
+@pytest.mark.parametrize("kernel", [1, 3])
+def test_backward_saves_no_copy_of_the_input_and_repeats_no_convolution(kernel: int) -> None:
+    plain = nn.Conv2d(2, 2, kernel, padding="same")
+
+    def count_flops(layer: nn.Module) -> int:
+        x = torch.randn(1, 2, 16, 16, requires_grad=True)
+        saved = set()
+
+        def pack(tensor: Tensor) -> Tensor:
+            if tensor.numel() >= x.numel():
+                saved.add(tensor.untyped_storage().data_ptr())
+            return tensor
+
+        with FlopCounterMode(display=False) as counter:
+            with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+                y = layer.forward(x)
+            y.sum().backward()
+        assert saved == {x.data_ptr()}
+        return counter.get_total_flops()
+
+    exchange = Exchange(Mesh((1, 1)), RawDDPAdapter())
+    assert count_flops(sharded(plain, exchange)) == count_flops(plain)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_unused_layers_leave_gradients_none(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        plain = nn.Conv2d(1, 1, 3, 1, 1, padding_mode="reflect"), nn.MaxPool2d(3, 2, 1)
+        model = nn.Sequential(*[sharded(layer, exchange) for layer in plain])
+        x = torch.ones(1, 1, 4, 8, requires_grad=True)
+        exchange.halo_reduce(exchange.halo_exchange(model(x), {3: 0}), {3: 0})
+        exchange.join(torch.ones((), requires_grad=True)).backward()
+        assert gradients(model, x) == []
+
+    simulate(size, program)
+
+
+@pytest.mark.ranks(2, timeout=200)
+def test_strided_layer_under_transforms_and_compile() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    plain = nn.Conv1d(1, 2, 3, 2, 1, padding_mode="circular")
+    layer, x = sharded(plain, exchange), torch.randn(1, 1, 5, requires_grad=True)
+    (expected,) = torch.autograd.grad(layer(x).square().sum(), x)
+    torch.testing.assert_close(torch.func.grad(lambda x: layer(x).square().sum())(x), expected)
+    with torch.no_grad():
+        torch.testing.assert_close(torch.func.jvp(layer, (x,), (x,))[1], layer(x) - layer(0 * x))
+    static = sharded(plain, exchange, shapes="same")
+    compiled = torch.compile(static, fullgraph=True, backend="aot_eager")
+    torch.testing.assert_close(torch.autograd.grad(compiled(x).square().sum(), x)[0], expected)

@@ -1,15 +1,14 @@
-"""Halos: each rank gets its part of the field that torch has padded; gradients go back."""
+"""halo_exchange matches F.pad on the full field, and halo_reduce is its adjoint."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
 import torch
-import torch._dynamo  # here, or every rank would import it anew
-import torch.nn.functional as F  # noqa: N812 - torch's own name for it
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 from torch.autograd import forward_ad
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -40,13 +39,13 @@ class Field(NamedTuple):
         return torch.randn(shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
     def shard(self, whole: Tensor, rank: int, width: tuple[int, int] = (0, 0)) -> Tensor:
-        """The shard of a rank; of a field that is padded by ``width``, the shard with its halos."""
+        """Return a rank's shard, including its halos if ``whole`` is padded by ``width``."""
         for dim, (at, sizes) in enumerate(zip(self.mesh.coords(rank), self.sizes, strict=True), 1):
             whole = whole.narrow(dim, sum(sizes[:at]), sizes[at] + sum(width))
         return whole
 
     def padded(self, width: tuple[int, int], mode: str) -> Tensor:
-        """The whole field, padded dim after dim by torch."""
+        """Return the full field, padded with F.pad one dimension at a time."""
         whole = self.whole()
         for dim, periodic in enumerate(self.mesh.periodic_axes, 1):
             rule = "circular" if periodic else {"zeros": "constant"}.get(mode, mode)
@@ -93,17 +92,17 @@ def check_values(adapter: Adapter, field: Field) -> None:
 
 @pytest.mark.parametrize("tags", [True, False])
 @on_every_field
-def test_a_halo_is_this_ranks_part_of_the_field_that_torch_pads(field: Field, tags: bool) -> None:
+def test_halos_match_padded_field(field: Field, tags: bool) -> None:
     Simulation(field.mesh.size, seed=1, tags=tags).run(check_values, field)
 
 
 @pytest.mark.ranks(4)
-def test_real_ranks_get_the_same() -> None:
+def test_halos_match_padded_field_across_processes() -> None:
     check_values(RawDDPAdapter(), FIELDS[-3])
 
 
 @on_every_field
-def test_the_gradient_is_halo_reduce_and_its_adjoint(field: Field) -> None:
+def test_halo_reduce_is_the_adjoint_of_halo_exchange(field: Field) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(field.mesh, adapter)
         x = field.shard(field.whole(), exchange.rank)
@@ -126,7 +125,7 @@ def cubes(exchange: Exchange, x: Tensor) -> Tensor:
     return (exchange.halo_exchange(x, DIMS, (1, 2), "reflect") ** 3).sum()
 
 
-def check_other_gradients(adapter: Adapter) -> None:
+def check_autograd_features(adapter: Adapter) -> None:
     exchange = grid(adapter)
     arguments: Any = (DIMS, (1, 2), "reflect")
     x = torch.randn(3, 4, dtype=torch.float64, requires_grad=True)
@@ -148,12 +147,12 @@ def check_other_gradients(adapter: Adapter) -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_checkpoints_transforms_and_double_backward_agree(size: int) -> None:
-    simulate(size, check_other_gradients)
+    simulate(size, check_autograd_features)
 
 
 @pytest.mark.ranks(2)
-def test_forward_mode_takes_the_tangents_along() -> None:
-    """On real ranks: the simulator's are threads, which share torch's levels of forward mode."""
+def test_forward_mode_exchanges_tangents() -> None:
+    """This test needs processes because simulated ranks share the global forward AD level."""
     exchange = grid(RawDDPAdapter())
     x, tangent = torch.randn(2, 3, 4)
     expected = exchange.halo_exchange(tangent, DIMS, mode="replicate")
@@ -166,7 +165,7 @@ def test_forward_mode_takes_the_tangents_along() -> None:
     "recomputed", [(), (torch.ops.aten.empty.memory_format, torch.ops.aten.copy_.default)], ids=len
 )
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_a_selective_checkpoint_sees_no_operator_of_the_library(size: int, recomputed: Any) -> None:
+def test_selective_checkpointing_preserves_gradients(size: int, recomputed: Any) -> None:
     """pytorch/torchtitan#1672: a policy that saves all but some operators gave a wrong gradient."""
 
     def policy(_: object, operator: object, *__: object, **___: object) -> CheckpointPolicy:
@@ -191,7 +190,7 @@ def test_a_selective_checkpoint_sees_no_operator_of_the_library(size: int, recom
 
 
 @pytest.mark.ranks(2, timeout=200)
-def test_a_compiled_graph_gives_the_same() -> None:
+def test_compiled_matches_eager() -> None:
     exchange = grid(RawDDPAdapter())
     x = torch.randn(3, 4, requires_grad=True)
 
@@ -205,7 +204,7 @@ def test_a_compiled_graph_gives_the_same() -> None:
 
 
 class LargestCopy(TorchDispatchMode):
-    """Elements of the largest tensor that was copied to somewhere."""
+    """Records the number of elements in the largest copy."""
 
     elements = 0
 
@@ -216,7 +215,7 @@ class LargestCopy(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_an_interior_that_is_in_place_is_not_copied(size: int) -> None:
+def test_interior_of_out_is_not_copied(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = grid(adapter)
         buffer = torch.full((22, 23), float("nan"))
@@ -230,7 +229,7 @@ def test_an_interior_that_is_in_place_is_not_copied(size: int) -> None:
     simulate(size, program)
 
 
-def test_a_buffer_that_is_filled_again_before_backward_is_an_error() -> None:
+def test_reusing_out_before_backward_raises() -> None:
     exchange, out = grid(RawDDPAdapter()), torch.empty(5, 6)
     x = torch.ones(3, 4, requires_grad=True)
     first = exchange.halo_exchange(x, DIMS, out=out).square().sum()
@@ -239,15 +238,15 @@ def test_a_buffer_that_is_filled_again_before_backward_is_an_error() -> None:
         first.backward()
 
 
-def test_other_buffers_are_refused() -> None:
+def test_invalid_out_raises() -> None:
     base = torch.zeros(6, 6)
     wrong = [torch.zeros(6, 7), base.double(), base[:1].expand(6, 6), base.clone().requires_grad_()]
-    for out in (*wrong, base.mT):  # the last one has x, but at another place
+    for out in (*wrong, base.mT):  # The transpose aliases x with different strides.
         with pytest.raises(ArgumentError, match=r"halo_exchange: .*out= .*\(rank 0 of 1\)"):
             grid(RawDDPAdapter()).halo_exchange(base[1:-1, 1:-1], DIMS, out=out)
 
 
-def test_two_messages_for_each_dim_and_none_for_no_halo() -> None:
+def test_message_and_byte_counts() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Mesh((3, 3), axes=("y", "x"), periodic=True), adapter)
         x = torch.zeros(4, 5)
@@ -255,41 +254,52 @@ def test_two_messages_for_each_dim_and_none_for_no_halo() -> None:
         assert exchange.stats()["messages_sent"] == 0
         exchange.halo_exchange(x, DIMS)
         assert exchange.stats()["messages_sent"] == 4
-        assert exchange.stats()["bytes_sent"] == 4 * (2 * 5 + 2 * 6)  # columns hold two corners
+        assert exchange.stats()["bytes_sent"] == 4 * (2 * 5 + 2 * 6)  # Columns include corners.
 
     simulate(9, program)
 
 
-def too_small(adapter: Adapter, sizes: Sequence[int]) -> str:
-    exchange = Exchange(lambda size: Ring(size, periodic=False), adapter)
-    x = torch.zeros(sizes[exchange.rank])
+def test_narrow_shard_is_rejected_before_anything_is_sent() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        if exchange.rank == 1:
+            with pytest.raises(ArgumentError, match=r"at least 3 rows, got 2 \(rank 1 of 3\)"):
+                exchange.halo_exchange(torch.ones(2), {0: "ring"}, 3)
+        assert exchange.halo_exchange(torch.ones(3), {0: "ring"}, 3).sum() == 9
 
-    def step() -> None:
-        exchange.halo_exchange(x, {0: "ring"}, 3)
-        exchange.shift(x[:1])  # tells ranks that are no neighbors of the small shard
-
-    with pytest.raises(CollectivesError) as caught:
-        step()
-    if len(set(sizes)) == 1:  # all ranks have refused: the group can go on
-        exchange.shift(x)
-    return str(caught.value)
-
-
-@pytest.mark.parametrize("sizes", [(4, 2, 4), (4, 4, 2), (2, 2), (2,)])
-def test_a_shard_that_is_too_small_is_told_to_all_ranks(sizes: tuple[int, ...]) -> None:
-    for text in simulate(len(sizes), too_small, sizes):
-        assert "expected shards of at least 3 rows" in text
+    simulate(3, program)
 
 
 @pytest.mark.ranks(3)
-def test_real_ranks_are_told_too() -> None:
-    assert "expected shards of at least 3 rows" in too_small(RawDDPAdapter(), (4, 2, 4))
+def test_peers_learn_that_a_shard_is_too_narrow(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=30)
+    exchange.shift(torch.zeros(1))
+    with pytest.raises(CollectivesError, match="at least 3 rows"), exchange:
+        exchange.halo_exchange(torch.zeros(2 if rank == 1 else 4), {0: "ring"}, 3)
+
+
+@pytest.mark.parametrize("shape", [(2, 1), (2, 3), (4, 8)], ids=str)
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_half_precision_sums(dtype: torch.dtype, shape: tuple[int, int]) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Mesh(shape, axes=("y", "x"), periodic=(True, False)), adapter)
+        arguments: Any = (DIMS, 1, "replicate")
+        generator = torch.Generator().manual_seed(exchange.rank)
+        padded = torch.randn(6, 6, 256, generator=generator).to(dtype)
+        with torch.no_grad():
+            exact = exchange.halo_reduce(padded.double(), *arguments)
+            assert torch.equal(exchange.halo_reduce(padded, *arguments), exact.to(dtype))
+        x = torch.zeros(4, 4, 256, dtype=dtype, requires_grad=True)
+        (grad,) = torch.autograd.grad(exchange.halo_exchange(x, *arguments), x, padded)
+        assert (grad - exact).norm() <= 1.5 * (exact.to(dtype) - exact).norm()
+
+    simulate(shape[0] * shape[1], program)
 
 
 @pytest.mark.parametrize(
     "other", [{"width": 2}, {"width": (1, 0)}, {"mode": "reflect"}, {"dims": {1: "ring"}}, {"x": 3}]
 )
-def test_ranks_with_other_arguments_are_a_mismatch(other: dict[str, Any]) -> None:
+def test_different_arguments_raise_mismatch(other: dict[str, Any]) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         arguments = {"x": 4, "dims": {0: "ring"}, **(other if exchange.rank else {})}
@@ -300,15 +310,15 @@ def test_ranks_with_other_arguments_are_a_mismatch(other: dict[str, Any]) -> Non
 
 
 Halo = Callable[[Exchange, Tensor], object]
-WRONG: list[tuple[str, Halo]] = [
-    ("which dim lies along which axis", lambda e, x: e.halo_exchange(x, {})),
-    ("for 2 dims, got {2: 'x'}", lambda e, x: e.halo_exchange(x, {2: "x"})),
-    ("for 2 dims, got {True: 'x'}", lambda e, x: e.halo_exchange(x, {True: "x"})),
-    ("each once", lambda e, x: e.halo_exchange(x, {0: "x", -2: "y"})),
-    ("each once", lambda e, x: e.halo_exchange(x, {0: "x", 1: 1})),
-    ("a number of rows, (before, after)", lambda e, x: e.halo_exchange(x, {0: "x"}, -1)),
-    ("for each of the dims, got {1: 2}", lambda e, x: e.halo_exchange(x, {0: "x"}, {1: 2})),
-    ("a periodic axis wraps", lambda e, x: e.halo_exchange(x, {0: "x"}, 1, "circular")),  # type: ignore[arg-type]
+INVALID_CALLS: list[tuple[str, Halo]] = [
+    ("dims must map", lambda e, x: e.halo_exchange(x, {})),
+    ("mesh axes, got {2: 'x'}", lambda e, x: e.halo_exchange(x, {2: "x"})),
+    ("mesh axes, got {True: 'x'}", lambda e, x: e.halo_exchange(x, {True: "x"})),
+    ("distinct", lambda e, x: e.halo_exchange(x, {0: "x", -2: "y"})),
+    ("distinct", lambda e, x: e.halo_exchange(x, {0: "x", 1: 1})),
+    ("a non-negative int", lambda e, x: e.halo_exchange(x, {0: "x"}, -1)),
+    ("per sharded dim, got {1: 2}", lambda e, x: e.halo_exchange(x, {0: "x"}, {1: 2})),
+    ("use a periodic axis", lambda e, x: e.halo_exchange(x, {0: "x"}, 1, "circular")),  # type: ignore[arg-type]
     ("a dense tensor", lambda e, x: e.halo_exchange([x], {0: "x"})),  # type: ignore[arg-type]
     ("a dense tensor", lambda e, x: e.halo_exchange(x.to_sparse(), {0: "x"})),
     ("at least 3 rows", lambda e, x: e.halo_reduce(x, {0: "x"}, 3)),
@@ -317,11 +327,9 @@ WRONG: list[tuple[str, Halo]] = [
 ]
 
 
-@pytest.mark.parametrize(("text", "halo"), WRONG, ids=[text for text, _ in WRONG])
+@pytest.mark.parametrize(("text", "halo"), INVALID_CALLS, ids=[text for text, _ in INVALID_CALLS])
 @pytest.mark.parametrize("size", [1, 2])
-def test_wrong_arguments_are_refused_on_one_rank_as_on_many(
-    size: int, halo: Halo, text: str
-) -> None:
+def test_invalid_arguments_raise(size: int, halo: Halo, text: str) -> None:
     def program(adapter: Adapter) -> str:
         exchange = Exchange(lambda size: Mesh((1, size), axes=("y", "x")), adapter)
         with pytest.raises((ArgumentError, TopologyError)) as caught:
