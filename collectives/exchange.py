@@ -13,7 +13,7 @@ from .autograd.join import join
 from .engine.messages import Identity, differentiable
 from .engine.prepared import CallCache, Statistics, Verify
 from .engine.registry import registry
-from .errors import ArgumentError, CollectivesError, ContextError, ExchangeClosed, TopologyError
+from .errors import ArgumentError, ContextError, ExchangeClosed, ExchangeError, TopologyError
 from .operations import collective, halo, neighborhood, p2p, ring
 from .topology import Mesh, Topology
 from .utils.compiler import assume_constant_result, disable_compile
@@ -303,7 +303,7 @@ class Exchange:
         traceback: TracebackType | None,
     ) -> None:
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
-            if self._communicator is not None and not isinstance(error, CollectivesError):
+            if self._communicator is not None and not isinstance(error, ExchangeError):
                 self._communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
             self._communicator, self._closed = None, True
             return

@@ -1,0 +1,221 @@
+"""A model converted by domain_parallel trains like the original in one process, or is refused."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from typing import Any
+
+import pytest
+import torch
+from lightning import Fabric, LightningModule, Trainer
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.parallel import distributed_sampler, domain_parallel, gather, shard, to_local
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error
+from tests.support.lightnings import GroupEnvironment
+
+EXAMPLE = torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))
+
+
+def convert(model: nn.Module, exchange: Exchange) -> nn.Module:
+    return domain_parallel(model, exchange, dims={2: 0}, example=EXAMPLE)
+
+
+def make_job(dense: bool = False) -> tuple[nn.Module, Tensor, Tensor]:
+    """Return a classification or segmentation model, a batch of images, and their labels."""
+    torch.manual_seed(0)
+    model, labels = UNet(2) if dense else ResNet(), torch.randint(5, (4, 29, 18) if dense else (4,))
+    return model.double(), torch.randn(4, 3, 29, 18).double(), labels
+
+
+def expected_gradients(dense: bool = False, training: bool = True) -> Tensor:
+    model, images, labels = make_job(dense)
+    cross_entropy(model.train(training)(images), labels).backward()
+    return flat_gradients(model)
+
+
+@pytest.mark.parametrize("shape", [(1,), (2,), (3,), (5,), (2, 2)], ids=str)
+def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
+    check_model(*make_job()[:2], shape, EXAMPLE)
+
+
+@pytest.mark.parametrize(("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2))], ids=str)
+def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
+    torch.manual_seed(0)
+    x, example = torch.randn(2, 3, *(23, 13, 8)[:ndim]), torch.randn(1, 3, *[8] * ndim)
+    check_model(UNet(ndim).double(), x.double(), shape, example)
+
+
+# docs/howto/fields.md lists these results. The value is the refused module, or None if exact.
+TIMM_MODELS = {
+    "resnet18": None,
+    "resnet26d": None,
+    "seresnext26d_32x4d": None,
+    "resnetv2_50d_gn": None,
+    "resnest14d": None,
+    "regnety_002": None,
+    "densenet121": None,
+    "mobilenetv3_small_050": None,
+    "tf_efficientnet_b0": None,
+    "convnext_atto": None,
+    "hrnet_w18_small": None,
+    "nf_resnet26": None,
+    "convnextv2_atto": "GlobalResponseNorm",
+    "mobilevit_xxs": "MobileVitBlock",
+}
+
+
+@pytest.mark.parametrize("name", TIMM_MODELS)
+def test_timm_model_is_exact_or_refused(name: str) -> None:
+    timm = pytest.importorskip("timm", reason="timm needs torchvision; run `make test-newest`")
+    torch.manual_seed(0)
+    model = timm.create_model(name, num_classes=5).double()
+    for parameter in model.parameters():
+        if parameter.abs().max() < 1e-3:  # Zero-initialized scales would hide residual branches.
+            nn.init.uniform_(parameter, 0.1, 0.5)
+    x, example = torch.randn(3, 3, 160, 32).double(), torch.randn(1, 3, 32, 32)
+    if TIMM_MODELS[name] is None:
+        check_model(model, x, (2,), example)
+    else:
+        with pytest.raises(ArgumentError, match=rf"\({TIMM_MODELS[name]}\) cannot be split"):
+            check_model(model, x, (2,), example)
+
+
+class LocalMean(nn.Module):
+    """Reads the raw shard, as a C++ extension would."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x - to_local(x).mean((2, 3), keepdim=True)
+
+
+@pytest.mark.parametrize("layer", [nn.Flatten, LocalMean])
+def test_refusal_names_the_module_and_a_working_remedy(layer: type[nn.Module]) -> None:
+    model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.Sequential(nn.Tanh(), layer())).double()
+    with pytest.raises(ArgumentError, match=rf"module '1.1' \({layer.__name__}\) cannot be split"):
+        convert(model, Exchange(Ring, RawDDPAdapter()))
+    model.get_submodule("1.1").register_forward_pre_hook(lambda _, args: gather(args))
+    check_model(model, EXAMPLE.double(), (3,), EXAMPLE)
+
+
+def test_conversion_preserves_state_and_can_be_pickled() -> None:
+    model = ResNet()
+    state, random_state = copy.deepcopy(model.state_dict()), torch.get_rng_state()
+    assert convert(model, Exchange(Ring, RawDDPAdapter())) is model
+    assert model.training
+    assert torch.equal(torch.get_rng_state(), random_state)
+    torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
+    assert torch.equal(pickle.loads(pickle.dumps(model))(EXAMPLE), model(x=EXAMPLE))
+
+
+def test_invalid_inputs_raise() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = convert(nn.ReLU(), exchange)
+        with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+            model(EXAMPLE + exchange.rank)
+        with pytest.raises(ArgumentError, match="expected a 4-D input"):
+            model(EXAMPLE[0])
+        with pytest.raises(ArgumentError, match="at least one row per rank"):
+            model(EXAMPLE[:, :, :2])
+        with pytest.raises(ArgumentError, match="dims must map"):
+            domain_parallel(nn.ReLU(), exchange, dims={4: 0}, example=EXAMPLE)
+        assert torch.equal(gather(model(shard(EXAMPLE, exchange, {2: 0}))), EXAMPLE.relu())
+
+    simulate(3, program)
+
+
+def test_unused_output_leaves_gradients_none() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = convert(UNet(2), exchange)
+        model(EXAMPLE * torch.nan).mean()
+        exchange.join(torch.ones((), requires_grad=True)).backward()
+        assert all(parameter.grad is None for parameter in model.parameters())
+
+    simulate(2, program)
+
+
+@pytest.mark.ranks(2)
+def test_dropout_masks_are_consistent_without_a_common_seed(rank: int) -> None:
+    torch.manual_seed(rank)
+    model = convert(nn.Sequential(nn.Dropout(), nn.Dropout2d()), Exchange(Ring, RawDDPAdapter()))
+    y = gather(model(torch.ones(4, 16, 17, 16)))
+    top, bottom = y[:, :, :8], y[:, :, 8:16]
+    kept = top.any((2, 3))
+    assert torch.equal(kept, bottom.any((2, 3)))
+    assert y.unique().tolist() == [0, 4]
+    assert 0.4 < (top == bottom)[kept].float().mean() < 0.6
+
+
+class Classifier(LightningModule):
+    def __init__(self, mesh: Mesh, training: bool) -> None:
+        super().__init__()
+        model, images, labels = make_job()
+        self.data, self.batch_size = TensorDataset(images, labels), len(images) // mesh.shape[1]
+        self.exchange = Exchange(mesh, LightningAdapter(self))
+        self.model = convert(model.train(training), self.exchange)
+
+    def train_dataloader(self) -> Any:
+        sampler = distributed_sampler(self.data, self.exchange, replicate=0)
+        return DataLoader(self.data, self.batch_size, sampler=sampler)
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        return cross_entropy(self.model(batch[0]), batch[1])
+
+    def on_after_backward(self) -> None:
+        self.gradients = flat_gradients(self)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters())
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers and eval mode.
+@pytest.mark.ranks(3, 4)
+def test_trainer(world_size: int) -> None:
+    # With a data-parallel axis, batch norm sees one replica's samples, so freeze it to compare.
+    mesh, training = (Mesh((2, 2)), False) if world_size == 4 else (Mesh((3, 1)), True)
+    module = Classifier(mesh, training)
+    options: Any = {"accelerator": "cpu", "devices": world_size, "plugins": GroupEnvironment()}
+    Trainer(max_steps=1, barebones=True, **options).fit(module)
+    assert relative_error(module.gradients, expected_gradients(training=training)) < 1e-10
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(("precision", "tolerance"), [("64-true", 1e-10), ("bf16-mixed", 0.1)])
+def test_fabric(precision: Any, tolerance: float) -> None:
+    fabric = Fabric(accelerator="cpu", devices=2, precision=precision, plugins=GroupEnvironment())
+    fabric.launch()
+    exchange, (model, images, labels) = Exchange(Ring, FabricAdapter(fabric)), make_job(dense=True)
+    wrapped = fabric.setup(convert(model.float(), exchange))
+    if precision == "64-true":
+        torch.set_default_dtype(torch.float64)  # Fabric casts outputs to the default dtype.
+    fabric.backward(exchange.join(cross_entropy(wrapped(images), labels)))
+    torch.set_default_dtype(torch.float32)
+    assert relative_error(flat_gradients(model), expected_gradients(dense=True)) < tolerance
+
+
+@accelerator.ranks(2, 3)
+def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
+    exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
+    for dense in (False, True):
+        model, images, labels = make_job(dense)
+        images, labels = images.to(device), labels.to(device)
+        ddp = nn.parallel.DistributedDataParallel(convert(model.to(device), exchange))
+        with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+            model(images + exchange.rank)
+        for step in range(3):
+            model.zero_grad()
+            with accelerator.host_syncs() as syncs:
+                exchange.join(cross_entropy(ddp(images), labels)).backward()
+            assert step < 2 or syncs == []
+        assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
