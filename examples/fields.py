@@ -1,59 +1,157 @@
-"""A denoiser for a map that lies on 2 x 2 ranks: its convolutions look across the cuts."""
+"""Fine-tune a pretrained ResNet-18 on large images, with every feature map split across ranks.
 
-from functools import partial
+    pip install timm
+    python examples/fields.py --devices 2
+    python examples/fields.py --devices 4 --columns 2 --accelerator gpu --size 4096
 
+The script then repeats the training in one process, compares losses and gradients, and saves a
+plot to fields.png. Pass --float64 to remove rounding errors from the comparison.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+from typing import Any
+
+import timm
 import torch
-from matplotlib import cbook, pyplot
+from lightning import Callback, LightningModule, Trainer
+from matplotlib import pyplot
+from sklearn.datasets import load_sample_images
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, interpolate
+from torch.utils.data import DataLoader, TensorDataset
 
-from collectives import Adapter, Exchange, Mesh
-from collectives.nn import HaloConv2d
-from collectives.testing import simulate
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh
+from collectives.parallel import distributed_sampler, domain_parallel
 
-HEIGHT = torch.from_numpy(cbook.get_sample_data("jacksboro_fault_dem.npz")["elevation"])  # type: ignore[index]
-HEIGHT = (HEIGHT[None, None, ::2, :400:2].double() - 500) / 100  # 172 x 200 points, unit 100 m
-
-
-def measure(seed: int) -> Tensor:
-    """Return the map with an error of 50 m at each point."""
-    return HEIGHT + torch.randn(HEIGHT.shape, generator=torch.Generator().manual_seed(seed)) / 2
+LEARNING_RATE = 0.05
 
 
-def part(field: Tensor, rank: int, cuts: int) -> Tensor:
-    return field.chunk(cuts, 2)[rank // cuts].chunk(cuts, 3)[rank % cuts]
+class Classifier(LightningModule):
+    """An ordinary LightningModule, except for the five numbered lines."""
+
+    def __init__(self, model: nn.Module, data: TensorDataset, mesh: Mesh) -> None:
+        super().__init__()
+        self.data = data
+        self.exchange = Exchange(mesh, LightningAdapter(self))  # 1
+        x = torch.randn(1, 3, 64, 64)  # 2
+        self.model = domain_parallel(model, self.exchange, dims={2: "y", 3: "x"}, example=x)  # 3
+
+    def train_dataloader(self) -> DataLoader[Any]:
+        sampler = distributed_sampler(self.data, self.exchange, replicate=("y", "x"))  # 4
+        return DataLoader(self.data, batch_size=2, sampler=sampler)  # 5
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        images, labels = batch
+        return cross_entropy(self.model(images), labels)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), LEARNING_RATE)
 
 
-def train(adapter: Adapter) -> nn.Module:
-    exchange = Exchange(partial(Mesh.balanced, ndim=2, axes=("y", "x")), adapter)
-    rank, cuts = exchange.rank, round(exchange.size**0.5)
-    conv = partial(HaloConv2d, kernel_size=3, padding=1, exchange=exchange, dims={2: "y", 3: "x"})
-    torch.manual_seed(0)  # the same model on every rank
-    layers = conv(1, 8), nn.GELU(), conv(8, 8), nn.GELU(), conv(8, 8), nn.GELU(), conv(8, 1)
-    model = nn.Sequential(*layers).double()
-    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
-    for step in range(1, 101):  # the target is a second measurement: nobody knows the truth
-        noisy, target = (part(measure(2 * step + i), rank, cuts) for i in range(2))
-        loss = (model(noisy) - target).square().mean()
+class History(Callback):
+    """Records the loss of every step and the gradients of the first."""
+
+    def __init__(self) -> None:
+        self.losses: list[float] = []
+
+    def on_before_backward(self, trainer: Trainer, _: LightningModule, loss: Tensor) -> None:
+        self.losses.append(loss.item())
+        trainer.print(f"{trainer.world_size} ranks, step {trainer.global_step}: {loss.item():.6f}")
+
+    def on_after_backward(self, trainer: Trainer, module: LightningModule) -> None:
+        if trainer.global_step == 0:
+            self.gradients = flat_gradients(module)
+
+
+def flat_gradients(model: nn.Module) -> Tensor:
+    return torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None]).cpu()
+
+
+def load_photos(size: int) -> Tensor:
+    """Return scikit-learn's photos of a temple and a flower, enlarged to ``size`` x ``size``."""
+    photos = torch.stack([torch.tensor(image) for image in load_sample_images().images])
+    return interpolate(photos.permute(0, 3, 1, 2) / 255, (size, size), mode="bilinear")
+
+
+def train_in_one_process(model: nn.Module, images: Tensor, labels: Tensor, steps: int) -> History:
+    history, optimizer = History(), torch.optim.SGD(model.parameters(), LEARNING_RATE)
+    for step in range(steps):
         optimizer.zero_grad()
-        exchange.join(loss).backward()
-        for p in model.parameters():  # as DistributedDataParallel does
-            p.grad = exchange.all_reduce(p.grad, "mean")
+        loss = cross_entropy(model(images), labels)
+        loss.backward()
+        if step == 0:
+            history.gradients = flat_gradients(model)
         optimizer.step()
-        if step % 25 == 0 and rank == 0:
-            print(f"{exchange.size} rank(s), step {step}: {100 * loss.sqrt():.0f} m apart")
-    return model
+        history.losses.append(loss.item())
+        print(f"one process, step {step}: {loss.item():.6f}")
+    return history
 
 
-(alone,), (model, *_) = simulate(1, train), simulate(4, train)
-torch.testing.assert_close(model.state_dict(), alone.state_dict(), rtol=0, atol=1e-9)
-noisy = measure(0)
-a, b, c, d = (alone(part(noisy, rank, 2)) for rank in range(4))
-cut = torch.cat([torch.cat([a, b], 3), torch.cat([c, d], 3)], 2)
-fields = {"measured": noisy, "denoised": alone(noisy), "each rank by itself": cut}
-figure = pyplot.figure(figsize=(13, 4), layout="constrained")
-for axes, (title, field) in zip(figure.subplots(1, 3), fields.items(), strict=True):
-    image = axes.imshow(100 * field[0, 0].detach() + 500)
-    figure.colorbar(image, ax=axes, label="height (m)")
-    axes.set_title(f"{title}: {100 * (field - HEIGHT).square().mean().sqrt():.0f} m off")
-pyplot.savefig("fields.png", dpi=120)
-print("Four ranks trained the same weights as one process, to 1e-9. Picture: fields.png")
+def plot(photo: Tensor, mesh: Mesh, sharded: History, single: History) -> None:
+    _, (left, right) = pyplot.subplots(1, 2, figsize=(10, 4.5), layout="constrained")
+    rows, columns = mesh.shape
+    left.imshow(photo.permute(1, 2, 0).clamp(0, 1), extent=(0, columns, rows, 0), aspect="auto")
+    left.set(title="The shard of each rank", xticks=range(columns), yticks=range(rows))
+    left.tick_params(length=0, labelleft=False, labelbottom=False)
+    left.grid(color="white", linewidth=3)
+    for rank in range(mesh.size):
+        y, x = mesh.coords(rank)
+        left.text(x + 0.5, y + 0.5, f"rank {rank}", ha="center", backgroundcolor="white")
+    right.plot(single.losses, label="one process")
+    right.plot(sharded.losses, "o", label=f"{mesh.size} ranks")
+    right.set(title="Training loss", xlabel="step", ylabel="cross-entropy")
+    right.locator_params(axis="x", integer=True)
+    right.legend()
+    pyplot.savefig("fields.png", dpi=120)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--devices", type=int, default=2, help="number of ranks")
+    parser.add_argument("--accelerator", default="cpu", help="cpu or gpu")
+    parser.add_argument("--columns", type=int, default=1, help="ranks along the image width")
+    parser.add_argument("--size", type=int, default=1024, help="image height and width in pixels")
+    parser.add_argument("--steps", type=int, default=5, help="number of optimizer steps")
+    parser.add_argument("--float64", action="store_true", help="train in double precision")
+    args = parser.parse_args()
+    if args.devices % args.columns:
+        parser.error("--devices must be a multiple of --columns")
+
+    torch.manual_seed(0)
+    dtype = torch.float64 if args.float64 else torch.float32
+    model = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=2).to(dtype)
+    original = copy.deepcopy(model)
+    photos = load_photos(args.size)
+    mean, std = (torch.tensor(model.pretrained_cfg[key]).view(3, 1, 1) for key in ("mean", "std"))
+    images, labels = ((photos - mean) / std).to(dtype), torch.arange(2)
+
+    mesh, sharded = Mesh((args.devices // args.columns, args.columns), axes=("y", "x")), History()
+    trainer = Trainer(
+        accelerator=args.accelerator,
+        devices=args.devices,
+        max_epochs=args.steps,
+        callbacks=[sharded],
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(Classifier(model, TensorDataset(images, labels), mesh))
+
+    if trainer.is_global_zero:
+        device = trainer.strategy.root_device
+        images, labels = images.to(device), labels.to(device)
+        single = train_in_one_process(original.to(device), images, labels, args.steps)
+        loss_error = abs(sharded.losses[0] / single.losses[0] - 1)
+        error = (sharded.gradients - single.gradients).norm() / single.gradients.norm()
+        print(f"Relative difference in step 0: loss {loss_error:.0e}, gradients {error:.0e}")
+        plot(photos[0], mesh, sharded, single)
+        print("Saved fields.png")
+
+
+if __name__ == "__main__":
+    main()

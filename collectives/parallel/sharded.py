@@ -81,25 +81,31 @@ def _dispatch(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     name = func.__self__.__name__ if is_property else func.__name__
     if name in _METADATA:
         return func(*args, **kwargs)
-    if "input" in kwargs:
-        args = (kwargs.pop("input"), *args)
+    if "input" in kwargs and not args:
+        args = (kwargs.pop("input"),)
     if "axis" in kwargs:
         kwargs["dim"] = kwargs.pop("axis")
-    fields = _fields((args, kwargs))
     try:
-        if name in _UNARY_RULES:
-            if len(fields) > 1 or args[0] is not fields[0] or kwargs.get("out") is not None:
-                raise _UnsupportedError("only its first argument may be sharded, without out=")
-            return _UNARY_RULES[name](func, *args, **kwargs)
-        return _VARIADIC_RULES.get(name, _tagged_pointwise)(func, *args, **kwargs)
+        return _find_rule(name, args, kwargs)(func, *args, **kwargs)
     except _UnsupportedError as reason:
-        partition = fields[0].partition
+        field = _fields((args, kwargs))[0]
+        partition = field.partition
         raise ArgumentError(
             f"domain_parallel: cannot apply {name} to a tensor of shape"
-            f" {tuple(_meta(fields[0]).shape)} that is sharded along dims {list(partition.splits)}"
+            f" {tuple(_meta(field).shape)} that is sharded along dims {list(partition.splits)}"
             f" {partition.exchange.communicator.here}: {reason}; call collectives.parallel.gather"
             " on the tensor first"
         ) from None
+
+
+def _find_rule(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Function:
+    if kwargs.get("out") is not None:
+        raise _UnsupportedError("out= is not supported")
+    if name not in _UNARY_RULES:
+        return _VARIADIC_RULES.get(name, _tagged_pointwise)
+    if _fields((args[1:], kwargs)):
+        raise _UnsupportedError("only its first argument may be sharded")
+    return _UNARY_RULES[name]
 
 
 def _fields(tree: object) -> list[ShardedField]:
@@ -158,16 +164,17 @@ def _pointwise(func: Function, *args: Any, **kwargs: Any) -> Tensor:
     result = func(*operands, **options)
     if not isinstance(result, Tensor):
         raise _UnsupportedError("this overload is not elementwise")
-    if (result is operands[0] and result is not args[0]) or kwargs.get("out") is not None:
-        raise _UnsupportedError("it writes to out= or to a tensor that is not sharded")
+    if result is operands[0] and result is not args[0]:
+        raise _UnsupportedError("it writes in place to a tensor that is not sharded")
     return wrap(result, partition)
 
 
 def _tagged_pointwise(func: Function, *args: Any, **kwargs: Any) -> Tensor:
-    """Run a function that has no rule of its own if ATen tags it as pointwise."""
+    """Run a function that has no rule of its own if ATen tags it as pointwise and not random."""
     op: Any = getattr(torch.ops.aten, func.__name__.strip("_"), None)
     overloads = op.overloads() if hasattr(op, "overloads") else []
-    if not any(torch.Tag.pointwise in getattr(op, name).tags for name in overloads):
+    tags = {tag for name in overloads for tag in getattr(op, name).tags}
+    if torch.Tag.pointwise not in tags or torch.Tag.nondeterministic_seeded in tags:
         raise _UnsupportedError("the operation is not supported")
     return _pointwise(func, *args, **kwargs)
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import copy
 import pickle
+import subprocess
+import sys
 from typing import Any
 
 import pytest
 import torch
 from lightning import Fabric, LightningModule, Trainer
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -219,3 +223,60 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
                 exchange.join(cross_entropy(ddp(images), labels)).backward()
             assert step < 2 or syncs == []
         assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(2, timeout=250)
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo warns about some graph breaks.
+@pytest.mark.parametrize("wrapper", ["find_unused_parameters", "fsdp2", "compile"])
+def test_model_wrappers(wrapper: str) -> None:
+    exchange, (model, images, labels) = Exchange(Ring, RawDDPAdapter()), make_job(dense=True)
+    wrapped: Any = convert(model, exchange)
+    if wrapper == "fsdp2":
+        mesh = init_device_mesh("cpu", (2,))
+        for name in ("top", "middle", ""):
+            fully_shard(model.get_submodule(name), mesh=mesh)
+    elif wrapper == "compile":
+        wrapped = nn.parallel.DistributedDataParallel(torch.compile(model, backend="aot_eager"))
+    else:
+        wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    exchange.join(cross_entropy(wrapped(images), labels)).backward()
+    grads: list[Any] = [parameter.grad for parameter in model.parameters()]
+    actual = torch.cat([(g.full_tensor() if wrapper == "fsdp2" else g).flatten() for g in grads])
+    assert relative_error(actual, expected_gradients(dense=True)) < 1e-10
+
+
+@pytest.mark.ranks(4)
+def test_data_parallel_replicas_may_have_different_image_sizes(rank: int) -> None:
+    exchange = Exchange(Mesh((2, 2)), RawDDPAdapter(), timeout=30)
+    model, images, _ = make_job()
+    batches = images[:, :, :16], images[:, :, :27]
+    expected = model(batches[0]) + model(batches[1])
+    total = exchange.all_reduce(convert(model, exchange)(batches[rank % 2]), axis=1)
+    torch.testing.assert_close(total, expected)
+
+
+TORCHRUN_SCRIPT = """
+import copy, torch
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.parallel import domain_parallel
+from tests.support.convnets import ResNet, flat_gradients, relative_error
+
+torch.manual_seed(0)
+original, x = ResNet().double(), torch.randn(2, 3, 29, 18).double()
+with RawDDPAdapter(device="cpu") as adapter:
+    exchange = Exchange(Ring, adapter)
+    model = domain_parallel(copy.deepcopy(original), exchange, dims={2: "ring"}, example=x)
+    ddp = torch.nn.parallel.DistributedDataParallel(model)
+    exchange.join(ddp(x).square().sum()).backward()
+original(x).square().sum().backward()
+assert relative_error(flat_gradients(model), flat_gradients(original)) < 1e-10
+"""
+
+
+@pytest.mark.matrix
+def test_torchrun(pytestconfig: pytest.Config) -> None:
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command = [*launcher, "--no-python", sys.executable, "-c", TORCHRUN_SCRIPT]
+    subprocess.run(command, cwd=pytestconfig.rootpath, timeout=200, check=True)
