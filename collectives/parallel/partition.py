@@ -94,11 +94,12 @@ class Partition:
                 x = torch.cat(parts, dim) if len(parts) > 1 else parts[0]
             return x
 
-        for dim, split in self.splits.items():
-            if needed[dim] != split.rows():
-                fetched[dim] = self._fetch(assemble(local), dim, needed[dim])
-        if not fetched:
-            return function(local)
+        # The exchange runs even if it is empty, so that data-parallel replicas with inputs of
+        # different sizes keep the same sequence numbers.
+        for dim in self.splits:
+            fetched[dim] = self._fetch(assemble(local), dim, needed[dim])
+        if all(len(pieces) == 1 for pieces in fetched.values()):  # Nothing is copied.
+            return function(assemble(local))
         return recompute_padding(lambda x: function(assemble(x)), local)
 
     def _fetch(self, x: Tensor, dim: int, needed: Sequence[range]) -> list[Tensor | range]:

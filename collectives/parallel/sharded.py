@@ -79,6 +79,11 @@ class _UnsupportedError(Exception):
 def _dispatch(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     is_property = func.__name__ in ("__get__", "__set__")
     name = func.__self__.__name__ if is_property else func.__name__
+    if name == "_is_view":  # Dynamo calls this first when it converts an input to a fake tensor.
+        raise ArgumentError(
+            "domain_parallel does not support torch.compile; run the model eagerly, or build it"
+            " from the halo layers in collectives.nn"
+        )
     if name in _METADATA:
         return func(*args, **kwargs)
     if "input" in kwargs and not args:
@@ -372,6 +377,8 @@ def _slide(x: ShardedField, function: Function, windows: Mapping[int, Geometry])
     """
     splits = x.partition.splits
     _require_unsharded(x.partition, [dim for dim in splits if dim not in windows])
+    if all(windows[dim] == Window(extent=1, stride=1, before=0, after=0) for dim in splits):
+        return wrap(function(x), x.partition)
     output = x.partition.resized({d: windows[d].output_size(s.size) for d, s in splits.items()})
     if output.has_empty_shards():  # The result is tiny, so every rank computes all of it.
         return cast("Tensor", function(x.partition.gather(to_local(x))))

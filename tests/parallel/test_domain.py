@@ -227,8 +227,7 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.ranks(2, timeout=250)
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo warns about some graph breaks.
-@pytest.mark.parametrize("wrapper", ["find_unused_parameters", "fsdp2", "compile"])
+@pytest.mark.parametrize("wrapper", ["find_unused_parameters", "fsdp2"])
 def test_model_wrappers(wrapper: str) -> None:
     exchange, (model, images, labels) = Exchange(Ring, RawDDPAdapter()), make_job(dense=True)
     wrapped: Any = convert(model, exchange)
@@ -236,14 +235,20 @@ def test_model_wrappers(wrapper: str) -> None:
         mesh = init_device_mesh("cpu", (2,))
         for name in ("top", "middle", ""):
             fully_shard(model.get_submodule(name), mesh=mesh)
-    elif wrapper == "compile":
-        wrapped = nn.parallel.DistributedDataParallel(torch.compile(model, backend="aot_eager"))
     else:
         wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     exchange.join(cross_entropy(wrapped(images), labels)).backward()
     grads: list[Any] = [parameter.grad for parameter in model.parameters()]
     actual = torch.cat([(g.full_tensor() if wrapper == "fsdp2" else g).flatten() for g in grads])
     assert relative_error(actual, expected_gradients(dense=True)) < 1e-10
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(2, timeout=250)
+def test_compile_is_refused() -> None:
+    model = torch.compile(convert(ResNet(), Exchange(Ring, RawDDPAdapter())), backend="eager")
+    with pytest.raises(Exception, match=r"does not support torch\.compile"):
+        model(EXAMPLE)
 
 
 @pytest.mark.ranks(4)
