@@ -1,4 +1,7 @@
-"""Where a Fabric runs: for ``lightning.fabric`` and ``lightning_fabric`` alike; imports neither."""
+"""The adapter for Lightning Fabric.
+
+It supports both ``lightning.fabric`` and ``lightning_fabric``, and imports neither.
+"""
 
 from __future__ import annotations
 
@@ -18,32 +21,32 @@ if TYPE_CHECKING:
     from collectives import Context
 
 _HINT = (
-    "call fabric.launch() first, and give Fabric the devices= and strategy= for every process that"
-    " was started"
+    "Call fabric.launch() first, and set Fabric's devices= and strategy= to match the launched"
+    " processes"
 )
 
 
 class FabricAdapter:
-    """Finds rank, size, device and group of a Fabric; for custom training loops.
+    """Provides the rank, world size, device and process group of a Fabric.
 
-    May be made before ``fabric.launch()``: it asks the Fabric at the first exchange. Works with
-    one device and no process group, where every exchange is a local copy. A deep copy shares the
-    Fabric; a pickled one leaves it behind and binds to the default group of the process that it
-    comes to.
+    The adapter can be created before ``fabric.launch()``, because it queries Fabric at the first
+    exchange. On a single device without a process group, every exchange is a local copy. A deep
+    copy shares the Fabric. An unpickled adapter uses the default process group instead.
 
-    As everywhere in Fabric, gradients are averaged over ranks only where the forward goes through
-    the module that ``fabric.setup()`` returned.
+    Call ``fabric.backward(exchange.join(loss))``. As usual in Fabric, gradients are averaged over
+    ranks only if the forward pass goes through the module that ``fabric.setup()`` returned.
 
     Args:
-        fabric: The Fabric, of ``lightning.fabric`` or ``lightning_fabric``.
-        group: Exchange over this group, or over the one that this function returns at the first
-            exchange; None: over all of Fabric's processes.
-        mesh_axis: Exchange along this axis of the strategy's device mesh; must be given where the
-            mesh has more than one axis of more than one rank.
-        alone: Exchange with nobody where the launcher started several processes, on purpose.
+        fabric: The ``Fabric`` instance.
+        group: The process group to exchange over, or a function that returns it at the first
+            exchange. Defaults to all of Fabric's processes.
+        mesh_axis: The dimension of the strategy's ``DeviceMesh`` to exchange along. With tensor
+            parallelism, either this or ``group`` is required.
+        alone: If True, run as a single process even if the launcher started several.
 
     Raises:
-        ArgumentError: ``fabric`` is no Fabric, or more than one of the other three was given.
+        ArgumentError: If ``fabric`` is not a Fabric, or if more than one of ``group``,
+            ``mesh_axis`` and ``alone`` is given.
     """
 
     def __init__(
@@ -56,33 +59,30 @@ class FabricAdapter:
     ) -> None:
         names = ("global_rank", "local_rank", "node_rank", "world_size", "strategy", "device")
         if not has_attributes(fabric, *names):
-            raise ArgumentError(
-                f"FabricAdapter: expected a Fabric, got {fabric!r:.200}; pass the object that"
-                " fabric.launch() was or will be called on"
-            )
+            raise ArgumentError(f"FabricAdapter: expected a Fabric instance, got {fabric!r:.200}")
         self._fabric: Any = fabric
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> FabricAdapter:
-        """Return this very adapter: a copied module runs in the same process."""
+        """Return ``self``, because a copied module runs under the same Fabric."""
         return self
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave the Fabric behind: it describes this process only."""
+        """Exclude the Fabric, which is only valid in this process."""
         return {"_fabric": None, "_choice": self._choice}
 
     def context(self) -> Context:
-        """Return where this process stands now.
+        """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: ``fabric.launch()`` was not called yet, or one of the checks of
-                ``collectives.runtime.bind`` fails.
+            ContextError: If ``fabric.launch()`` has not been called, or if Fabric is inconsistent
+                with ``torch.distributed`` or the launcher.
         """
         if self._fabric is not None:
             return bind_runtime(self._fabric, self._choice, "Fabric", _HINT)
         if default_group() is None and not self._choice.alone:
             raise ContextError(
-                "FabricAdapter: it was pickled and has no Fabric here: expected a default process"
-                " group in its place, got none; make a new FabricAdapter(fabric) in this process"
+                "FabricAdapter: expected a default process group, because an unpickled adapter has"
+                " no Fabric. Create a new FabricAdapter(fabric) in this process"
             )
         return bind_torch(self._choice, "process group", _HINT)

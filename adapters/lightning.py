@@ -1,24 +1,17 @@
-"""Where a LightningModule runs, under a Trainer or a Fabric.
+"""The adapter for a LightningModule that runs under a Trainer or Fabric.
 
-For ``lightning.pytorch`` and ``pytorch_lightning`` alike: whatever has the right attributes will
-do, and neither is imported.
+It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports neither.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+import sys
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
 
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel
 
-from collectives.errors import (
-    ArgumentError,
-    CollectivesError,
-    ContextError,
-    ExchangeError,
-)
+from collectives.errors import ArgumentError, ContextError, ExchangeClosed, ExchangeError
 from collectives.runtime.bind import (
     GroupChoice,
     GroupOrFunction,
@@ -27,51 +20,56 @@ from collectives.runtime.bind import (
     default_group,
     has_attributes,
 )
+from collectives.utils.torch_internals import preserve_version_counter
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+    from types import ModuleType
 
     from torch import Tensor
 
     from collectives import Context, Exchange
 
 _TRAINER_HINT = (
-    "exchange in setup() or later, inside the processes that the Trainer starts, and give the"
-    " Trainer the devices= and strategy= for every process that was started"
+    "Use the exchange in setup() or later, and set the Trainer's devices= and strategy= to match"
+    " the launched processes"
 )
-_FABRIC_HINT = "call fabric.launch() before the first exchange"
+_FABRIC_HINT = "Call fabric.launch() before the first exchange"
 
 
 class LightningAdapter:
-    """Finds rank, size, device and group of a LightningModule or a Trainer.
+    """Provides the rank, world size, device and process group of a LightningModule or Trainer.
 
-    May be made in the module's ``__init__``, before any rank is known: it asks the Trainer at the
-    first exchange, which must come in ``setup()`` or later. Works with one device and no process
-    group, where every exchange is a local copy; and for a module that runs under Fabric.
+    The adapter can be created in the module's ``__init__``. It queries the Trainer (or Fabric) at
+    the first exchange, which must happen in ``setup()`` or later. On a single device without a
+    process group, every exchange is a local copy.
 
-    Under a Trainer there is more that nobody has to think of. The loss is joined before each
-    backward (``exchange.join``), in manual optimization by ``self.manual_backward(loss)``. An
-    exception on one rank ends the exchanges of all. Ranks that are out of step are told so. The
-    Trainer's loggers get ``exchange/bytes``, ``exchange/wait_ms``, ``exchange/shift/bytes``, ... of
-    rank 0: what was added since they were last logged.
+    While a Trainer is running, the adapter appends one callback to it, which:
 
-    A deep copy or a pickled copy of the module gets an adapter that refers to the copy. Pickling
-    leaves a Trainer behind. An adapter whose module has no Trainer binds to the default process
-    group, if there is one.
+    - applies :meth:`~collectives.Exchange.join` to the loss before every backward pass, including
+      ``self.manual_backward(loss)``;
+    - frees the graphs of a skipped batch when the next batch starts;
+    - lets exchanges detect ranks that are in different batches or data loaders;
+    - reports an exception to the other ranks, whose exchanges then raise ``PeerLost``;
+    - logs the increase of rank 0's :meth:`~collectives.Exchange.stats` as ``exchange/bytes``,
+      ``exchange/wait_ms`` and so on, every ``log_every_n_steps`` steps.
+
+    When the module is deep-copied or pickled, the new adapter refers to the new module. A module
+    without a Trainer uses the default process group.
 
     Args:
-        module_or_trainer: The LightningModule (``self``) or the Trainer.
-        group: Exchange over this group, or over the one that this function returns at the first
-            exchange. To be pickled with the module, it must be a method of it or an importable
-            function. None: over all of the Trainer's processes.
-        mesh_axis: Exchange along this axis of the strategy's device mesh; must be given where the
-            mesh has more than one axis of more than one rank.
-        alone: Exchange with nobody: in a unit test without a Trainer, or where the launcher
-            started several processes and the Trainer runs one on purpose.
+        module_or_trainer: The LightningModule (usually ``self``) or the Trainer.
+        group: The process group to exchange over, or a function that returns it at the first
+            exchange. Pass a method or an importable function if the module will be pickled.
+            Defaults to all processes of the Trainer.
+        mesh_axis: The dimension of the strategy's ``DeviceMesh`` to exchange along. With tensor
+            parallelism, either this or ``group`` is required.
+        alone: If True, run as a single process and make every exchange a local copy, for example
+            in a unit test without a Trainer.
 
     Raises:
-        ArgumentError: Neither a LightningModule nor a Trainer, or more than one of the other
-            three was given.
+        ArgumentError: If the first argument is neither a LightningModule nor a Trainer, or if more
+            than one of ``group``, ``mesh_axis`` and ``alone`` is given.
     """
 
     def __init__(
@@ -91,32 +89,31 @@ class LightningAdapter:
         else:
             raise ArgumentError(
                 "LightningAdapter: expected a LightningModule or a Trainer, got"
-                f" {module_or_trainer!r:.200}; pass self in the module's __init__, or the Trainer,"
-                " or use FabricAdapter or RawDDPAdapter"
+                f" {module_or_trainer!r:.200}. Outside a LightningModule, use FabricAdapter or"
+                " RawDDPAdapter"
             )
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
         self._exchanges: list[Exchange] = []
-        self._callbacks: list[object] | None = None  # those of the Trainer, ours among them
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LightningAdapter:
-        """Refer to the module's copy when it is the module that is copied; share the Trainer."""
+        """Share the Trainer, and refer to the module's copy if the module is being copied too."""
         copy = LightningAdapter.__new__(LightningAdapter)
         copy.__dict__.update(self.__getstate__())
         copy._module, copy._trainer = memo.get(id(self._module), self._module), self._trainer
         return copy
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave behind what describes this process only."""
-        return {**self.__dict__, "_trainer": None, "_exchanges": [], "_callbacks": None}
+        """Exclude the state that is only valid in this process."""
+        return {**self.__dict__, "_trainer": None, "_exchanges": []}
 
     def context(self) -> Context:
-        """Return where this process stands now.
+        """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: The module has no Trainer yet and there is no process group, or one of
-                the checks of ``collectives.runtime.bind`` fails.
+            ContextError: If there is neither a Trainer nor a process group, or if the Trainer is
+                inconsistent with ``torch.distributed`` or the launcher.
         """
-        # A module under Fabric says rank 0 on every rank; only its Fabric knows.
+        # Under Fabric, module.global_rank is 0 on every rank, so query Fabric itself.
         if self._module is not None and self._module.fabric is not None:
             return bind_runtime(self._module.fabric, self._choice, "Fabric", _FABRIC_HINT)
         trainer = self._find_trainer()
@@ -124,141 +121,191 @@ class LightningAdapter:
             return bind_runtime(trainer, self._choice, "Trainer", _TRAINER_HINT)
         if default_group() is None and not self._choice.alone:
             raise ContextError(
-                "LightningAdapter: no Trainer: expected a module that is attached to one, or a"
-                f" default process group, got neither; {_TRAINER_HINT}; in a unit test without a"
-                " Trainer use LightningAdapter(module, alone=True)"
+                "LightningAdapter: no Trainer: expected a module that is attached to a Trainer, or"
+                f" a default process group. {_TRAINER_HINT}. In a unit test without a Trainer, use"
+                " LightningAdapter(module, alone=True)"
             )
         device = None if self._module is None else self._module.device
         return bind_torch(self._choice, "process group", _TRAINER_HINT, device=device)
 
     def attach(self, exchange: Exchange) -> None:
-        """Look after an Exchange from now on; it calls this when it has found its ranks."""
+        """Register an exchange with the Trainer. The exchange calls this when it binds."""
         if exchange not in self._exchanges:
             self._exchanges.append(exchange)
-        self._callbacks = None
-        self.step()
+        trainer = self._find_trainer()
+        if trainer is not None and trainer.state.status == "running":
+            _install_callback(trainer).track(self._exchanges)
 
     def step(self) -> tuple[int, ...]:
-        """Return epoch, optimizer steps and batch of the Trainer; () without a Trainer.
+        """Return the Trainer's progress, which ranks compare in every exchange.
 
-        An Exchange asks before each of its exchanges: ranks that are out of step are found, and the
-        callback is added to a new Trainer, or again where somebody has replaced all callbacks.
+        Returns:
+            ``(current_epoch, global_step, batch_idx)`` of the training loop, followed by
+            ``(dataloader_idx, batch_idx)`` inside a validation, test or prediction step. The tuple
+            is empty if no Trainer is running.
         """
         trainer = self._find_trainer()
-        if trainer is None or (self._module is not None and self._module.fabric is not None):
+        if trainer is None or trainer.state.status != "running":
             return ()
-        if self._exchanges and trainer.callbacks is not self._callbacks:
-            _look_after(self._exchanges, trainer)
-            self._callbacks = trainer.callbacks
-        return (trainer.current_epoch, trainer.global_step, trainer.fit_loop.batch_idx)
+        # The callback is missing in a new stage, and after the Tuner has replaced all callbacks.
+        callback = _install_callback(trainer)
+        callback.track(self._exchanges)
+        progress = (trainer.current_epoch, trainer.global_step, trainer.fit_loop.batch_idx)
+        return progress + callback.evaluation_batch(self)
 
     def _find_trainer(self) -> Any:
         if self._module is None:
             return self._trainer
         try:
-            return self._module.trainer
-        except RuntimeError:  # Lightning raises it while the module is not attached
+            return self._module.trainer if self._module.fabric is None else None
+        except RuntimeError:  # The module is not attached to a Trainer.
             return None
 
 
-def _look_after(exchanges: list[Exchange], trainer: Any) -> None:
-    """Add exchanges to our callback of a Trainer, and the callback to the Trainer."""
-    callback = next((c for c in trainer.callbacks if isinstance(c, _Callback)), None)
-    if callback is None:
-        callback = _Callback(trainer)
-        trainer.callbacks = [callback, *trainer.callbacks]  # it may be going through the old list
-    callback.logged += _total(
-        exchange for exchange in exchanges if exchange not in callback.exchanges
-    )
-    if _NOT_TOLD.isdisjoint(kind.__name__ for kind in type(trainer.profiler).__mro__):
+def _install_callback(trainer: Any) -> _ExchangeHooks:
+    """Return the Trainer's exchange callback, appending one if it has none."""
+    for callback in reversed(trainer.callbacks):
+        if isinstance(callback, _ExchangeHooks):
+            return callback
+    package = sys.modules.get("pytorch_lightning")
+    if package is None or not isinstance(trainer, package.Trainer):
+        package = sys.modules["lightning.pytorch"]
+    callback_type = type("ExchangeCallback", (_ExchangeHooks, package.Callback), {})
+    installed: _ExchangeHooks = callback_type(trainer, package)
+    # Create a new list, because the Trainer may be iterating over the current one.
+    trainer.callbacks = [*trainer.callbacks, installed]
+    return installed
+
+
+class _ExchangeHooks:
+    """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
+
+    def __init__(self, trainer: Any, package: ModuleType) -> None:
+        self._base_type = package.Callback
+        self._logged_stats: dict[Exchange, dict[str, float]] = {}
+        self._evaluation_batches: dict[LightningAdapter, tuple[int, ...]] = {}
+        self._step_at_batch_start = trainer.global_step
+        # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
+        excluded = (
+            package.profilers.PassThroughProfiler,
+            package.profilers.PyTorchProfiler,
+            package.profilers.AdvancedProfiler,
+            package.profilers.XLAProfiler,
+        )
+        self._profile = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become a no-op callback in a pickled Trainer."""
+        return self._base_type, ()
+
+    def track(self, exchanges: Iterable[Exchange]) -> None:
+        """Apply the hooks to ``exchanges`` for the rest of the stage."""
         for exchange in exchanges:
-            exchange.communicator.set_profiler(trainer.profiler.profile)
-    callback.exchanges.update(dict.fromkeys(exchanges))
+            if exchange not in self._logged_stats and _is_usable(exchange):
+                self._logged_stats[exchange] = exchange.stats()
+                exchange.communicator.set_profiler(self._profile)
 
+    def evaluation_batch(self, adapter: LightningAdapter) -> tuple[int, ...]:
+        """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
 
-# Profilers that do nothing, that torch's own ranges reach anyway, or that cannot nest actions.
-_NOT_TOLD = {"PassThroughProfiler", "PyTorchProfiler", "AdvancedProfiler", "XLAProfiler"}
+        The batch of an adapter's first exchange is not reported, because some ranks may have
+        installed the callback only after that batch started.
+        """
+        return self._evaluation_batches.setdefault(adapter, ())
 
+    def _exchanges(self) -> list[Exchange]:
+        return [exchange for exchange in list(self._logged_stats) if _is_usable(exchange)]
 
-class _Callback:
-    """Looks after the exchanges of one stage, such as ``fit``; the hooks not here do nothing."""
-
-    state_key = "collectives"
-
-    def __init__(self, trainer: Any) -> None:
-        self.exchanges: dict[Exchange, None] = {}
-        self._begin = trainer.global_step
-        self.logged: Counter[str] = Counter()
-        self._profile = trainer.profiler.profile
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return _nothing
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Leave the exchanges out of a pickled Trainer."""
-        return {**self.__dict__, "exchanges": {}, "_profile": _nothing}
+    def _end_step(self) -> None:
+        for exchange in self._exchanges():
+            exchange.communicator.order.end_step()
 
     def on_train_batch_start(self, trainer: Any, *_: object) -> None:
-        self._begin = trainer.global_step
+        self._end_step()
+        self._step_at_batch_start = trainer.global_step
 
-    def on_before_backward(self, trainer: Any, _: object, loss: Tensor) -> None:
-        """Join the loss, in place: its value does not change, only its graph."""
+    def on_validation_batch_start(
+        self, _trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> None:
+        self._end_step()
+        position = (dataloader_idx, batch_idx)
+        self._evaluation_batches = dict.fromkeys(self._evaluation_batches, position)
+
+    def on_validation_batch_end(self, *_: object) -> None:
+        # Ranks with different numbers of batches may still exchange at the end of the epoch.
+        self._evaluation_batches = dict.fromkeys(self._evaluation_batches, ())
+
+    on_test_batch_start = on_predict_batch_start = on_validation_batch_start
+    on_test_batch_end = on_predict_batch_end = on_validation_batch_end
+
+    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
+        """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
         joined = loss
-        for exchange in self.exchanges:
-            with suppress(CollectivesError):
-                joined = exchange.join(joined)
+        for exchange in self._exchanges():
+            joined = exchange.join(joined)
         if joined is loss:
             return
-        with _unsafe_preserve_version_counter(loss):
+        with preserve_version_counter(loss):
             loss.copy_(joined)
-        model = getattr(trainer.strategy, "model", None)
+        model = trainer.strategy.model
         if (
             isinstance(model, DistributedDataParallel)
             and model.find_unused_parameters
             and model.require_backward_grad_sync
         ):
-            # DDP has searched the graph for parameters without a gradient: it has more now.
+            # Joining extended the graph, so DDP must repeat its search for unused parameters.
             model.reducer.prepare_for_backward([loss])
 
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
-        """Log what was added, where the batch completed another ``log_every_n_steps`` steps.
+        """Log the traffic since the last report, every ``log_every_n_steps`` optimizer steps.
 
-        Not by ``log_dict``: it costs milliseconds on every batch, logged or not.
+        This calls the loggers directly, because ``log_dict`` costs milliseconds on every batch.
         """
-        every, end = trainer.log_every_n_steps, trainer.global_step
-        if not trainer.loggers or every == 0 or self._begin // every == end // every:
+        interval, step = trainer.log_every_n_steps, trainer.global_step
+        if interval == 0 or self._step_at_batch_start // interval == step // interval:
             return
-        total = _total(self.exchanges)
-        added = {f"exchange/{name}": total[name] - self.logged[name] for name in total}
-        self.logged = total
+        metrics: defaultdict[str, float] = defaultdict(int)
+        for exchange in self._exchanges():
+            previous, self._logged_stats[exchange] = self._logged_stats[exchange], exchange.stats()
+            for name, value in self._logged_stats[exchange].items():
+                metrics[f"exchange/{name}"] += value - previous.get(name, 0)
         for logger in trainer.loggers:
-            logger.log_metrics(added, step=end - 1)  # steps of a logger count from 0
+            logger.log_metrics(dict(metrics), step=step - 1)  # Logger steps are zero-based.
 
-    def on_exception(self, trainer: Any, _: object, exception: BaseException) -> None:
-        """Tell the other ranks at once, which would otherwise wait for this one."""
+    def on_save_checkpoint(self, trainer: Any, module: Any, _checkpoint: Any) -> None:
+        """Report an exception early if a preceding callback saves a checkpoint because of it.
+
+        Saving ends in a barrier, which the other ranks cannot reach while they wait in an exchange.
+        """
+        exception = sys.exc_info()[1]
+        if trainer.interrupted and isinstance(exception, Exception):
+            self.on_exception(trainer, module, exception)
+
+    def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
+        """Report the exception to the other ranks, which would otherwise wait for this one."""
+        communicators = {exchange.communicator for exchange in self._exchanges()}
         self.teardown(trainer)
-        if not isinstance(exception, ExchangeError):  # other ranks know of these already
-            for exchange in self.exchanges:
-                with suppress(CollectivesError):  # Lightning goes on with the exception itself
-                    exchange.abort(f"{type(exception).__name__}: {exception}")
+        reason = f"raised {type(exception).__name__}: {exception}"
+        # Other ranks already know of an ExchangeError. After SIGTERM, which Lightning turns into
+        # a SystemExit, slower ranks must be able to finish their step.
+        failed = not isinstance(exception, ExchangeError | SystemExit)
+        for communicator in communicators:
+            communicator.leave(reason, failed=failed)
+            communicator.release(reason)  # This lets a later Trainer use the same process group.
 
     def teardown(self, trainer: Any, *_: object, **__: object) -> None:
-        """Leave the Trainer; the first exchange of the next stage comes with a new callback."""
+        """Remove the callback. The first exchange of the next stage installs a new one."""
+        self._end_step()
+        for exchange in self._exchanges():
+            exchange.communicator.set_profiler(None)
+        self._logged_stats.clear()
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
-        for exchange in self.exchanges:
-            with suppress(CollectivesError):
-                exchange.communicator.set_profiler(None)
 
 
-def _total(exchanges: Iterable[Exchange]) -> Counter[str]:
-    total: Counter[str] = Counter()
-    for exchange in exchanges:
-        with suppress(CollectivesError):
-            total.update(cast("dict[str, int]", exchange.stats()))  # it adds floats as well
-    return total
-
-
-def _nothing(*_: object, **__: object) -> None:
-    """Stand for every hook that is not needed."""
+def _is_usable(exchange: Exchange) -> bool:
+    """Return whether the exchange is still open and its process group still exists."""
+    try:
+        exchange.bind()
+    except (ExchangeClosed, ContextError):
+        return False
+    return True

@@ -1,19 +1,18 @@
-"""Where a plain script runs: under torchrun, srun, mpirun, ``mp.spawn``, or over a group it made.
+"""The adapter for plain PyTorch scripts under torchrun, srun, mpirun or ``mp.spawn``.
 
-Anything that initialises ``torch.distributed`` by itself (Ray Train, Accelerate, DeepSpeed) is an
-existing group for this adapter.
+It also serves frameworks that initialize ``torch.distributed`` themselves, such as Ray Train,
+Accelerate and DeepSpeed.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed as dist
-from torch.distributed import (  # type: ignore[attr-defined]  # documented, but not listed
+from torch.distributed import (  # type: ignore[attr-defined]  # These are public but not in __all__.
     HashStore,
     PrefixStore,
     Store,
@@ -27,8 +26,8 @@ from collectives.runtime.bind import (
     GroupChoice,
     GroupOrFunction,
     bind_torch,
+    check_not_in_dataloader_worker,
     default_group,
-    refuse_data_worker,
 )
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
@@ -42,44 +41,40 @@ if TYPE_CHECKING:
 
     from collectives import Context
 
-_HINT = "call torch.distributed.init_process_group() before, or use `with RawDDPAdapter() as ...:`"
-
-# Groups that were destroyed here. A DistributedDataParallel that outlives its group would be the
-# last to hold it, and gloo's destructor would join its threads while Python holds the GIL, which
-# can hang for ever (pytorch/pytorch#56297).
-_ended: list[ProcessGroup] = []
+_HINT = "Call torch.distributed.init_process_group() first, or use `with RawDDPAdapter() as ...:`"
 
 
 class RawDDPAdapter:
-    """Finds rank, size, device and group of a plain script.
+    """Provides the rank, world size, device and process group of a plain PyTorch script.
 
-    Directly, where a process group exists or the process runs alone::
+    If ``torch.distributed`` is already initialized, use the adapter directly::
 
-        exchange = Exchange(Ring, RawDDPAdapter())
+        exchange = Exchange(Ring, RawDDPAdapter())  # The default group.
+        exchange = Exchange(Ring, RawDDPAdapter(group))  # Any other ProcessGroup.
 
-    As a context manager, which joins the job that a launcher started (torchrun, srun, mpirun) and
-    leaves it at a clean end; an existing group is used and left alone::
+    As a context manager, it initializes the default process group from the environment of torchrun,
+    srun or mpirun, and destroys it on a clean exit. An existing group is left untouched::
 
         with RawDDPAdapter() as adapter:
             exchange = Exchange(Ring, adapter)
 
-    In a function that ``torch.multiprocessing.spawn`` runs, give ``rank=`` and ``size=``. A process
-    that no launcher started has size 1 and no group: every exchange is a local copy.
+    Without a launcher or a process group, the world size is 1 and every exchange is a local copy.
 
     Args:
-        group: Exchange over this group, or over the one that this function returns at the first
-            exchange; None: the default one.
-        device: Where tensors live; None: the device of the group, or the accelerator of this
-            process if there is one.
-        backend: For the group that is made here; None: gloo for the CPU, torch's default for an
-            accelerator.
-        timeout: The timeout in seconds of the group made here, its start included.
-        rank: The rank of this process, where no launcher says it.
-        size: Number of processes, where no launcher says it.
-        alone: Exchange with nobody where several processes run, on purpose.
+        group: The process group to exchange over, or a function that returns it at the first
+            exchange. Defaults to the default process group.
+        device: The device of this rank. Defaults to the device of the process group, or to the
+            local accelerator if there is one. For ``"cuda"`` without an index, the context manager
+            selects the device of the local rank. CPU tensors can be exchanged with any device.
+        backend: The backend for ``init_process_group``. Defaults to gloo on the CPU, and to
+            PyTorch's default on an accelerator.
+        timeout: The timeout in seconds for the rendezvous and the new process group.
+        rank: The global rank, if no launcher provides it, as with ``torch.multiprocessing.spawn``.
+        size: The world size, if no launcher provides it.
+        alone: If True, run as a single process even if the launcher started several.
 
     Raises:
-        ArgumentError: An option is out of range, or two contradict each other.
+        ArgumentError: If an argument is out of range or conflicts with another one.
     """
 
     def __init__(
@@ -97,183 +92,163 @@ class RawDDPAdapter:
         self._choice = GroupChoice(group, alone=alone)
         self._device = None if device is None else torch.device(device)
         self._backend, self._timeout = backend, timeout
-        self._given = _as_launch(rank, size)
-        self._made: ProcessGroup | None = None
-        self._size = 1  # of the group that it found last
-        self._pickled_in: int | None = None
+        self._explicit_launch = _as_launch(rank, size)
+        self._owned_group: ProcessGroup | None = None
+        self._last_size = 1
+        self._pickling_pid: int | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave behind what belongs to this process: the group made here, and the rank."""
+        """Exclude the process group and the rank, which are only valid in this process."""
         return {
             **self.__dict__,
-            "_made": None,
-            "_given": None,
-            "_size": 1,
-            "_pickled_in": os.getpid(),
+            "_owned_group": None,
+            "_explicit_launch": None,
+            "_last_size": 1,
+            "_pickling_pid": os.getpid(),
         }
 
     def __enter__(self) -> RawDDPAdapter:
-        """Join the job that the launcher started, unless this process has a group already.
-
-        Called by every process of the job.
+        """Initialize the default process group unless it exists. All ranks must call this.
 
         Raises:
-            ContextError: The group cannot be made: the text says why, and which rank is missing.
+            ContextError: If the rendezvous or ``init_process_group`` fails.
         """
-        refuse_data_worker("script")
+        check_not_in_dataloader_worker()
         if default_group() is None and not self._choice.alone:
             launch = self._find_launch()
             if launch is not None:
-                self._join(launch)
-                self._made = default_group()
+                self._init_process_group(launch)
+                self._owned_group = default_group()
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """Wait for all ranks and destroy the group, if it was made here and the block ended well.
+        """Wait for all ranks and destroy the process group, if this adapter created it.
 
-        After an error it stays: peers may be stuck in it, and the process is about to end. They are
-        told, so that their exchanges fail at once.
+        After an exception, report it to the other ranks instead. The group is then not destroyed,
+        because that could block while other ranks are still in a collective.
 
         Raises:
-            PeerLost: Another rank did not come to the end of its block.
+            PeerLost: If another rank does not reach the end of its ``with`` block.
         """
-        made, self._made = self._made, None
+        group, self._owned_group = self._owned_group, None
         if isinstance(error, SystemExit) and not error.code:
             registry.leave_all("exited")
         elif error is not None:
             registry.leave_all(f"raised {type(error).__name__}: {error}", failed=True)
-        if made is None or error is not None or default_group() is not made:
+        if group is None or error is not None or default_group() is not group:
             return
         reason = "reached the end of its block (if it had fewer batches, use even_steps)"
-        registry.shut_down(made, reason, self._timeout)
-        _ended.append(made)
-        dist.destroy_process_group()
-        registry.release_destroyed()
-        del made
-        _let_go()
+        registry.shut_down(group, reason, self._timeout)
+        del group  # This reference would keep the group's threads and sockets alive.
+        registry.destroy_default_group()
 
     def context(self) -> Context:
-        """Return where this process stands now.
+        """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: The launcher's variables are incomplete, or one of the checks of
-                ``collectives.runtime.bind`` fails.
+            ContextError: If the launcher's variables are invalid, or if a multi-process job has no
+                usable process group.
         """
-        refuse_data_worker("script")
+        check_not_in_dataloader_worker()
         if default_group() is None and not self._choice.alone:
-            if self._size > 1:
+            if self._last_size > 1:
                 raise ContextError(
-                    f"RawDDPAdapter: its group of {self._size} ranks was destroyed, so nothing"
-                    f" would be exchanged; {_HINT}, or make a new adapter to work alone"
+                    f"RawDDPAdapter: the process group of {self._last_size} ranks was destroyed."
+                    f" {_HINT}. To continue as a single process, create a new adapter"
                 )
-            self._find_launch()  # raises where the launcher's variables are incomplete
-        place = (self._given.rank, self._given.size) if self._given else None
-        context = bind_torch(self._choice, "script", _HINT, device=self._device, place=place)
-        self._size = context.size
+            self._find_launch()  # This validates the launcher's variables.
+        launch = self._explicit_launch
+        explicit = None if launch is None else (launch.rank, launch.size)
+        context = bind_torch(
+            self._choice, "script", _HINT, device=self._device, rank_and_size=explicit
+        )
+        self._last_size = context.size
         return context
 
     def _find_launch(self) -> Launch | None:
-        if self._given is not None:
-            return self._given
-        if self._pickled_in not in (None, os.getpid()):
+        if self._explicit_launch is not None:
+            return self._explicit_launch
+        if self._pickling_pid not in (None, os.getpid()):
             raise ContextError(
-                "RawDDPAdapter: it was pickled in another process: expected a default process group"
-                f" here, got none; {_HINT}, or make a RawDDPAdapter(alone=True)"
+                "RawDDPAdapter: expected a default process group, because the adapter was"
+                f" pickled in another process. {_HINT}. For a single process, pass alone=True"
             )
-        missing = unfinished_launch(os.environ)
-        if missing:
+        if problem := unfinished_launch(os.environ):
             raise ContextError(
-                f"RawDDPAdapter: {missing}: expected both RANK and WORLD_SIZE, or neither; start"
-                " the script with torchrun, or set both, with MASTER_ADDR and MASTER_PORT"
+                f"RawDDPAdapter: {problem}. Launch the script with torchrun, or set RANK,"
+                " WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
             )
         return find_launch(os.environ)
 
-    def _join(self, launch: Launch) -> None:
-        """Make the default process group, in a thread: some waits of torch are deaf to Ctrl-C."""
-        device = self._device
-        if device is None:
-            on_cpu = self._backend in ("gloo", "mpi")
-            device = torch.device("cpu") if on_cpu else pick_device(launch.local_rank)
+    def _init_process_group(self, launch: Launch) -> None:
+        """Initialize the default group in a helper thread, because its waits ignore Ctrl-C."""
+        cpu_only = self._device is None and self._backend in ("gloo", "mpi")
+        device = torch.device("cpu") if cpu_only else pick_device(launch.local_rank, self._device)
 
-        def start() -> None:
-            store = HashStore() if launch.size == 1 else _meet(launch, self._timeout)
-            _use(device)  # in this thread
-            # An init_process_group() that failed on one rank has counted there all the same: the
-            # ranks would look for each other under different names.
-            dist.distributed_c10d._world.group_count = 0
+        def initialize() -> None:
+            store = HashStore() if launch.size == 1 else _rendezvous(launch, self._timeout)
+            _set_device(device)  # The current device is thread-local.
             dist.init_process_group(
                 self._backend or ("gloo" if device.type == "cpu" else None),
                 store=store,
                 rank=launch.rank,
                 world_size=launch.size,
                 timeout=timedelta(seconds=self._timeout),
-                device_id=None if device.type == "cpu" else device,  # torch refuses the CPU
+                device_id=None if device.type == "cpu" else device,
             )
 
         here = f"(rank {launch.rank} of {launch.size})"
-        backend = self._backend or "gloo"
-        if ":" not in backend and not dist.is_backend_available(backend):  # "cpu:gloo,cuda:nccl"
-            raise ContextError(
-                f"RawDDPAdapter: this torch has no backend {self._backend!r} {here}; leave backend="
-                " out, or install a torch that has it"
-            )
         try:
-            call_with_timeout(start, self._timeout + 2)  # a call that knows more says so itself
+            # The margin lets the rendezvous raise first, since its error names the missing ranks.
+            call_with_timeout(initialize, self._timeout + 2)
         except CallTimeoutError:
             host, port = address_of(launch, os.environ)
             raise ContextError(
                 f"RawDDPAdapter: expected all ranks to connect at {host}:{port} within"
-                f" {self._timeout:g} s {here}; see the output of the others, or choose another"
-                " MASTER_PORT if another program has it"
+                f" {self._timeout:g} s {here}. Check the logs of the other ranks, or change"
+                " MASTER_PORT if another program is using it"
             ) from None
-        except (CollectivesError, RuntimeError, ValueError) as error:
-            raise ContextError(f"RawDDPAdapter: no process group {here}: {error}") from error
-        _use(device)
+        except (CollectivesError, RuntimeError, ValueError, AssertionError) as error:
+            raise ContextError(
+                f"RawDDPAdapter: cannot initialize the process group {here}: {error}"
+            ) from error
+        _set_device(device)
 
 
-def _let_go() -> None:
-    """Forget groups that nothing else refers to: each has threads and sockets."""
-    for position in reversed(range(len(_ended))):
-        group = _ended.pop(position)
-        if sys.getrefcount(group) > 2:  # this variable's, and the call's
-            _ended.append(group)
-        del group
+def _rendezvous(launch: Launch, timeout: float) -> Store:
+    """Wait for all ranks, and return a store whose keys are private to this attempt.
 
-
-def _meet(launch: Launch, seconds: float) -> Store:
-    """Return a store for this start alone, once all ranks have come.
-
-    torch's own waits do not say who is missing, and a store that torchrun keeps for all attempts
-    would give it the addresses of the attempt before.
+    PyTorch's ``env://`` rendezvous does not name missing ranks, and after a torchrun restart it
+    lets gloo read the addresses of the previous attempt (pytorch/pytorch#135712).
     """
     host, port = address_of(launch, os.environ)
-    is_host = launch.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    is_master = launch.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
     try:
-        store = TCPStore(
-            "localhost" if is_host else host,
+        tcp_store = TCPStore(
+            "localhost" if is_master else host,
             port,
-            is_master=is_host,
-            timeout=timedelta(seconds=seconds),
+            is_master=is_master,
+            timeout=timedelta(seconds=timeout),
             wait_for_workers=False,
-            multi_tenant=True,  # a server that this process has already is used again
+            multi_tenant=True,  # Reuse a server that this process is already running.
         )
     except RuntimeError as error:
-        wanted = "a free port" if is_host else "the store of rank 0"
+        expected = "a free port" if is_master else "the store of rank 0"
         raise ContextError(
-            f"expected {wanted} at {host}:{port} (MASTER_ADDR, MASTER_PORT), got: {error}; leave"
-            " --master-port and MASTER_PORT out or choose another, and see the output of rank 0"
+            f"expected {expected} at {host}:{port} (MASTER_ADDR, MASTER_PORT), got: {error}. Unset"
+            " or change --master-port and MASTER_PORT, and check the logs of rank 0"
         ) from error
-    notes = PrefixStore("RawDDPAdapter", store)
-    meeting = Rendezvous(notes, launch.rank, launch.size).run(seconds)
-    return PrefixStore(meeting.run, notes)
+    store = PrefixStore("RawDDPAdapter", tcp_store)
+    result = Rendezvous(store, launch.rank, launch.size).run(timeout)
+    return PrefixStore(result.run, store)
 
 
-def _use(device: torch.device) -> None:
+def _set_device(device: torch.device) -> None:
     if device.type != "cpu":
         torch.get_device_module(device).set_device(device)
 
@@ -284,6 +259,6 @@ def _as_launch(rank: int | None, size: int | None) -> Launch | None:
     if rank is None or size is None or not 0 <= rank < size:
         raise ArgumentError(
             f"RawDDPAdapter: expected both rank= and size= with 0 <= rank < size, got {rank=} and"
-            f" {size=}; or leave both out under a launcher"
+            f" {size=}. Under a launcher, omit both"
         )
     return Launch("the script", rank, size, rank, 0, one_host=True, job="")

@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh
 
 from .autograd import compile as compiled
 from .autograd.join import join
@@ -15,6 +16,7 @@ from .engine.prepared import CallCache, Statistics, Verify
 from .engine.registry import registry
 from .errors import ArgumentError, ContextError, ExchangeClosed, ExchangeError, TopologyError
 from .operations import collective, halo, neighborhood, p2p, ring
+from .runtime.bind import GroupAdapter, group_of_device_mesh
 from .topology import Mesh, Topology
 from .utils.compiler import assume_constant_result, disable_compile
 from .utils.settings import check_settings, check_timeout
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from .engine.flight_recorder import FlightRecord
     from .engine.plan import Axis
     from .runtime.context import Adapter
+    from .topology.mesh import Periodic
 
 E = TypeVar("E", bound="Exchange")
 
@@ -128,6 +131,35 @@ class Exchange:
         self._communicator: Communicator | None = None
         self._last_size = 0
         self._closed = False
+
+    @classmethod
+    def from_device_mesh(
+        cls, mesh: DeviceMesh, *, periodic: Periodic = True, **options: Any
+    ) -> Exchange:
+        """Create an Exchange with the ranks, shape and dimension names of a ``DeviceMesh``.
+
+        No framework hooks are installed, so call :meth:`join` on the loss. Under a Trainer, prefer
+        ``LightningAdapter(self, mesh_axis=...)``. For a ``ProcessGroup``, use
+        ``Exchange(Ring, RawDDPAdapter(group))``. ::
+
+            mesh = init_device_mesh("cuda", (2, 4), mesh_dim_names=("dp", "cp"))
+            from_left = Exchange.from_device_mesh(mesh).shift(x, axis="cp")
+
+        Args:
+            mesh: A mesh from ``init_device_mesh``, or a one-dimensional slice of it.
+            periodic: Whether the axes wrap around, as in :class:`Mesh`. By default each is a ring.
+            **options: The ``name``, ``timeout`` and ``verify`` arguments of :class:`Exchange`.
+
+        Raises:
+            ArgumentError: If ``mesh`` is not a ``DeviceMesh``.
+            ContextError: If no existing process group has the ranks of the mesh in order, as for a
+                multi-dimensional slice or a transposed mesh.
+        """
+        if not isinstance(mesh, DeviceMesh):
+            raise ArgumentError(f"from_device_mesh: expected a DeviceMesh, got {mesh!r}")
+        adapter = GroupAdapter(group_of_device_mesh(mesh), torch.device(mesh.device_type))
+        topology = Mesh(mesh.shape, axes=mesh.mesh_dim_names, periodic=periodic)
+        return cls(topology, adapter, **options)
 
     # ---- binding: from the adapter's context to the communicator of the group --------------------
 

@@ -1,7 +1,6 @@
-"""The table of docs/where_it_runs.md says what the tests of tests/matrix show, cell by cell.
+"""Checks the runtime table in docs/where_it_runs.md against the tests in tests/matrix.
 
-A test there names its cells by ``@pytest.mark.cell(feature, runtime)``. A new feature is a new row
-of the table: the failing test below prints it.
+Each test declares the cells that it covers with ``@pytest.mark.cell(feature, runtime)``.
 """
 
 from __future__ import annotations
@@ -15,9 +14,10 @@ import pytest
 from tests.support.cells import RUNTIMES
 
 MATRIX = Path(__file__).parent / "matrix"
-ABSENT = "\N{EN DASH}"  # the runtime has no such feature, so no test either
-REFUSED = re.compile(r'no: [^"]+, "([^"]+)"')  # who refuses, and the error that a user gets
-CELL = re.compile(rf"yes|{REFUSED.pattern}|{ABSENT}")
+ABSENT = "\N{EN DASH}"  # The runtime does not have the feature.
+SLOW = "\N{DAGGER}"  # The cell is tested only by `make matrix`.
+UNSUPPORTED = re.compile(rf'no{SLOW}?: [^"]+, "([^"]+)"')  # Captures the quoted error.
+CELL = re.compile(rf"yes{SLOW}?|{UNSUPPORTED.pattern}|{ABSENT}")
 
 
 def rows() -> list[list[str]]:
@@ -27,46 +27,37 @@ def rows() -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
 
-def collected() -> dict[str, set[tuple[str, str]]]:
-    """Collect tests/matrix as pytest does, so that marks of parameters are seen."""
+def collect_tests() -> list[pytest.Item]:
+    """Collect tests/matrix with pytest, which resolves the marks of parameters."""
 
     class Collector:
         def pytest_itemcollected(self, item: pytest.Item) -> None:
-            found[item.nodeid] = {
-                (mark.args[0], mark.args[1]) for mark in item.iter_markers("cell")
-            }
+            items.append(item)
 
-    found: dict[str, set[tuple[str, str]]] = {}
-    # Plain asserts: modules that are imported already cannot be rewritten.
+    items: list[pytest.Item] = []
+    # Assertion rewriting would warn about the modules that are already imported.
     command = ["--collect-only", "-qq", "-m", "", "--assert=plain", str(MATRIX)]
     assert pytest.main(command, plugins=[Collector()]) == pytest.ExitCode.OK
-    return found
-
-
-def row_of(feature: str, shown: set[tuple[str, str]]) -> str:
-    words = ["yes" if (feature, runtime) in shown else ABSENT for runtime in RUNTIMES]
-    return f"| {' | '.join([feature, *words])} |"
+    return items
 
 
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_the_table_has_the_cells_that_tests_show_and_no_others() -> None:
-    tests = collected()
-    assert len(tests) > 100
-    assert [test for test, cells in tests.items() if not cells] == []
-    shown = set[tuple[str, str]]().union(*tests.values())
-    said = {
-        (feature, runtime)
+def test_table_lists_exactly_the_tested_cells_and_marks_the_slow_ones() -> None:
+    is_slow: dict[tuple[str, ...], bool] = {}
+    for item in collect_tests():
+        assert item.get_closest_marker("cell") is not None, item.nodeid
+        slow = item.get_closest_marker("matrix") is not None
+        for mark in item.iter_markers("cell"):
+            is_slow[mark.args] = is_slow.get(mark.args, True) and slow
+    assert is_slow == {
+        (feature, runtime): SLOW in cell
         for feature, *cells in rows()
         for runtime, cell in zip(RUNTIMES, cells, strict=True)
         if cell != ABSENT
     }
-    missing = sorted({feature for feature, _ in shown} - {feature for feature, *_ in rows()})
-    assert not missing, "rows for the table:\n" + "\n".join(row_of(f, shown) for f in missing)
-    assert sorted(said - shown) == [], "the table says more than a test shows"
-    assert sorted(shown - said) == [], "a test shows more than the table says"
 
 
-def test_a_cell_says_yes_or_who_refuses_and_a_feature_has_one_row() -> None:
+def test_table_is_well_formed() -> None:
     table = rows()
     assert [cell for _, *cells in table for cell in cells if not CELL.fullmatch(cell)] == []
     assert [row for row in table if len(row) != 1 + len(RUNTIMES)] == []
@@ -74,8 +65,8 @@ def test_a_cell_says_yes_or_who_refuses_and_a_feature_has_one_row() -> None:
     assert [feature for feature, n in Counter(row[0] for row in table).items() if n > 1] == []
 
 
-def test_the_error_that_a_cell_quotes_is_what_a_test_expects() -> None:
+def test_quoted_errors_are_asserted_by_tests() -> None:
     tests = "".join(path.read_text() for path in MATRIX.glob("test_*.py"))
-    refused = [match[1] for _, *cells in rows() for c in cells if (match := REFUSED.fullmatch(c))]
-    assert len(refused) > 10
-    assert [quote for quote in refused if f'"{quote}"' not in tests] == []
+    quotes = [match[1] for row in rows() for cell in row if (match := UNSUPPORTED.fullmatch(cell))]
+    assert len(quotes) > 10
+    assert [quote for quote in quotes if f'"{quote}"' not in tests] == []

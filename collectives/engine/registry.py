@@ -7,10 +7,13 @@ import os
 import sys
 import threading
 import time
+import weakref
 from typing import TYPE_CHECKING
 
 import torch
+import torch.distributed as dist
 
+from ..errors import ContextError
 from ..transport import same_host
 from ..transport.host import HostTransport
 from ..utils.torch_internals import process_groups
@@ -34,6 +37,8 @@ class Registry:
         # Keyed by id(), so that the registry does not keep a destroyed group alive.
         self._communicators: dict[tuple[int, torch.device], Communicator] = {}
         self._inherited: list[Communicator] = []
+        self._inherited_groups: list[ProcessGroup] = []
+        self._destroyed_groups: list[ProcessGroup] = []
         self._single_process = threading.local()
         self._signals = SignalListener(self._interrupt)
         if hasattr(os, "register_at_fork"):
@@ -43,6 +48,12 @@ class Registry:
         """Return the communicator for a context, creating it if necessary."""
         if context.transport is None and context.group is None:
             return self._get_single_process(context.device)
+        if context.group in self._inherited_groups:
+            raise ContextError(
+                f"cannot exchange in a forked process (rank {context.rank} of {context.size}): the"
+                " process group belongs to the parent. Exchange in the parent, or fork before"
+                " init_process_group()"
+            )
         if context.group is not None or context.rank == 0:  # once per simulation is enough
             self.release_destroyed()
         key = id(context.transport or context.group), context.device
@@ -95,6 +106,21 @@ class Registry:
             unused = Communicator(HostTransport(group), torch.device("cpu"))
             next((c for c in communicators if c.sequence_number), unused).exit_barrier(timeout)
 
+    def destroy_default_group(self) -> None:
+        """Destroy the default process group, and keep its object alive while others refer to it.
+
+        If a DistributedDataParallel module held the last reference, gloo's destructor would join
+        its threads while holding the GIL, which can deadlock (pytorch/pytorch#56297).
+        """
+        assert dist.group.WORLD is not None
+        groups, self._destroyed_groups = [*self._destroyed_groups, dist.group.WORLD], []
+        dist.destroy_process_group()
+        self.release_destroyed()
+        while groups:
+            reference = weakref.ref(groups.pop())
+            if (group := reference()) is not None:
+                self._destroyed_groups.append(group)
+
     def _of_group(self, group: ProcessGroup) -> list[Communicator]:
         return [value for (key, _), value in self._communicators.items() if key == id(group)]
 
@@ -130,6 +156,7 @@ class Registry:
     def _after_fork(self) -> None:
         # gloo's destructor would join threads that do not exist in the child, so never run it.
         self._inherited += [*self._communicators.values(), *vars(self._single_process).values()]
+        self._inherited_groups += process_groups()
         self._communicators.clear()
         for communicator in self._inherited:
             communicator.invalidate()

@@ -1,16 +1,17 @@
-"""Loops over uneven numbers of batches that end on all ranks at once.
+"""Data loops that end at the same step on all ranks, even if the ranks have uneven inputs.
 
-A rank that runs out of batches leaves its loop, and the others wait for it in the exchange of a
-step that it does not make. So the ranks agree on the number of steps: before the loop where all
-loaders have a length, else before each step.
+A rank that runs out of batches would leave the others waiting in the next exchange. The ranks
+therefore agree on the number of steps: before the loop if all loaders have a length, and before
+every step otherwise.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
 
 import torch
+from torch.utils.data import DataLoader
 
 from ..autograd.communicate import communicate
 from ..engine.plan import Plan, Transfer
@@ -24,7 +25,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 When = Literal["first", "last"]
 
-_END: Final = object()  # a batch may be None
+_EXHAUSTED: Final = object()  # None cannot be the sentinel, because it is a valid batch.
+_UNSIZED: Final = -1  # Stands in for the length of a loader that has none.
+
+
+@overload
+def even_steps(
+    loader: DataLoader[T], exchange: Exchange, *, when: When = "first", timeout: float | None = None
+) -> DataLoader[T]: ...
 
 
 @overload
@@ -39,53 +47,44 @@ def even_steps(
 
 @overload
 def even_steps(
-    loader: Iterable[T],
-    exchange: Exchange,
-    *,
-    when: Literal["last"],
-    timeout: float | None = None,
+    loader: Iterable[T], exchange: Exchange, *, when: Literal["last"], timeout: float | None = None
 ) -> Iterable[T | None]: ...
 
 
 def even_steps(
-    loader: Iterable[T],
-    exchange: Exchange,
-    *,
-    when: When = "first",
-    timeout: float | None = None,
+    loader: Iterable[T], exchange: Exchange, *, when: When = "first", timeout: float | None = None
 ) -> Iterable[T | None]:
-    """Iterate over ``loader`` for as many steps as every other rank.
+    """Wrap ``loader`` so that it yields the same number of batches on every rank.
 
-    ::
+    A wrapped ``DataLoader`` is still an instance of its class. Lightning and Fabric therefore add
+    their ``DistributedSampler``, reshuffle it every epoch and checkpoint its state as usual.
 
-        for batch in even_steps(loader, exchange):
-            loss = exchange.join(model(batch, exchange))
-            ...
+    All ranks must iterate, with the same ``when``. If all loaders have a length, the ranks agree on
+    the number of steps when the loop starts, and ``len()`` returns that number. Before the first
+    loop, ``len()`` is itself a collective call. If a loader has no length or can resume in
+    mid-epoch (it has ``load_state_dict``), the ranks agree before every step. An agreement takes
+    ``ceil(log2(world_size))`` small CPU exchanges and does not synchronize the device.
 
-    Every rank must loop, with the same ``when``. Where all loaders have a length, the ranks agree
-    once for the whole loop, else before each step. An agreement takes ceil(log2(size)) exchanges of
-    one or two numbers, for which the host waits.
-
-    Leave the loop early on all ranks at the same step, or on none: a rank that leaves alone is an
-    error on the others. To stop all ranks for a reason that one of them sees, let its loader end;
-    it must have no length then::
+    Break out of the loop on all ranks at the same step, or on none. To stop all ranks on a
+    condition that only one of them observes, end that rank's iterator::
 
         even_steps(itertools.takewhile(lambda _: not done(), loader), exchange)
 
     Args:
-        loader: The data of this rank: a DataLoader, or any iterable. An iterator has no length.
-        exchange: Over the ranks that step together.
-        when: "first": the loop ends when the first rank runs out of batches. "last": when all have;
-            a rank that is out gets None, and takes part in the step with zeros of its own making.
-        timeout: Seconds for each exchange of an agreement, instead of the Exchange's.
+        loader: This rank's ``DataLoader``, or any other iterable.
+        exchange: An exchange over the ranks that step together.
+        when: With ``"first"``, the loop ends as soon as one rank runs out of batches. With
+            ``"last"``, it ends when all have. An exhausted rank then gets ``None`` and must still
+            take part in the step's exchanges, for example with zeros.
+        timeout: The timeout in seconds of each exchange of an agreement. Defaults to that of
+            ``exchange``.
 
     Returns:
-        An iterable over the batches, and None with ``when="last"``. Each loop over it agrees anew.
+        An iterable over the batches that also has the attributes of ``loader``.
 
     Raises:
-        ArgumentError: The loader yields another number of batches than its ``len()`` said. The
-            others went by that number, so they fail too and say why.
-        ExchangeError: A rank left its loop, or fails.
+        ArgumentError: If ``len(loader)`` does not match the number of batches that it yields.
+        ExchangeError: If another rank fails or breaks out of its loop.
 
     Example:
         >>> def program(adapter, when):
@@ -97,127 +96,160 @@ def even_steps(
         >>> simulate(3, program, "last")
         [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
     """
-    if not hasattr(exchange, "handle"):
+    if not hasattr(type(exchange), "communicator"):
         raise ArgumentError(
-            f"even_steps: expected an Exchange, got {exchange!r}; even_steps(loader, exchange)"
+            f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
         )
     if when not in ("first", "last"):
         raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
     if timeout is not None:
         check_timeout(timeout)
-    return _EvenSteps(loader, exchange, when, timeout)
+    wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
+    return wrap(loader, exchange, when, timeout)
 
 
-class _EvenSteps(Iterable[T | None]):
-    """Makes a loop each time that it is iterated over."""
+def _wrap_dataloader(
+    loader: Any, exchange: Exchange, when: When, timeout: float | None
+) -> Iterable[Any]:
+    """Return a view of ``loader`` that shares its state but iterates in step with other ranks."""
+    base: Any = type(loader)
 
-    def __init__(
-        self, loader: Iterable[T], exchange: Exchange, when: When, timeout: float | None
-    ) -> None:
-        self._loader, self._exchange, self._when, self._timeout = loader, exchange, when, timeout
-        self._taken = 0
+    class EvenStepsDataLoader(base):  # type: ignore[misc]
+        __slots__ = ("_steps",)
+
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+            # Lightning and Fabric inject a sampler by calling type(loader)(..., sampler=...).
+            return _wrap_dataloader(base(*args, **kwargs), exchange, when, timeout)
+
+        def __iter__(self) -> Iterator[Any]:
+            return iter(self._steps)
+
+        def __len__(self) -> int:
+            return len(self._steps)
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return _wrap_dataloader, (self._steps.__wrapped__, exchange, when, timeout)
+
+    view = object.__new__(EvenStepsDataLoader)
+    # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.
+    object.__setattr__(view, "__dict__", vars(loader))
+    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, when, timeout))
+    return view
+
+
+class _EvenSteps:
+    """An iterable that yields the same number of items on all ranks."""
+
+    def __init__(self, loader: Any, exchange: Exchange, when: When, timeout: float | None) -> None:
+        self.__wrapped__ = loader
+        self._exchange, self._when, self._timeout = exchange, when, timeout
+        self._num_steps: int | None = None
+        if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
+            # Lightning detects these methods with a protocol check, which bypasses __getattr__.
+            self.state_dict, self.load_state_dict = loader.state_dict, loader.load_state_dict
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.__wrapped__, name)
+
+    def __len__(self) -> int:
+        if self._num_steps is None:
+            self._num_steps = self._agree_on_length()
+        if self._num_steps == _UNSIZED:
+            raise TypeError("even_steps: the loader of at least one rank has no len()")
+        return self._num_steps
 
     @disable_compile
-    def __iter__(self) -> Iterator[T | None]:
-        """Yield the batches, and tell the communicator the number of the step.
+    def __iter__(self) -> Iterator[Any]:
+        if self._num_steps is None:
+            # This matches the len() call of a progress bar that only some ranks display.
+            self._agree_on_length()
+        self._num_steps = self._agree_on_length()
+        batches = iter(self.__wrapped__)
+        if self._num_steps == _UNSIZED or hasattr(self, "load_state_dict"):
+            return self._track_steps(self._iterate_unsized(batches))
+        return self._track_steps(self._iterate_sized(batches, self._num_steps))
 
-        So an exchange of the loop does not match one of a rank that has left it.
-        """
+    def _track_steps(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Label exchanges with the loop index, so that a rank that left the loop is detected."""
         communicator = self._exchange.communicator
-        outer = here = communicator.loop
+        outer = current = communicator.loop
         try:
-            for number, batch in enumerate(self._batches()):
-                communicator.set_loop(here := (number,))
+            for index, batch in enumerate(batches):
+                current = (index,)
+                communicator.set_loop(current)
                 yield batch
         finally:
-            # Unless another loop has begun since: one that was left and that something still refers
-            # to ends at any time, another on each rank.
-            if communicator.loop is here:
+            # An abandoned generator can be finalized at any time, even during a later loop.
+            if communicator.loop is current:
                 communicator.set_loop(outer)
 
-    def _batches(self) -> Iterator[T | None]:
-        length = _length(self._loader)
-        self._taken = 0
-        total = self._agree_on_all(length)
-        batches = iter(self._loader)
-        if total is None or length is None:
-            yield from self._one_by_one(batches)
-            return
-        mine = min(length, total)
-        for _ in range(mine):
-            batch = next(batches, _END)
-            if batch is _END:
-                raise self._refuse(length, f"it ended after {self._taken}")
-            self._taken += 1
-            yield cast("T", batch)
-        if self._when == "last":
-            if next(batches, _END) is not _END:
-                raise self._refuse(length, "it goes on")
-            yield from [None] * (total - mine)
+    def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
+        length = len(self.__wrapped__)
+        for index in range(min(length, num_steps)):
+            batch = next(batches, _EXHAUSTED)
+            if batch is _EXHAUSTED:
+                self._raise_wrong_length(length, f"only {index}")
+            yield batch
+        # Exhaust the iterator as a plain loop would, because samplers may update their state then.
+        has_extra = length <= num_steps and next(batches, _EXHAUSTED) is not _EXHAUSTED
+        if has_extra and self._when == "last":
+            self._raise_wrong_length(length, "more")
+        yield from [None] * (num_steps - length)
 
-    def _one_by_one(self, batches: Iterator[T]) -> Iterator[T | None]:
-        batch = next(batches, _END)
-        while self._agree_on_next(have=batch is not _END):
-            self._taken += 1
-            yield None if batch is _END else cast("T", batch)
-            if batch is not _END:  # an iterator need not stay at its end
-                batch = next(batches, _END)
+    def _iterate_unsized(self, batches: Iterator[Any]) -> Iterator[Any]:
+        batch = next(batches, _EXHAUSTED)
+        while self._agree("next step", int(batch is not _EXHAUSTED)):
+            if batch is _EXHAUSTED:
+                yield None
+            else:
+                yield batch
+                batch = next(batches, _EXHAUSTED)
 
-    def _agree_on_all(self, length: int | None) -> int | None:
-        """Return how many steps all ranks make; None where one of them cannot say."""
-        mine = (-1, 0) if length is None else (length, -length)
-        shortest, minus_longest = self._minimum("lengths", mine)
-        if shortest < 0:
-            return None
-        return shortest if self._when == "first" else -minus_longest
-
-    def _agree_on_next(self, *, have: bool) -> bool:
-        """Return whether all ranks make another step."""
-        if self._when == "first":
-            return self._minimum("next step", (int(have),)) == [1]
-        return self._minimum("next step", (int(not have),)) == [0]
-
-    def _refuse(self, length: int, what: str) -> ArgumentError:
-        """Return the error for a loader that breaks the agreement; the other ranks get it too."""
-        text = (
-            f"even_steps: len(loader) says {length} batches, but {what}"
-            f" {self._exchange.communicator.here}: the ranks agreed on the number of steps by"
-            " len(loader). Correct it (a sampler or dataset that skips some), or pass iter(loader),"
-            " which has no length: the ranks then agree before each step"
+    def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
+        message = (
+            f"even_steps: len(loader) is {length}, but the loader yielded {actual} batches"
+            f" {self._exchange.communicator.here}. Correct its __len__, or pass iter(loader) so"
+            " that the ranks agree before every step"
         )
         if self._exchange.size > 1:
-            self._exchange.abort(text)
-        return ArgumentError(text)
+            self._exchange.abort(message)
+        raise ArgumentError(message)
+
+    def _agree_on_length(self) -> int:
+        return self._agree("lengths", _length(self.__wrapped__))
 
     @disable_compile
-    def _minimum(self, about: str, numbers: tuple[int, ...]) -> list[int]:
-        """Return the least of all ranks' numbers, one by one.
+    def _agree(self, subject: str, count: int) -> int:
+        """Return the smallest ("first") or largest ("last") batch count over all ranks.
 
-        After round k a rank knows those of the 2**(k + 1) ranks up to itself.
+        The result is ``_UNSIZED`` if any count is. This uses the dissemination algorithm: after
+        round k, each rank has combined the counts of ``2 ** (k + 1)`` consecutive ranks.
         """
         exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
-        exchange.communicator.check_ready()  # also where there is nobody to exchange with
-        found = torch.tensor(numbers, device=exchange.device)
-        operation = f"even_steps(when={self._when!r}), {about}"
+        exchange.communicator.check_ready()
+        bounds = torch.tensor([count, -count], device="cpu")
+        operation = f"even_steps(when={self._when!r}), {subject}"
         try:
             for hop in [2**k for k in range((size - 1).bit_length())]:
-                to, source = Transfer((rank + hop) % size), Transfer((rank - hop) % size)
-                plan = Plan(operation, (to,), (source,))
-                (theirs,) = communicate(exchange, plan, [found], timeout=self._timeout)
-                found = torch.minimum(found, theirs)
+                send, receive = Transfer((rank + hop) % size), Transfer((rank - hop) % size)
+                plan = Plan(operation, (send,), (receive,))
+                (received,) = communicate(exchange, plan, [bounds], timeout=self._timeout)
+                bounds = torch.minimum(bounds, received)
         except ExchangeError as error:
             raise type(error)(
-                f"{error}. Here rank {rank} asked for step {self._taken + 1} of even_steps: a rank"
-                " that left its loop by break or an exception, or never began it, does not answer;"
-                " leave it on all ranks at the same step"
+                f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
+                " same step. Before the first loop, len() must also be called on all ranks."
             ) from error
-        return [int(number) for number in found.tolist()]
+        smallest, largest = int(bounds[0]), -int(bounds[1])
+        return smallest if self._when == "first" or smallest == _UNSIZED else largest
 
 
-def _length(loader: Iterable[object]) -> int | None:
-    if isinstance(loader, Iterator):  # it may have begun: iter(DataLoader) counts what is gone too
-        return None
+def _length(loader: Any) -> int:
+    if isinstance(loader, Iterator):  # len(iter(DataLoader(...))) includes consumed batches.
+        return _UNSIZED
     try:
-        return len(loader)  # type: ignore[arg-type]
-    except (TypeError, NotImplementedError):  # a DataLoader over an iterable dataset has __len__
-        return None
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return _UNSIZED

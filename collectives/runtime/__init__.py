@@ -1,7 +1,7 @@
-"""Which rank is this process, on which device, in which group?
+"""Discovery of the rank, device and process group of the current process.
 
-``context``  what an adapter finds
-``bind``     checks it against ``torch.distributed``
-``launch``   what torchrun, SLURM, MPI and Kubeflow say
-``device``   picks a device
+``context``  defines what an adapter returns.
+``bind``     validates it against ``torch.distributed``.
+``launch``   reads the environment variables of torchrun, SLURM, MPI and Kubeflow.
+``device``   selects a device.
 """

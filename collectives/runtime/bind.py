@@ -1,15 +1,13 @@
-"""With whom a process exchanges, checked against ``torch.distributed``.
+"""Selects the process group of an adapter and validates it against ``torch.distributed``.
 
-Every adapter ends in :func:`bind`. Its checks turn what would be silent (processes that each run
-alone, a group of another size, a worker process that talks over its parent's sockets) into an
-error that says what to do.
+All adapters go through :func:`bind`. It rejects configurations that would otherwise be silently
+wrong, such as launched processes that each run as an independent job.
 """
 
 from __future__ import annotations
 
 import inspect
 import os
-import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Union, cast
@@ -20,7 +18,7 @@ from torch import distributed as dist
 from ..errors import ArgumentError, ContextError
 from .context import Context
 from .device import accelerator_kind, with_index
-from .launch import find_launch, find_place, unused_torchrun
+from .launch import find_launch, local_and_node_rank, unused_torchrun
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -28,25 +26,22 @@ if TYPE_CHECKING:
 
 GroupOrFunction = Union["ProcessGroup", Callable[[], "ProcessGroup | None"]]
 
-# Groups that this process has from its parent by fork: their sockets belong to the parent.
-_inherited: weakref.WeakSet[ProcessGroup] = weakref.WeakSet()
-
 
 def default_group() -> ProcessGroup | None:
-    """Return the default process group; None before it is made and after it is destroyed."""
+    """Return the default process group, or None if it is not initialized."""
     return dist.group.WORLD
 
 
 class GroupChoice:
-    """With whom the caller of an adapter wants to exchange. It can be pickled: a group cannot.
+    """The user's choice of process group. Unlike a process group, it can be pickled.
 
     Args:
-        group: Over this group, or the one that this function returns when it is needed.
-        mesh_axis: Over this axis of the runtime's device mesh.
-        alone: With nobody.
+        group: A process group, or a function that returns one.
+        mesh_axis: A dimension of the runtime's ``DeviceMesh``.
+        alone: Whether to run as a single process.
 
     Raises:
-        ArgumentError: More than one of them, or something else than a group or function.
+        ArgumentError: If more than one argument is given, or ``group`` has the wrong type.
     """
 
     def __init__(
@@ -58,52 +53,88 @@ class GroupChoice:
     ) -> None:
         if (group is not None) + (mesh_axis is not None) + alone > 1:
             raise ArgumentError(
-                f"adapter: expected one of group=, mesh_axis= and alone=, got {group=},"
-                f" {mesh_axis=} and {alone=}; leave out what does not apply"
+                f"adapter: expected at most one of group=, mesh_axis= and alone=, got {group=},"
+                f" {mesh_axis=} and {alone=}"
             )
         if group is not None and not callable(group) and not _is_group(group):
             raise ArgumentError(
                 "adapter: group=: expected a ProcessGroup, or a function that returns one, got"
-                f" {type(group).__name__}; make one with torch.distributed.new_group()"
+                f" {type(group).__name__}. Create one with torch.distributed.new_group()"
             )
         self.group, self.mesh_axis, self.alone = group, mesh_axis, alone
 
     def __deepcopy__(self, memo: dict[int, object]) -> GroupChoice:
-        """Return this very value: it never changes, and a copy uses the same group."""
+        """Return ``self``, because the choice is immutable."""
         return self
 
     def __getstate__(self) -> dict[str, object]:
-        """Put a function in place of the group."""
+        """Replace the process group, which cannot be pickled, with a function."""
         if self.group is None or callable(self.group):
             return self.__dict__
-        return {**self.__dict__, "group": default_group if self.group is default_group() else _lost}
+        getter = default_group if self.group is default_group() else _raise_group_not_pickled
+        return {**self.__dict__, "group": getter}
 
     def find(self, strategy: object) -> ProcessGroup | None:
-        """Return the chosen group; None: the default one.
+        """Return the chosen process group, or None for the default group.
 
         Args:
-            strategy: Of a Trainer or Fabric, which may have a device mesh; None: there is none.
+            strategy: The strategy of the Trainer or Fabric, if there is one.
 
         Raises:
-            ContextError: The function returned no group, or the mesh asks for another axis.
+            ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
         """
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis) if default_group() else None
         group = self.group() if callable(self.group) else self.group
         if group is None and default_group() is None:
-            return None  # one process alone cannot make one
+            return None  # A single-process run has no process groups.
         if not _is_group(group):
             raise ContextError(
-                f"group=: expected the function to return a ProcessGroup, got {group!r}; make the"
-                " group before the first exchange, such as in setup()"
+                f"group=: expected the function to return a ProcessGroup, got {group!r}. Create"
+                " the group before the first exchange, for example in setup()"
             )
         return group
 
 
-def _lost() -> None:
+def _raise_group_not_pickled() -> None:
     raise ContextError(
-        "group=: the adapter was pickled, and a process group cannot be; give the adapter a"
-        " function that returns the group, such as a method of the module"
+        "group=: the adapter was pickled, but its process group cannot be. Pass a function that"
+        " returns the group instead, such as a method of the module"
+    )
+
+
+class GroupAdapter:
+    """An adapter for an existing process group, for code that cannot import ``adapters``."""
+
+    def __init__(self, group: ProcessGroup | None, device: torch.device | None) -> None:
+        self._choice, self._device = GroupChoice(group), device
+
+    def context(self) -> Context:
+        """Return the current rank, world size, device and process group."""
+        hint = "Call torch.distributed.init_process_group() first"
+        return bind_torch(self._choice, "script", hint, device=self._device)
+
+
+def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
+    """Return an existing process group that has the ranks of ``mesh`` in row-major order.
+
+    Raises:
+        ContextError: If this rank is not in the mesh, or there is no such group.
+    """
+    ranks = mesh.mesh.flatten().tolist()
+    here = f"(rank {dist.get_rank()} of {dist.get_world_size()})"
+    if dist.get_rank() not in ranks:
+        raise ContextError(
+            f"from_device_mesh: this process is not in the mesh {here}. Create the Exchange only on"
+            f" ranks {ranks}"
+        )
+    for group in (*mesh.get_all_groups(), default_group()):
+        if group is not None and dist.get_process_group_ranks(group) == ranks:
+            return group
+    raise ContextError(
+        f"from_device_mesh: no process group of the mesh has the ranks {ranks} in this order"
+        f" {here}. Pass a one-dimensional slice of a mesh from init_device_mesh(), or pass that"
+        " whole mesh and select a dimension with axis= in each operation"
     )
 
 
@@ -111,18 +142,18 @@ _MISSING = object()
 
 
 def has_attributes(candidate: object, *names: str) -> bool:
-    """Return whether an instance has all ``names``, without running any property."""
+    """Return whether an instance has all the given attributes, without evaluating properties."""
     if isinstance(candidate, type):
         return False
     return all(inspect.getattr_static(candidate, name, _MISSING) is not _MISSING for name in names)
 
 
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:
-    """Return the context that a Trainer or a Fabric describes; see :func:`bind`."""
-    place = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank
+    """Return the validated context of a Trainer or Fabric. See :func:`bind`."""
+    ranks = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank
     strategy = runtime.strategy
-    claim = Context(*place, with_index(strategy.root_device), None, source)
-    return bind(claim, choice, hint, strategy)
+    reported = Context(*ranks, with_index(strategy.root_device), None, source)
+    return bind(reported, choice, hint, strategy)
 
 
 def bind_torch(
@@ -131,157 +162,157 @@ def bind_torch(
     hint: str,
     *,
     device: torch.device | None = None,
-    place: tuple[int, int] | None = None,
+    rank_and_size: tuple[int, int] | None = None,
 ) -> Context:
-    """Return what ``torch.distributed`` says of this process, where no runtime knows better.
+    """Return the validated context of a process that uses ``torch.distributed`` directly.
 
     Args:
-        choice: With whom to exchange.
-        source: Where the value comes from, for error messages.
-        hint: The remedy, for error messages.
-        device: Where tensors live; None: where the default group has them.
-        place: Rank and size that this process claims to have.
+        choice: The user's choice of process group.
+        source: The name of the runtime, for error messages.
+        hint: The remedy to suggest in error messages.
+        device: The device of the exchanged tensors. Defaults to that of the process group.
+        rank_and_size: The global rank and world size, if the user specified them.
     """
-    group = None if choice.alone else default_group()
-    if place is None or choice.alone:
-        place = (0, 1) if group is None else (group.rank(), group.size())
-    if device is None and group is not None:
-        on_cpu = dist.get_backend(group) in ("gloo", "mpi")
-        device = torch.device("cpu") if on_cpu else group.bound_device_id
-    device = with_index(device or torch.device(accelerator_kind() or "cpu"))
-    claim = Context(*place, *find_place(os.environ, *place), device, None, source)
-    return bind(claim, choice, hint)
+    world = None if choice.alone else default_group()
+    if rank_and_size is None or choice.alone:
+        rank_and_size = (0, 1) if world is None else (world.rank(), world.size())
+    local = local_and_node_rank(os.environ, *rank_and_size)
+    context = bind(Context(*rank_and_size, *local, torch.device("cpu"), None, source), choice, hint)
+    return replace(context, device=_resolve_device(device, context.group))
 
 
-def bind(claim: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
-    """Return the context of a process with its group, which is None only where it is alone.
+def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> torch.device:
+    """Fill in a missing device type or index from the process group."""
+    if group is None:
+        return with_index(device or torch.device(accelerator_kind() or "cpu"))
+    if device is None:
+        kind = accelerator_kind()
+        cpu_only = dist.get_backend(group) in ("gloo", "cpu:gloo", "mpi")
+        device = torch.device("cpu" if cpu_only or kind is None or kind == "mps" else kind)
+    bound = group.bound_device_id
+    if bound is not None and device == torch.device(bound.type):
+        return bound
+    return with_index(device)
+
+
+def bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
+    """Validate a runtime's context and fill in its process group.
 
     Args:
-        claim: What the runtime says of this process.
-        choice: With whom to exchange.
-        hint: When to ask instead, and what to set: the remedy of the error texts.
-        strategy: The strategy of the runtime, which may have a device mesh.
+        reported: The context according to the runtime, without a group.
+        choice: The user's choice of process group.
+        hint: The remedy to suggest in error messages.
+        strategy: The strategy of the Trainer or Fabric, which may have a device mesh.
 
     Raises:
-        ContextError: There is no group for several processes; the launcher started several
-            processes and the runtime runs each alone; the runtime and ``torch.distributed``
-            disagree; this process is not a member of the group; the group is gone or was made
-            before a fork; this is a worker process of a DataLoader; ``alone`` where the runtime
-            runs several processes.
+        ContextError: If the runtime, the launcher and ``torch.distributed`` are inconsistent, or
+            if this process cannot use the chosen group.
     """
-    refuse_data_worker(claim.source)
-    here = f"(rank {claim.rank} of {claim.size})"
+    check_not_in_dataloader_worker()
+    here = f"(rank {reported.rank} of {reported.size})"
     if choice.alone:
-        if claim.size > 1:
+        if reported.size > 1:
             raise ContextError(
-                f"alone=True: expected a {claim.source} of one process, got {claim.size} {here};"
-                " drop alone=True, or use RawDDPAdapter(alone=True) for work of one rank by itself"
+                f"alone=True: expected a single-process {reported.source}, got {reported.size}"
+                f" processes {here}. Remove alone=True, or use RawDDPAdapter(alone=True) for"
+                " rank-local work"
             )
-        return replace(claim, alone=True)
+        return replace(reported, alone=True)
     default, group = default_group(), choice.find(strategy)
     if default is None and group is None:
-        _check_alone(claim, hint, here)
-        return claim
-    if (group or default) in _inherited:
-        raise ContextError(
-            f"exchange in a forked process {here}: its process group belongs to the parent, and so"
-            " do the sockets; exchange in the parent, or start processes before the group is made"
-            " and let each join it"
-        )
+        _check_single_process(reported, hint, here)
+        return reported
     if group is not None:
         _check_member(group, here)
-        return replace(claim, rank=group.rank(), size=group.size(), group=group)
-    if (claim.rank, claim.size) != (dist.get_rank(), dist.get_world_size()):
+        return replace(reported, rank=group.rank(), size=group.size(), group=group)
+    if (reported.rank, reported.size) != (dist.get_rank(), dist.get_world_size()):
         raise ContextError(
-            f"the {claim.source} and torch.distributed disagree: the {claim.source} says rank"
-            f" {claim.rank} of {claim.size}, torch.distributed says rank {dist.get_rank()} of"
-            f" {dist.get_world_size()}; {hint}, or give the adapter"
-            " group=torch.distributed.group.WORLD to exchange over the latter, or alone=True to"
-            " exchange with nobody"
+            f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
+            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank"
+            f" {dist.get_rank()} of {dist.get_world_size()}. {hint}. Alternatively, pass"
+            " group=torch.distributed.group.WORLD or alone=True to the adapter"
         )
-    return replace(claim, group=default)
+    return replace(reported, group=default)
 
 
-def refuse_data_worker(source: str) -> None:
-    """Raise a ContextError in a worker process of a DataLoader.
+def check_not_in_dataloader_worker() -> None:
+    """Raise a ContextError if this is a DataLoader worker process.
 
-    A forked worker has its parent's sockets and would answer in its place; a spawned one has none
-    and would exchange with itself.
+    A forked worker would use its parent's sockets, and a spawned one would exchange with itself.
     """
     worker = torch.utils.data.get_worker_info()
     if worker is not None:
         raise ContextError(
-            f"exchange in a DataLoader worker: expected a process that the {source} started, got"
-            f" worker {worker.id} of {worker.num_workers}; exchange in the training process, or use"
-            " num_workers=0"
+            f"cannot exchange in a DataLoader worker (worker {worker.id} of {worker.num_workers})."
+            " Exchange in the training process, or use num_workers=0"
         )
 
 
-def _check_alone(claim: Context, hint: str, here: str) -> None:
-    """Raise unless a process without any group may exchange with itself."""
-    if claim.size > 1:
+def _check_single_process(reported: Context, hint: str, here: str) -> None:
+    """Raise if a process without a process group is part of a multi-process job."""
+    if reported.size > 1:
         raise ContextError(
-            f"no process group: the {claim.source} runs {claim.size} processes, but"
-            f" torch.distributed is not initialised in this one {here}; {hint}"
+            f"no process group: the {reported.source} runs {reported.size} processes, but"
+            f" torch.distributed is not initialized {here}. {hint}"
         )
-    launch, why = find_launch(os.environ), unused_torchrun(os.environ)
+    launch, reason = find_launch(os.environ), unused_torchrun(os.environ)
     if launch is not None and launch.size > 1:
-        why = f"{launch.launcher} started {launch.size} processes"
+        reason = f"{launch.launcher} started {launch.size} processes"
         here = f"(rank {launch.rank} of {launch.size})"
-    if why:
+    if reason:
         raise ContextError(
-            f"no process group: {why}, but the {claim.source} runs each of them alone, so that"
-            f" nothing would be exchanged {here}; {hint}, or give the adapter alone=True for work"
-            " of one process by itself"
+            f"no process group: {reason}, but the {reported.source} runs each process as an"
+            f" independent job {here}. {hint}. If independent jobs are intended, pass alone=True to"
+            " the adapter"
         )
 
 
 def _check_member(group: ProcessGroup, here: str) -> None:
-    """Raise unless this process can exchange over a group that was given to an adapter."""
-    if not isinstance(group, dist.ProcessGroup):  # new_group() gives others a number
+    """Raise unless ``group`` still exists and contains this process."""
+    if not isinstance(group, dist.ProcessGroup):  # new_group() returns a sentinel to non-members.
         raise ContextError(
-            f"group=: this process is not a member of the given group {here}; only its members"
-            " exchange over it"
+            f"group=: this process is not a member of the given group {here}. Use the Exchange only"
+            " on the ranks of the group"
         )
-    if group not in dist.distributed_c10d._world.pg_map:
+    try:
+        dist.get_backend(group)
+    except ValueError:
         raise ContextError(
-            f"group=: the given group does not exist any more {here}: destroy_process_group() was"
-            " called; make a new group and a new adapter"
-        )
+            f"group=: the given group has been destroyed {here}. Create a new group and adapter"
+        ) from None
 
 
 def _is_group(candidate: object) -> bool:
-    """Return whether torch made this: a group, or its mark for "not a member"."""
+    """Return whether ``candidate`` is a process group or the ``NON_GROUP_MEMBER`` sentinel."""
     return candidate == dist.GroupMember.NON_GROUP_MEMBER or isinstance(
         candidate, dist.ProcessGroup
     )
 
 
 def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
-    """Return the group along an axis of a strategy's mesh; None: the default group will do."""
+    """Return the group of one dimension of the strategy's mesh, or None for the default group."""
     kind = "no Trainer or Fabric" if strategy is None else type(strategy).__name__
     mesh = cast("DeviceMesh | None", getattr(strategy, "device_mesh", None))
     if mesh is None:
         if axis is None:
             return None
         raise ContextError(
-            f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}; leave"
-            " mesh_axis= out, or use a strategy that has one, such as ModelParallelStrategy"
+            f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"
+            " mesh_axis=, or use a strategy that has one, such as ModelParallelStrategy"
         )
     names, shape = list(mesh.mesh_dim_names or ()), tuple(mesh.shape)
     if axis in names:
         return mesh.get_group(axis)
-    if axis is None and sum(size > 1 for size in shape) <= 1:
+    if axis is not None:
+        raise ContextError(
+            f"mesh_axis={axis!r}: expected one of {names}, the dimensions of {kind}'s device mesh"
+        )
+    sizes = dict(zip(names, shape, strict=False))
+    if sizes.get("tensor_parallel", 1) == 1 and sum(size > 1 for size in shape) <= 1:
         return None
     raise ContextError(
-        f"{f'mesh_axis={axis!r}' if axis else 'mesh_axis is missing'}: expected one of {names}, the"
-        f" axes of the {kind}'s device mesh of shape {shape}; or give the adapter group="
+        f"mesh_axis is required, because ranks of {kind}'s device mesh {sizes} may hold copies of"
+        f" the same batch (rank {dist.get_rank()} of {dist.get_world_size()}): expected one of"
+        f" {names}. Pass mesh_axis='data_parallel' to the adapter to exchange between different"
+        " batches, or group=lambda: torch.distributed.group.WORLD to exchange over all ranks"
     )
-
-
-def _remember_inherited() -> None:
-    _inherited.update(dist.distributed_c10d._world.pg_map)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_remember_inherited)

@@ -1,4 +1,4 @@
-"""What an exchange must know about the process that it runs in."""
+"""The interface between an Exchange and the runtime that it runs in."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """Where this process stands.
+    """The rank, world size, device and process group of the current process.
 
     Args:
-        rank: Position in ``group``, which is the position in the topology.
-        size: Number of ranks of ``group``.
-        local_rank: Position among the processes of this host.
-        node_rank: Number of this host.
-        device: Where exchanged tensors live.
-        group: Over which messages travel; None when this process is alone.
-        source: What the values were read from, for error texts ("Trainer", "Fabric", "script").
-        transport: Moves the bytes instead of ``group``; the simulator hands over its own.
-        alone: The caller asked for local copies, whatever the launcher started.
+        rank: The rank within ``group``, which is also the rank in the topology.
+        size: The number of ranks in ``group``.
+        local_rank: The rank among the processes of this node.
+        node_rank: The index of this node.
+        device: The device of the exchanged tensors.
+        group: The process group, or None in a single-process run.
+        source: The name of the runtime for error messages, such as "Trainer" or "script".
+        transport: A transport to use instead of ``group``. The simulator sets this.
+        alone: Whether the user requested a single-process run, regardless of the launcher.
     """
 
     rank: int
@@ -41,25 +41,25 @@ class Context:
     alone: bool = False
 
     def __deepcopy__(self, memo: dict[int, object]) -> Context:
-        """Return this very value: a copy in the same process stands in the same place."""
+        """Return ``self``, because a process group cannot be copied."""
         return self
 
     def __reduce__(self) -> NoReturn:
-        """Refuse to be pickled: another process stands elsewhere."""
+        """Raise, because the values would be wrong in another process."""
         raise ContextError(
-            f"pickle: a Context belongs to its process (rank {self.rank} of {self.size}); keep the"
-            " adapter instead, and call adapter.context() where it arrives"
+            f"cannot pickle a Context (rank {self.rank} of {self.size}). Pickle the adapter"
+            " instead, and call adapter.context() after loading it"
         )
 
 
 class Adapter(Protocol):
-    """Finds the :class:`Context` of one runtime, when the Exchange is first used."""
+    """Provides the :class:`Context` of a runtime when an Exchange is first used."""
 
     def context(self) -> Context:
-        """Return where this process stands now.
+        """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: It is too early, too late, or the runtime disagrees with
-                ``torch.distributed``; the text says what to do.
+            ContextError: If the process group is not initialized, has been destroyed, or is
+                inconsistent with the runtime.
         """
         ...

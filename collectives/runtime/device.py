@@ -1,4 +1,4 @@
-"""Which device a process uses: the accelerator of this machine if it has one, else the CPU."""
+"""Device selection: the local accelerator if there is one, and the CPU otherwise."""
 
 from __future__ import annotations
 
@@ -8,37 +8,46 @@ from ..errors import ContextError
 
 
 def accelerator_kind() -> str | None:
-    """Return the usable kind of accelerator, such as "cuda"; None on a machine without one."""
-    if hasattr(torch, "accelerator"):
-        kind = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-        return None if kind is None else kind.type
-    return "cuda" if torch.cuda.is_available() else None  # torch < 2.6
+    """Return the device type of the available accelerator, such as ``"cuda"``, or None."""
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    return None if accelerator is None else accelerator.type
 
 
 def with_index(device: torch.device) -> torch.device:
-    """Return ``device`` as tensors report it: "cuda" as the current "cuda:0", "cpu:0" as "cpu"."""
-    has_index = device.type != "cpu" and device != torch.device(device.type)
-    return device if has_index else torch.empty(0, device=device).device
+    """Normalize ``device`` as tensors do: ``cuda`` gains the current index, ``cpu:0`` loses it."""
+    return device if has_index(device) else torch.empty(0, device=device).device
 
 
-def pick_device(local_rank: int | None) -> torch.device:
-    """Return the accelerator of the process ``local_rank`` of this host, or the CPU.
+def has_index(device: torch.device) -> bool:
+    """Return whether ``device`` names a specific accelerator, such as ``cuda:1``."""
+    return device.type != "cpu" and device != torch.device(device.type)
 
-    One visible device is taken whatever the local rank: ``srun --gpus-per-task=1`` and
-    ``CUDA_VISIBLE_DEVICES`` show each process its own as number 0.
+
+def pick_device(local_rank: int | None, requested: torch.device | None = None) -> torch.device:
+    """Return the device that a process should use in a new process group.
+
+    If only one device is visible, it is used regardless of the local rank, because
+    ``srun --gpus-per-task=1`` and ``CUDA_VISIBLE_DEVICES`` give each process its own device 0.
+
+    Args:
+        local_rank: The rank of this process on its node, if known.
+        requested: The user's choice. If it has no index, it only selects the device type.
 
     Raises:
-        ContextError: Several devices and no local rank, or fewer devices than processes.
+        ContextError: If several devices are visible and none corresponds to the local rank.
     """
-    kind = accelerator_kind()
-    if kind in (None, "mps"):  # over which torch.distributed sends nothing
+    if requested is not None and has_index(requested):
+        return requested
+    kind = accelerator_kind() if requested is None else requested.type
+    if kind is None or kind in ("cpu", "mps"):  # torch.distributed has no backend for MPS.
         return torch.device("cpu")
-    assert kind is not None
     count = torch.get_device_module(kind).device_count()
-    if count > 1 and (local_rank is None or local_rank >= count):
+    if count == 1:
+        return torch.device(kind, 0)
+    if local_rank is None or local_rank >= count:
         raise ContextError(
-            f"device of this process: expected a local rank below {count}, the number of visible"
-            f" {kind} devices, got {local_rank}; set LOCAL_RANK, start fewer processes per host, or"
-            " give the adapter device="
+            f"cannot select a device: expected a local rank below {count}, the number of visible"
+            f" {kind} devices, got {local_rank}. Set LOCAL_RANK, start fewer processes per node, or"
+            " pass a device with an index to the adapter"
         )
-    return torch.device(kind, 0 if count == 1 else local_rank or 0)
+    return torch.device(kind, local_rank)

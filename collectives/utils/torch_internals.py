@@ -12,6 +12,7 @@ from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
+    from contextlib import AbstractContextManager
     from datetime import timedelta
 
     from torch import Tensor
@@ -69,6 +70,15 @@ def forward_ad_active() -> bool:
 def tensor_version(tensor: Tensor) -> int:
     """Return the version counter of a tensor, which public API can increment but not read."""
     return tensor._version
+
+
+def preserve_version_counter(tensor: Tensor) -> AbstractContextManager[None]:
+    """Return a context in which in-place operations leave the tensor's version unchanged.
+
+    Lightning's hooks can only modify the loss in place, and every public in-place operation would
+    invalidate a loss that autograd has saved for backward.
+    """
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(tensor)
 
 
 # ---- torch.func ----------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
-"""What frameworks bring along: stages and callbacks, loggers, profilers, weights in shards.
+"""Tests with framework features: Trainer stages, callbacks, loggers, profilers and sharding.
 
-And what they refuse by themselves: docs/where_it_runs.md quotes their errors.
+This also covers configurations that the frameworks reject, whose errors the runtime table quotes.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange
 from collectives.errors import ContextError
 from tests.support.cells import runtimes
-from tests.support.lightnings import Trained, a_fabric, a_trainer, loop_of_fabric
+from tests.support.lightnings import RecipeModule, fabric_loop, make_fabric, make_trainer
 from tests.support.recipe import (
     Net,
     Recipe,
+    StackedRanks,
     Weights,
-    Whole,
-    assert_trained,
+    assert_weights_close,
     evaluate,
+    full_weights,
     reference,
     run,
-    weights_of,
 )
-from tests.support.runtimes import loop_of_torch, train
+from tests.support.runtimes import torch_loop, train
 
-# ---- the Trainer: ranks get what one process gets ------------------------------------------------
+# ---- Trainer stages and callbacks ----------------------------------------------------------------
 
-Make = Callable[..., tuple[Trained, Any]]
+Make = Callable[..., tuple[RecipeModule, Any]]
 
 
 def all_stages(make: Make) -> list[Any]:
@@ -65,31 +65,35 @@ def stopped_early(make: Make) -> list[Any]:
     module, run = make(callbacks=[callback], max_epochs=20, limit_val_batches=2)
     run.fit(module)
     assert 0 < callback.stopped_epoch < 19
-    return [callback.stopped_epoch, *weights_of(module).values()]
+    return [callback.stopped_epoch, *full_weights(module).values()]
 
 
 def averaged(make: Make) -> list[Any]:
-    found: list[Any] = []
+    actual: list[Any] = []
     for callback in (EMAWeightAveraging(decay=0.5), StochasticWeightAveraging(0.1, 1)):
         module, run = make(callbacks=[callback], max_epochs=4)
         run.fit(module)
-        found += [evaluate(module.net), *weights_of(module).values()]
-    return found
+        actual += [evaluate(module.net), *full_weights(module).values()]
+    return actual
 
 
-def in_turns(make: Make) -> list[Any]:
+def alternating_trainers(make: Make) -> list[Any]:
     (first, one), (second, other) = make(limit_val_batches=2), make(gradient_clip_val=0.1)
     one.fit(first)
     other.fit(second)
     one.validate(first, verbose=False)
-    return [one.callback_metrics["loss"], *weights_of(first).values(), *weights_of(second).values()]
+    return [
+        one.callback_metrics["loss"],
+        *full_weights(first).values(),
+        *full_weights(second).values(),
+    ]
 
 
 TRAINERS: list[tuple[Callable[[Make], list[Any]], list[str]]] = [
     (all_stages, ["fit, validate, test, predict with one Trainer", "sanity check"]),
     (stopped_early, ["EarlyStopping callback"]),
     (averaged, ["EMA and SWA callbacks"]),
-    (in_turns, ["two Trainers in one process, in turns"]),
+    (alternating_trainers, ["two Trainers alternating in one process"]),
 ]
 
 
@@ -102,108 +106,112 @@ TRAINERS: list[tuple[Callable[[Make], list[Any]], list[str]]] = [
         for program, features in TRAINERS
     ],
 )
-@pytest.mark.filterwarnings("ignore:It is recommended to use .self.log")  # alone, but in a group
+@pytest.mark.filterwarnings("ignore:It is recommended to use .self.log")
 @pytest.mark.ranks(2)
-def test_a_trainer_gives_on_ranks_what_it_gives_in_one_process(
+def test_distributed_trainer_matches_single_process(
     program: Callable[[Make], list[Any]],
 ) -> None:
-    def whole(**options: Any) -> tuple[Trained, Any]:
-        alone = {"devices": 1, "strategy": "auto", "plugins": None}
-        return Trained(Recipe(), Whole(2)), a_trainer(Recipe(), **alone, **options)
+    def single_process(**options: Any) -> tuple[RecipeModule, Any]:
+        one_device = {"devices": 1, "strategy": "auto", "plugins": None}
+        return RecipeModule(Recipe(), StackedRanks(2)), make_trainer(
+            Recipe(), **one_device, **options
+        )
 
-    def ranks(**options: Any) -> tuple[Trained, Any]:
-        return Trained(Recipe()), a_trainer(Recipe(), **options)
+    def ranks(**options: Any) -> tuple[RecipeModule, Any]:
+        return RecipeModule(Recipe()), make_trainer(Recipe(), **options)
 
-    torch.testing.assert_close(program(ranks), program(whole), rtol=1e-9, atol=1e-12)
+    torch.testing.assert_close(program(ranks), program(single_process), rtol=1e-9, atol=1e-12)
 
 
 @pytest.mark.cell("LightningModule under Fabric", "fabric")
 @pytest.mark.ranks(2)
 def test_a_lightning_module_under_fabric() -> None:
     recipe = Recipe()
-    fabric, module = a_fabric(recipe), Trained(recipe)
+    fabric, module = make_fabric(recipe), RecipeModule(recipe)
     fabric.launch()
     model, *optimizers = fabric.setup(module, *recipe.optimizers(module.net))
     run(recipe, module.net, optimizers, model.training_step, fabric.backward)
-    assert_trained(weights_of(module.net), reference(recipe, 2))
+    assert_weights_close(full_weights(module.net), reference(recipe, 2))
 
 
-# ---- weights in shards: four ranks, of which two share the rows and have half of each layer ------
+# ---- FSDP2 and tensor parallelism on a 2 x 2 mesh ------------------------------------------------
 
-DATA, LAYERS = "data_parallel", "tensor_parallel"  # Lightning's names
+DATA, TENSOR = "data_parallel", "tensor_parallel"  # Lightning's mesh dimension names.
 
 
 def shard(net: nn.Module, mesh: DeviceMesh) -> nn.Module:
     by_columns = ColwiseParallel(output_layouts=Replicate())
-    parallelize_module(net, mesh[LAYERS], {"encoder": by_columns, "head": by_columns})
+    parallelize_module(net, mesh[TENSOR], {"encoder": by_columns, "head": by_columns})
     fully_shard(net, mesh=mesh[DATA])
     return net
 
 
-class Sharded(Trained):
+class Sharded(RecipeModule):
     def configure_model(self) -> None:
         assert self.device_mesh is not None
         shard(self.net, self.device_mesh)
 
 
-def train_in_shards(runtime: str, recipe: Recipe) -> Weights:
+def train_sharded(runtime: str, recipe: Recipe) -> Weights:
     if runtime == "raw":
-        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=(DATA, LAYERS))
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=(DATA, TENSOR))
         adapter = RawDDPAdapter(mesh.get_group(DATA))
-        return loop_of_torch(adapter, recipe, lambda net: shard(net, mesh))
+        return torch_loop(adapter, recipe, lambda net: shard(net, mesh))
     sizes: dict[str, Any] = {"data_parallel_size": 2, "tensor_parallel_size": 2}
     if runtime == "fabric":
-        fabric = a_fabric(recipe, strategy=FabricModelParallel(shard, **sizes))
+        fabric = make_fabric(recipe, strategy=FabricModelParallel(shard, **sizes))
         fabric.launch()
-        found = loop_of_fabric(fabric, recipe, mesh_axis=DATA)
-        return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in found.items()}
+        actual = fabric_loop(fabric, recipe, mesh_axis=DATA)
+        return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in actual.items()}
     module = Sharded(recipe, mesh_axis=DATA)
     strategy = ModelParallelStrategy(**sizes)
-    a_trainer(recipe, strategy=strategy, precision="32-true").fit(module)
-    return weights_of(module.net)
+    make_trainer(recipe, strategy=strategy, precision="32-true").fit(module)
+    return full_weights(module.net)
 
 
 @runtimes("FSDP2 and tensor parallel, 2-D device mesh", slow=["fabric", "raw"])
 @pytest.mark.ranks(4, timeout=100)
-def test_the_exchange_goes_along_the_axis_of_the_data(runtime: str) -> None:
+def test_exchange_along_the_data_parallel_dimension(runtime: str) -> None:
     kinds = ["shift"] if runtime != "raw" else ["shift", "start_shift", "ring_fold", "checkpoint"]
     for kind in kinds:
         recipe = Recipe(kind=kind)
-        assert_trained(train_in_shards(runtime, recipe), reference(recipe, 2))
+        assert_weights_close(train_sharded(runtime, recipe), reference(recipe, 2))
 
 
-# ---- what is refused -----------------------------------------------------------------------------
+# ---- unsupported configurations ------------------------------------------------------------------
 
 
-def quoted(feature: str, runtime: str, recipe: Recipe, quote: str, **options: Any) -> Any:
+def unsupported(feature: str, runtime: str, recipe: Recipe, quote: str, **options: Any) -> Any:
     marks = [pytest.mark.cell(feature, runtime)]
+    if feature == DEEPSPEED:
+        marks.append(pytest.mark.matrix)
     return pytest.param(runtime, recipe, options, quote, marks=marks)
 
 
 PLAIN, HALF = Recipe(precision="32-true"), Recipe(precision="16-mixed")
 ACCUMULATING = Recipe(ddp={"static_graph": True}, accumulate=2)
-TWICE = Recipe(ddp={"find_unused_parameters": True}, kind="reentrant")
-FSDP1 = "FSDP1 on the CPU (on GPUs never run)"
+REENTRANT = Recipe(ddp={"find_unused_parameters": True}, kind="reentrant")
+FSDP1 = "FSDP1 on the CPU (not tested on GPUs)"
 SCALER = "16-mixed with a gradient scaler, on the CPU"
 DEEPSPEED = "DeepSpeed, ZeRO stage 1, on the CPU"
 # fmt: off
 REFUSED = [
-    *(quoted("static_graph with gradient accumulation", runtime, ACCUMULATING,
+    *(unsupported("static_graph with gradient accumulation", runtime, ACCUMULATING,
              "expect_autograd_hooks_ INTERNAL ASSERT FAILED")
       for runtime in ("lightning", "fabric", "raw")),
-    *(quoted("find_unused_parameters with reentrant checkpoints", runtime, TWICE,
+    *(unsupported("find_unused_parameters with reentrant checkpoints", runtime, REENTRANT,
              "Expected to mark a variable ready only once")
       for runtime in ("lightning", "fabric", "raw")),
-    *(quoted(SCALER, runtime, HALF,
+    *(unsupported(SCALER, runtime, HALF,
              "AMP with fp16 is not supported on CPU. Using `precision='bf16-mixed'` instead")
       for runtime in ("lightning", "fabric")),
-    quoted(FSDP1, "lightning", PLAIN, "The strategy `fsdp` requires a GPU accelerator",
+    unsupported(FSDP1, "lightning", PLAIN, "The strategy `fsdp` requires a GPU accelerator",
            strategy="fsdp"),
-    quoted(FSDP1, "fabric", PLAIN, "FSDP is only available on GPU", strategy="fsdp"),
-    quoted(FSDP1, "raw", PLAIN, "FSDP needs a non-CPU accelerator device",
+    unsupported(FSDP1, "fabric", PLAIN, "FSDP is only available on GPU", strategy="fsdp"),
+    unsupported(FSDP1, "raw", PLAIN, "FSDP needs a non-CPU accelerator device",
            wrap=FullyShardedDataParallel),
-    *(quoted(DEEPSPEED, runtime, PLAIN, "The DeepSpeed strategy is only supported on CUDA GPUs",
-             strategy="deepspeed")
+    *(unsupported(DEEPSPEED, runtime, PLAIN,
+             "The DeepSpeed strategy is only supported on CUDA GPUs", strategy="deepspeed")
       for runtime in ("lightning", "fabric")),
 ]
 # fmt: on
@@ -211,7 +219,7 @@ REFUSED = [
 
 @pytest.mark.parametrize(("runtime", "recipe", "options", "quote"), REFUSED)
 @pytest.mark.ranks(1)
-def test_the_runtime_itself_refuses(
+def test_runtime_rejects_unsupported_configuration(
     runtime: str, recipe: Recipe, options: dict[str, Any], quote: str
 ) -> None:
     if options.get("strategy") == "deepspeed":
@@ -220,11 +228,9 @@ def test_the_runtime_itself_refuses(
         train(runtime, recipe, **options)
 
 
-@runtimes(
-    "Trainer or Fabric of one process under a launcher: an error", only=["lightning", "fabric"]
-)
+@runtimes("devices=1 under a multi-process launcher: an error", only=["lightning", "fabric"])
 @pytest.mark.ranks(1, backend=None)
-def test_one_process_of_a_launcher_that_started_two(
+def test_single_device_under_a_multi_process_launcher_raises(
     runtime: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in {"RANK": "1", "WORLD_SIZE": "2"}.items():
@@ -238,23 +244,23 @@ def test_one_process_of_a_launcher_that_started_two(
 
 @runtimes("logger")
 @pytest.mark.ranks(2)
-def test_loggers_get_numbers_of_each_operation(runtime: str, rank: int, tmp_path: Path) -> None:
+def test_loggers_receive_per_operation_statistics(runtime: str, rank: int, tmp_path: Path) -> None:
     logger, rows = CSVLogger(tmp_path, name="", version=0), list[Mapping[str, Any]]()
 
     def stats(net: Net) -> None:
-        assert isinstance(net.moves, Exchange)
-        rows.append({f"exchange/{name}": value for name, value in net.moves.stats().items()})
+        assert isinstance(net.exchange, Exchange)
+        rows.append({f"exchange/{name}": value for name, value in net.exchange.stats().items()})
 
-    if runtime == "lightning":  # by itself
+    if runtime == "lightning":  # The adapter logs automatically.
         train(runtime, Recipe(), logger=logger, log_every_n_steps=1)
     else:
         train(runtime, Recipe(after_step=stats))
     if runtime == "fabric":
-        fabric = a_fabric(Recipe(), loggers=logger)
+        fabric = make_fabric(Recipe(), loggers=logger)
         for step, row in enumerate(rows):
             fabric.log_dict(row, step)
         logger.finalize("success")
-    if runtime != "raw" and rank == 0:  # which writes for all
+    if runtime != "raw" and rank == 0:  # Only rank 0 writes logs.
         with (tmp_path / "version_0/metrics.csv").open() as file:
             rows = list(csv.DictReader(file))
     assert len(rows) == (0 if runtime == "lightning" and rank else 3)
@@ -274,7 +280,7 @@ RANGES = {
 @runtimes("torch.profiler")
 @pytest.mark.filterwarnings("ignore:Warning. Profiler clears events:UserWarning")
 @pytest.mark.ranks(2)
-def test_every_exchange_is_a_range_in_torchs_profiler(runtime: str) -> None:
+def test_torch_profiler_records_each_exchange(runtime: str) -> None:
     with profile(activities=[ProfilerActivity.CPU]) as seen:
         train(runtime, Recipe())
     counts = {event.key: event.count for event in seen.key_averages()}
@@ -285,7 +291,7 @@ def test_every_exchange_is_a_range_in_torchs_profiler(runtime: str) -> None:
 @pytest.mark.filterwarnings("ignore:Warning. Profiler clears events:UserWarning")
 @pytest.mark.parametrize("kind", [SimpleProfiler, PyTorchProfiler, AdvancedProfiler])
 @pytest.mark.ranks(2)
-def test_lightnings_profilers_show_each_exchange(
+def test_lightning_profilers_record_each_exchange(
     kind: Callable[..., Any], rank: int, tmp_path: Path
 ) -> None:
     rows = {"row_limit": -1} if kind is PyTorchProfiler else {}

@@ -1,6 +1,6 @@
-"""Who starts the ranks: the real launchers where they are at hand, else what they set.
+"""Tests under real launchers, and under imitated SLURM and Kubeflow environments.
 
-Each start takes seconds, so most are left to ``make matrix``.
+Each launch takes seconds, so these tests run only in ``make matrix``.
 """
 
 from __future__ import annotations
@@ -24,32 +24,34 @@ import torch
 from tests.support.cells import RUNTIMES
 from tests.support.hosts import INTERFACE, Hosts
 from tests.support.hosts import hosts as hosts
-from tests.support.recipe import Recipe, assert_trained, reference
+from tests.support.recipe import Recipe, assert_weights_close, reference
 
 ROOT = Path(__file__).parents[2]
 TRAIN = ("-m", "tests.support.script")
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2")
-MPI = Path(os.environ.get("MPI_BIN", Path(sys.executable).parent))  # see `make matrix`
-LIMIT = 280.0  # seconds; each start takes 5 to 20 on an idle machine
+MPI = Path(os.environ.get("MPI_BIN", Path(sys.executable).parent))  # Set by `make matrix`.
+TIMEOUT = 280.0  # In seconds. A launch takes 5 to 20 s on an idle machine.
 
-OF_LAUNCHERS = (
+LAUNCHER_PREFIXES = (
     *("RANK", "WORLD_SIZE", "LOCAL_", "NODE_RANK", "GROUP_", "MASTER_", "TORCHELASTIC_", "PET_"),
     *("SLURM_", "OMPI_", "PMI", "MPI_", "KUBERNETES_"),
 )
 
 # A command, and the variables that its launcher sets.
-Start = tuple[Sequence[str], Mapping[str, object]]
+Command = tuple[Sequence[str], Mapping[str, object]]
 
 
 def environment(folder: Path, variables: Mapping[str, object]) -> dict[str, str]:
-    """Return that of a process which no launcher but the given variables speaks to."""
-    known = {name: value for name, value in os.environ.items() if not name.startswith(OF_LAUNCHERS)}
+    """Return the current environment with its launcher variables replaced by ``variables``."""
+    known = {
+        name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_PREFIXES)
+    }
     fixed = {"PYTHONPATH": ROOT, "OMP_NUM_THREADS": 1, "TMPDIR": folder, "GLOO_SOCKET_IFNAME": "lo"}
     return {**known, **{name: str(value) for name, value in {**fixed, **variables}.items()}}
 
 
 @contextlib.contextmanager
-def started(folder: Path, start: Start, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def started(folder: Path, start: Command, log: Path) -> Iterator[subprocess.Popen[bytes]]:
     command, variables = start
     with log.open("w") as output:
         process = subprocess.Popen(
@@ -64,67 +66,68 @@ def started(folder: Path, start: Start, log: Path) -> Iterator[subprocess.Popen[
             yield process
         finally:
             if process.poll() is None:
-                # Not SIGKILL: torchrun's workers have sessions of their own, which it must end.
+                # SIGTERM lets torchrun stop its workers, which run in separate sessions.
                 os.killpg(process.pid, signal.SIGTERM)
             process.wait()
 
 
-def run(folder: Path, *starts: Start) -> str:
-    """Run commands side by side, check that all end well, and return what they printed."""
+def run(folder: Path, *starts: Command) -> str:
+    """Run commands concurrently, assert that all succeed, and return their output."""
     logs = [folder / f"log-{number}" for number in range(len(starts))]
     with contextlib.ExitStack() as stack:
         processes = [
             stack.enter_context(started(folder, start, log))
             for start, log in zip(starts, logs, strict=True)
         ]
-        ends = time.monotonic() + LIMIT
+        deadline = time.monotonic() + TIMEOUT
         with contextlib.suppress(subprocess.TimeoutExpired):
             for process in processes:
-                process.wait(max(0.0, ends - time.monotonic()))
+                process.wait(max(0.0, deadline - time.monotonic()))
         ended = [process.poll() for process in processes]
     output = "\n".join(log.read_text() for log in logs)
     assert ended == [0] * len(starts), f"ended with {ended}\n{output}"
     return output
 
 
-def check(folder: Path, size: int = 2, per_host: int = 2, halves: int = 1) -> None:
-    """Check where each rank was, and that all trained as one process."""
-    expected = reference(Recipe(precision="32-true"), *[size] * halves)
+def check(folder: Path, size: int = 2, per_host: int = 2, epochs: int = 1) -> None:
+    """Assert that each process had the expected ranks and matches the single-process weights."""
+    expected = reference(Recipe(precision="32-true"), *[size] * epochs)
     processes = set()
     for rank in range(size):
         place, process, weights = torch.load(folder / f"{rank}.pt")
         node_rank, local_rank = divmod(rank, per_host)
         assert place == (rank, size, local_rank, node_rank)
-        assert_trained(weights, expected, "32-true")
+        assert_weights_close(weights, expected, "32-true")
         processes.add(process)
     assert len(processes) == size
 
 
 def needs(package: str) -> None:
     if find_spec(package) is None:
-        pytest.skip(f"there is no {package} here; `make matrix` installs it")
+        pytest.skip(f"{package} is missing; `make matrix` installs it")
 
 
-# ---- launchers: what each starts, with which variables; `train` is the script --------------------
+# ---- launchers: each function returns the commands that run the script `train` -------------------
 
 
-def by_itself(runtime: str, train: list[str]) -> list[Start]:
-    """By the Trainer, by Fabric's launcher, or by spawn of torch.multiprocessing."""
+def self_launched(runtime: str, train: list[str]) -> list[Command]:
+    """Let the Trainer, Fabric or ``torch.multiprocessing`` launch the ranks."""
     strategy = ["ddp_spawn"] if runtime == "raw" else []
     return [([sys.executable, *train, *strategy], {})]
 
 
-def torchrun(_: str, train: list[str]) -> list[Start]:
+def torchrun(_: str, train: list[str]) -> list[Command]:
     return [([*TORCHRUN, *train], {})]
 
 
-def torchrun_again(runtime: str, train: list[str]) -> list[Start]:
-    """Where others make the group, gloo would find the addresses of the dead (torch#135712)."""
+def torchrun_elastic(runtime: str, train: list[str]) -> list[Command]:
+    """Allow one restart. Lightning needs a fresh store for it (pytorch/pytorch#135712)."""
     variables = {} if runtime == "raw" else {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
     return [([*TORCHRUN, "--max-restarts=1", *train], variables)]
 
 
-def srun(_: str, train: list[str]) -> list[Start]:
+def srun(_: str, train: list[str]) -> list[Command]:
+    """Imitate the environment of two SLURM tasks on one node."""
     job = {"SLURM_JOB_ID": os.getpid(), "SLURM_STEP_ID": 0, "SLURM_JOB_NAME": "train"}
     job |= {"SLURM_NTASKS": 2, "SLURM_STEP_NUM_TASKS": 2, "SLURM_NTASKS_PER_NODE": 2}
     job |= {"SLURM_NNODES": 1, "SLURM_STEP_NUM_NODES": 1, "SLURM_NODELIST": "localhost"}
@@ -132,8 +135,8 @@ def srun(_: str, train: list[str]) -> list[Start]:
     return [([sys.executable, *train], {**job, **place}) for place in places]
 
 
-def kubeflow(_: str, train: list[str]) -> list[Start]:
-    """Two pods of one process."""
+def kubeflow(_: str, train: list[str]) -> list[Command]:
+    """Imitate the environment of two pods with one process each."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": server.getsockname()[1]}
     job = {**address, "WORLD_SIZE": 2, "KUBERNETES_PORT": "tcp://10.0.0.1:443"}
@@ -141,33 +144,33 @@ def kubeflow(_: str, train: list[str]) -> list[Start]:
     return [([sys.executable, *train], {**job, "RANK": r, "PET_NODE_RANK": r}) for r in range(2)]
 
 
-def mpirun(_: str, train: list[str]) -> list[Start]:
+def mpirun(_: str, train: list[str]) -> list[Command]:
     program, command = str(MPI / Path(sys.executable).name), shutil.which("mpirun", path=str(MPI))
     if command is None:
-        pytest.skip("there is no mpirun here; `make matrix` installs one")
+        pytest.skip("mpirun is missing; `make matrix` installs one")
     options = ("--allow-run-as-root", "--oversubscribe", "-n", "2")
     return [([command, *options, program, *train], {})]
 
 
-def ray(_: str, train: list[str]) -> list[Start]:
+def ray(_: str, train: list[str]) -> list[Command]:
     needs("ray")
     quiet = {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": 0}
     return [([sys.executable, *train], {**quiet, "HOME": train[-1], "UNDER_RAY": 1})]
 
 
-def framework(runtime: str, train: list[str]) -> list[Start]:
+def framework(runtime: str, train: list[str]) -> list[Command]:
     needs(runtime)
     return [([*TORCHRUN, *train], {"DS_ACCELERATOR": "cpu"})]
 
 
-Launcher = Callable[[str, list[str]], list[Start]]
-ELASTIC = "torchrun with restarts: a rank is killed, all go on"
+Launcher = Callable[[str, list[str]], list[Command]]
+ELASTIC = "torchrun elastic restart after a rank is killed"
 LAUNCHERS: list[tuple[str, Launcher, tuple[str, ...]]] = [
-    ("started by the script itself", by_itself, RUNTIMES),
+    ("started by the script itself", self_launched, RUNTIMES),
     ("torchrun", torchrun, RUNTIMES),
-    (ELASTIC, torchrun_again, RUNTIMES),
-    ("SLURM", srun, RUNTIMES),
-    ("Kubeflow", kubeflow, RUNTIMES),
+    (ELASTIC, torchrun_elastic, RUNTIMES),
+    ("SLURM (imitated environment)", srun, RUNTIMES),
+    ("Kubeflow (imitated environment)", kubeflow, RUNTIMES),
     ("mpirun", mpirun, RUNTIMES),
     ("Ray Train", ray, RUNTIMES),
     ("Accelerate", framework, ("accelerate",)),
@@ -182,19 +185,18 @@ def cases() -> Iterator[object]:
             yield pytest.param(launcher, runtime, marks=cell)
 
 
-# Every day test_docs.py runs scripts under torchrun, and some that start their own ranks.
 @pytest.mark.matrix
 @pytest.mark.parametrize(("launcher", "runtime"), list(cases()))
-def test_ranks_of_a_launcher_train_as_one_process(
+def test_launched_job_matches_single_process(
     launcher: Launcher, runtime: str, tmp_path: Path
 ) -> None:
     output = run(tmp_path, *launcher(runtime, [*TRAIN, runtime, str(tmp_path)]))
-    elastic, apart = launcher is torchrun_again, launcher is kubeflow
-    check(tmp_path, per_host=1 if apart else 2, halves=1 + elastic)
+    elastic, one_per_host = launcher is torchrun_elastic, launcher is kubeflow
+    check(tmp_path, per_host=1 if one_per_host else 2, epochs=1 + elastic)
     assert ("exitcode: -9" in output) == elastic
 
 
-# As a reader runs them: one after the other, in the kernel that the one before has left.
+# The notebook cells run in order in one kernel.
 CELLS = (
     "from pathlib import Path\nfrom tests.support.script import main",
     *(
@@ -208,7 +210,7 @@ CELLS = (
 @pytest.mark.cell("ddp_fork, ddp_notebook", "lightning")
 @pytest.mark.cell("ddp_fork, ddp_notebook", "fabric")
 @pytest.mark.cell("ddp_fork, ddp_notebook", "raw")
-def test_cells_of_a_notebook_start_ranks_from_a_real_kernel(tmp_path: Path) -> None:
+def test_launch_from_a_jupyter_kernel(tmp_path: Path) -> None:
     needs("nbclient")
     new: dict[str, object] = {"cell_type": "code", "metadata": {}, "outputs": []}
     new["execution_count"] = None
@@ -225,18 +227,18 @@ def test_cells_of_a_notebook_start_ranks_from_a_real_kernel(tmp_path: Path) -> N
 # ---- two hosts -----------------------------------------------------------------------------------
 
 
-def on_both(hosts: Hosts, *command: str, **variables: object) -> list[Start]:
+def on_both_hosts(hosts: Hosts, *command: str, **variables: object) -> list[Command]:
     """Start torchrun with two ranks on each host."""
     given = {"HOSTS": 2, "GLOO_SOCKET_IFNAME": INTERFACE, **variables}
-    starts: list[Start] = []
+    starts: list[Command] = []
     for host, name in enumerate(hosts.names):
-        meeting = [f"--node-rank={host}", f"--master-addr={hosts.address(0)}"]
-        if "--max-restarts=1" in command:  # nodes find each other, and again after a failure
+        rendezvous = [f"--node-rank={host}", f"--master-addr={hosts.address(0)}"]
+        if "--max-restarts=1" in command:  # Restarts require a dynamic rendezvous.
             is_host = str(host == 0).lower()
-            meeting = ["--rdzv-backend=c10d", f"--rdzv-endpoint={hosts.address(0)}:29400"]
-            meeting += ["--rdzv-id=job", f"--rdzv-conf=is_host={is_host}"]
+            rendezvous = ["--rdzv-backend=c10d", f"--rdzv-endpoint={hosts.address(0)}:29400"]
+            rendezvous += ["--rdzv-id=job", f"--rdzv-conf=is_host={is_host}"]
         local = f"--local-addr={hosts.address(host)}"
-        launcher = ["ip", "netns", "exec", name, *TORCHRUN, "--nnodes=2", *meeting, local]
+        launcher = ["ip", "netns", "exec", name, *TORCHRUN, "--nnodes=2", *rendezvous, local]
         starts.append(([*launcher, *command], given))
     return starts
 
@@ -244,20 +246,21 @@ def on_both(hosts: Hosts, *command: str, **variables: object) -> list[Start]:
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     "runtime",
-    [pytest.param(r, marks=pytest.mark.cell("torchrun on two hosts", r)) for r in RUNTIMES],
+    [
+        pytest.param(r, marks=pytest.mark.cell("torchrun on two hosts (emulated)", r))
+        for r in RUNTIMES
+    ],
 )
-def test_ranks_of_two_hosts(runtime: str, hosts: Hosts, tmp_path: Path) -> None:
-    run(tmp_path, *on_both(hosts, *TRAIN, runtime, str(tmp_path)))
+def test_training_on_two_hosts(runtime: str, hosts: Hosts, tmp_path: Path) -> None:
+    run(tmp_path, *on_both_hosts(hosts, *TRAIN, runtime, str(tmp_path)))
     check(tmp_path, size=4)
 
 
 @pytest.mark.matrix
 @pytest.mark.cell(ELASTIC, "raw")
-def test_two_hosts_go_on_after_a_rank_of_the_second_was_killed(
-    hosts: Hosts, tmp_path: Path
-) -> None:
-    run(tmp_path, *on_both(hosts, "--max-restarts=1", *TRAIN, "raw", str(tmp_path)))
-    check(tmp_path, size=4, halves=2)
+def test_two_hosts_restart_after_a_rank_is_killed(hosts: Hosts, tmp_path: Path) -> None:
+    run(tmp_path, *on_both_hosts(hosts, "--max-restarts=1", *TRAIN, "raw", str(tmp_path)))
+    check(tmp_path, size=4, epochs=2)
 
 
 # ---- the doctor ----------------------------------------------------------------------------------
@@ -274,4 +277,4 @@ def test_the_doctor_under_torchrun(tmp_path: Path) -> None:
 @pytest.mark.matrix
 @pytest.mark.cell("doctor", "raw")
 def test_the_doctor_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
-    assert "doctor: no problems" in run(tmp_path, *on_both(hosts, *DOCTOR))
+    assert "doctor: no problems" in run(tmp_path, *on_both_hosts(hosts, *DOCTOR))

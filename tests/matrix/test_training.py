@@ -1,4 +1,4 @@
-"""Every way to train gives the weights that one process of plain torch gives on all batches."""
+"""Every training configuration must produce the weights of a single-process run."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from collectives import Exchange, Ring
 from collectives.errors import ExchangeMismatch, PeerLost
-from tests.support import lightnings as lightnings  # before ranks are forked
+from tests.support import lightnings as lightnings  # Import once, before ranks are forked.
 from tests.support.cells import runtimes
 from tests.support.recipe import (
     Net,
     Recipe,
+    StackedRanks,
     Weights,
-    Whole,
-    assert_trained,
+    assert_weights_close,
+    compute_loss,
     evaluate,
-    loss_of,
+    full_weights,
     reference,
-    weights_of,
 )
 from tests.support.runtimes import train
 
@@ -42,39 +42,39 @@ ROWS: dict[str, Recipe] = {
     "bf16-mixed, autocast": Recipe(precision="bf16-mixed"),
     "bf16-true": Recipe(precision="bf16-true"),
     "16-true": Recipe(precision="16-true"),
-    "gradient accumulation without synchronisation": Recipe(accumulate=2),
+    "gradient accumulation with no_sync": Recipe(accumulate=2),
     "gradient clipping": Recipe(clip=0.1),
     "several optimizers": Recipe(split=True),
-    "activation checkpoints, not reentrant": Recipe(kind="checkpoint"),
-    "activation checkpoints, reentrant": Recipe(kind="reentrant"),
+    "activation checkpointing, non-reentrant": Recipe(kind="checkpoint"),
+    "activation checkpointing, reentrant": Recipe(kind="reentrant"),
     "start_shift inside the module": Recipe(kind="start_shift"),
     "ring_fold inside the module": Recipe(kind="ring_fold"),
-    "uneven batches, even_steps": Recipe(longer=2, even=True),
+    "uneven batches, even_steps": Recipe(extra_batches=2, even=True),
     "torch.compile, fullgraph": Recipe(compiled=True),
 }
 
 
-def differs(found: Weights, expected: Weights) -> bool:
-    return any(not w.double().allclose(expected[name], rtol=1e-6) for name, w in found.items())
+def differs(actual: Weights, expected: Weights) -> bool:
+    return any(not w.double().allclose(expected[name], rtol=1e-6) for name, w in actual.items())
 
 
 def check(runtime: str, recipe: Recipe, size: int) -> None:
-    found = train(runtime, recipe)
-    assert {weight.dtype for weight in found.values()} == {recipe.dtype}
-    assert_trained(found, reference(recipe, size), recipe.precision)
+    actual = train(runtime, recipe)
+    assert {weight.dtype for weight in actual.values()} == {recipe.dtype}
+    assert_weights_close(actual, reference(recipe, size), recipe.precision)
     if recipe.clip or recipe.precision != "64-true":
-        assert differs(found, reference(Recipe(), size))
+        assert differs(actual, reference(Recipe(), size))
 
 
 @runtimes("single device")
 @pytest.mark.ranks(1, backend=None)
-def test_one_device_without_any_group(runtime: str) -> None:
+def test_single_device_without_process_group(runtime: str) -> None:
     check(runtime, Recipe(), 1)
     assert not dist.is_initialized()
 
 
 @runtimes(*ROWS, slow=["torch.compile, fullgraph"])
-@pytest.mark.cell("manual optimization", "lightning")  # that of several optimizers
+@pytest.mark.cell("manual optimization", "lightning")  # Covered by "several optimizers".
 @pytest.mark.ranks(2, timeout=100)
 def test_two_ranks(runtime: str, feature: str) -> None:
     check(runtime, ROWS[feature], 2)
@@ -86,9 +86,9 @@ def test_a_gradient_scaler_in_a_plain_script(runtime: str) -> None:
     check(runtime, Recipe(precision="16-mixed"), 3)
 
 
-@runtimes("two trainings in one process")
+@runtimes("consecutive runs in one process")
 @pytest.mark.ranks(3)
-def test_two_trainings_share_the_group_of_the_process_and_nothing_else(runtime: str) -> None:
+def test_consecutive_runs_reuse_the_process_group(runtime: str) -> None:
     world = dist.group.WORLD
     for recipe in (Recipe(), Recipe(clip=0.1), Recipe()):
         check(runtime, recipe, 3)
@@ -96,7 +96,7 @@ def test_two_trainings_share_the_group_of_the_process_and_nothing_else(runtime: 
 
 
 def combinations() -> Iterator[Recipe]:
-    """Leave out what DistributedDataParallel refuses, with an exchange or without one."""
+    """Yield all option combinations that DistributedDataParallel itself supports."""
     kinds = ("shift", "checkpoint", "reentrant", "skip", "start_shift", "ring_fold")
     for kind, ddp, accumulate, clip, precision in itertools.product(
         kinds, ({}, UNUSED, STATIC, VIEWS), (1, 2), (None, 0.1), ("64-true", "bf16-mixed")
@@ -111,88 +111,88 @@ def combinations() -> Iterator[Recipe]:
 @runtimes("all combinations of DDP's options, checkpoints, accumulation, clipping, bf16-mixed")
 @pytest.mark.timeout(600)
 @pytest.mark.ranks(2, timeout=550)
-def test_options_together(runtime: str) -> None:
+def test_option_combinations(runtime: str) -> None:
     recipes = list(combinations())
     assert len(recipes) == 144
     for recipe in recipes:
-        found = train(runtime, recipe)
-        assert_trained(found, reference(recipe, 2), recipe.precision)
+        actual = train(runtime, recipe)
+        assert_weights_close(actual, reference(recipe, 2), recipe.precision)
 
 
 # ---- between steps -------------------------------------------------------------------------------
 
 
-class Watch:
-    """Looks at a Net after each step; ranks must see the same as the one process."""
+class Probe:
+    """Records values after each step, for comparison with the single-process run."""
 
-    def __init__(self, look: Callable[[Watch, Net], object]) -> None:
-        self.look, self.seen = look, list[float]()
+    def __init__(self, measure: Callable[[Probe, Net], object]) -> None:
+        self.measure, self.seen = measure, list[float]()
         self.average: AveragedModel | None = None
 
     def __call__(self, net: Net) -> object:
-        return self.look(self, net)
+        return self.measure(self, net)
 
 
-def under_no_grad(watch: Watch, net: Net) -> None:
+def under_no_grad(probe: Probe, net: Net) -> None:
     with torch.inference_mode():
-        watch.seen.append(evaluate(net).item())
-    watch.seen.append(evaluate(net).item())
+        probe.seen.append(evaluate(net).item())
+    probe.seen.append(evaluate(net).item())
 
 
-def until_it_is_small(watch: Watch, net: Net) -> bool:
-    watch.seen.append(evaluate(net).item())
-    return watch.seen[-1] < 0.01
+def stop_at_small_loss(probe: Probe, net: Net) -> bool:
+    probe.seen.append(evaluate(net).item())
+    return probe.seen[-1] < 0.01
 
 
-def average(watch: Watch, net: Net) -> None:
-    """Average weights in a copy, which exchanges like its original."""
-    if watch.average is None:
-        watch.average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.5))
-    watch.average.update_parameters(net)
-    copied = watch.average.module
+def average(probe: Probe, net: Net) -> None:
+    """Update and evaluate an EMA copy of the model, which has its own copy of the Exchange."""
+    if probe.average is None:
+        probe.average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.5))
+    probe.average.update_parameters(net)
+    copied = probe.average.module
     assert isinstance(copied, Net)
-    watch.seen.append(evaluate(copied).item())
+    probe.seen.append(evaluate(copied).item())
 
 
-def gradient_of_each_row(watch: Watch, net: Net) -> None:
-    moves, rows = net.moves, net.encoder.weight.detach()
-    if whole := isinstance(moves, Whole):
-        rows = rows.expand(moves.size, 3, 4)  # ranks have the same weights
+def per_sample_gradients(probe: Probe, net: Net) -> None:
+    exchange, rows = net.exchange, net.encoder.weight.detach()
+    if stacked := isinstance(exchange, StackedRanks):
+        rows = rows.expand(exchange.size, 3, 4)  # All ranks have the same weights.
 
     def loss(row: Tensor) -> Tensor:
-        return (row * moves.shift(row**2)).sum()
+        return (row * exchange.shift(row**2)).sum()
 
-    gradients: Tensor = vmap(grad(loss), in_dims=int(whole))(rows)
-    watch.seen.append(moves.all_reduce(gradients.square().mean(), "mean").item())
+    gradients: Tensor = vmap(grad(loss), in_dims=int(stacked))(rows)
+    probe.seen.append(exchange.all_reduce(gradients.square().mean(), "mean").item())
 
 
-WATCHES: dict[str, Callable[[Watch, Net], object]] = {
+PROBES: dict[str, Callable[[Probe, Net], object]] = {
     "evaluation under no_grad and inference_mode": under_no_grad,
-    "early stopping": until_it_is_small,
+    "early stopping": stop_at_small_loss,
     "averaged weights (deepcopy)": average,
-    "torch.func": gradient_of_each_row,
+    "torch.func": per_sample_gradients,
 }
 
 
-@runtimes(*WATCHES)
+@runtimes(*PROBES)
 @pytest.mark.ranks(2)
-def test_between_steps_ranks_see_what_one_process_sees(runtime: str, feature: str) -> None:
-    found, expected = Watch(WATCHES[feature]), Watch(WATCHES[feature])
+def test_exchanges_between_steps_match_single_process(runtime: str, feature: str) -> None:
+    actual, expected = Probe(PROBES[feature]), Probe(PROBES[feature])
     steps = 20 if feature == "early stopping" else 3
     weights = reference(Recipe(steps=steps, after_step=expected), 2)
-    assert_trained(train(runtime, Recipe(steps=steps, after_step=found)), weights)
-    assert found.seen == pytest.approx(expected.seen, rel=1e-9)
+    assert_weights_close(train(runtime, Recipe(steps=steps, after_step=actual)), weights)
+    assert actual.seen == pytest.approx(expected.seen, rel=1e-9)
     assert 2 < len(expected.seen) < 20
 
 
-def gossiped(size: int) -> list[Weights]:
+def gossip_reference(size: int) -> list[Weights]:
     """Train each rank's own weights in one process, and mix them by the mixing matrix."""
     recipe, mixing = Recipe(kind="gossip"), torch.from_numpy(Ring(size).mixing_matrix())
-    nets = [recipe.net(Whole(size)) for _ in range(size)]
+    nets = [recipe.net(StackedRanks(size)) for _ in range(size)]
     optimizers = [recipe.optimizers(net)[0] for net in nets]
-    for batch in recipe.batches(Whole(size)):
+    for batch in recipe.batches(StackedRanks(size)):
         for net, optimizer, rows in zip(nets, optimizers, batch, strict=True):
-            loss_of(net(rows), net).backward()
+            compute_loss(net(rows), net).backward()
             optimizer.step()
             optimizer.zero_grad()
         with torch.no_grad():
@@ -200,23 +200,23 @@ def gossiped(size: int) -> list[Weights]:
                 mixed = torch.einsum("rs,s...->r...", mixing, torch.stack(together))
                 for parameter, value in zip(together, mixed, strict=True):
                     parameter.copy_(value)
-    return [weights_of(net) for net in nets]
+    return [full_weights(net) for net in nets]
 
 
 def gossip(net: Net) -> None:
-    assert isinstance(net.moves, Exchange)
-    net.moves.gossip_(net.parameters())
+    assert isinstance(net.exchange, Exchange)
+    net.exchange.gossip_(net.parameters())
 
 
-@runtimes("decentralised training, gossip_")
+@runtimes("decentralized training, gossip_")
 @pytest.mark.ranks(4)
-def test_ranks_that_gossip(runtime: str, rank: int) -> None:
-    found, expected = train(runtime, Recipe(kind="gossip", after_step=gossip)), gossiped(4)
-    assert_trained(found, expected[rank])
+def test_gossip_training_matches_the_mixing_matrix(runtime: str, rank: int) -> None:
+    actual, expected = train(runtime, Recipe(kind="gossip", after_step=gossip)), gossip_reference(4)
+    assert_weights_close(actual, expected[rank])
     assert differs(expected[0], expected[1])
 
 
-# ---- the end -------------------------------------------------------------------------------------
+# ---- failures ------------------------------------------------------------------------------------
 
 FAILURES: dict[str, type[BaseException]] = {
     "exception on one rank": ValueError,
@@ -226,11 +226,11 @@ FAILURES: dict[str, type[BaseException]] = {
 
 @runtimes(*FAILURES)
 @pytest.mark.ranks(2)
-def test_who_fails_is_named_on_the_other_rank(runtime: str, feature: str, rank: int) -> None:
+def test_exception_is_reported_to_the_other_rank(runtime: str, feature: str, rank: int) -> None:
     error, steps = FAILURES[feature], itertools.count(1)
 
     def fail(net: Net) -> None:
-        if next(steps) == 2 and net.moves.rank == 1:
+        if next(steps) == 2 and net.exchange.rank == 1:
             raise error("bad batch")
 
     exits = runtime == "lightning" and error is KeyboardInterrupt
@@ -241,12 +241,12 @@ def test_who_fails_is_named_on_the_other_rank(runtime: str, feature: str, rank: 
 
 @runtimes("uneven batches without even_steps: an error")
 @pytest.mark.ranks(2)
-def test_a_rank_with_more_batches_is_told_that_the_other_has_ended(runtime: str, rank: int) -> None:
+def test_rank_with_extra_batches_raises_peer_lost(runtime: str, rank: int) -> None:
     if rank == 1:
-        train(runtime, Recipe(longer=1))
+        train(runtime, Recipe(extra_batches=1))
         os._exit(0)
     with pytest.raises(PeerLost, match="rank 1"):
-        train(runtime, Recipe(longer=1))
+        train(runtime, Recipe(extra_batches=1))
 
 
 @runtimes("autocast on one rank only: an error that names both dtypes")
@@ -257,14 +257,14 @@ def test_autocast_on_one_rank_only(runtime: str, rank: int) -> None:
         train(runtime, Recipe(precision="bf16-mixed" if rank else "32-true"))
 
 
-# ---- ranks that a process starts, as in a notebook -----------------------------------------------
+# ---- forked and spawned ranks --------------------------------------------------------------------
 
 
 @runtimes("ddp_fork, ddp_notebook", slow=("fabric", "raw"))
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_the_weights_of_forked_ranks_come_back(runtime: str) -> None:
+def test_forked_ranks_return_their_weights(runtime: str) -> None:
     for strategy in ["ddp_fork"] if runtime == "raw" else ["ddp_fork", "ddp_notebook"]:
-        assert_trained(
+        assert_weights_close(
             train(runtime, Recipe(), devices=2, strategy=strategy), reference(Recipe(), 2)
         )
         assert not dist.is_initialized()
@@ -273,14 +273,14 @@ def test_the_weights_of_forked_ranks_come_back(runtime: str) -> None:
 @pytest.mark.matrix
 @runtimes("ddp_spawn", only=["lightning", "fabric"])
 @pytest.mark.ranks(1, backend=None, timeout=200)
-def test_the_weights_of_spawned_ranks_come_back(runtime: str) -> None:
-    assert_trained(
+def test_spawned_ranks_return_their_weights(runtime: str) -> None:
+    assert_weights_close(
         train(runtime, Recipe(), devices=2, strategy="ddp_spawn"), reference(Recipe(), 2)
     )
 
 
 def shape_of(saved: object) -> object:
-    """Leave out the numbers that were trained."""
+    """Replace each tensor of a checkpoint with its dtype and shape."""
     if isinstance(saved, dict):
         return {key: shape_of(value) for key, value in saved.items()}
     if isinstance(saved, list | tuple):
@@ -288,20 +288,17 @@ def shape_of(saved: object) -> object:
     return (saved.dtype, saved.shape) if isinstance(saved, Tensor) else saved
 
 
-@runtimes("checkpoint of 2 ranks resumes on 1, 2 and 3", slow=("fabric", "raw"))
-@pytest.mark.cell("checkpoint without anything of the exchange in it", "lightning")
-@pytest.mark.cell("checkpoint without anything of the exchange in it", "fabric")
-@pytest.mark.cell("checkpoint without anything of the exchange in it", "raw")
+@runtimes("checkpoint has no exchange state and resumes on 1, 2 or 3 ranks", slow=("fabric", "raw"))
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_a_checkpoint_does_not_know_the_number_of_ranks(runtime: str, tmp_path: Path) -> None:
+def test_checkpoint_is_independent_of_world_size(runtime: str, tmp_path: Path) -> None:
     ranks = {size: {"devices": size, "strategy": "ddp_fork"} for size in (1, 2, 3)}
     paths = {size: tmp_path / f"{size}.ckpt" for size in ranks}
     for size, path in paths.items():
         train(runtime, Recipe(save=path), **ranks[size])
-    # weights_only refuses to unpickle what is not torch's own.
+    # With weights_only=True, loading fails if the checkpoint contains any of our objects.
     texts = {str(shape_of(torch.load(path, weights_only=True))) for path in paths.values()}
     assert len(texts) == 1
     assert "exchange" not in texts.pop()
     for size, options in ranks.items():
-        found = train(runtime, Recipe(resume=paths[2]), **options)
-        assert_trained(found, reference(Recipe(), 2, size))
+        actual = train(runtime, Recipe(resume=paths[2]), **options)
+        assert_weights_close(actual, reference(Recipe(), 2, size))

@@ -1,7 +1,9 @@
-"""Loops over uneven numbers of batches: they end on all ranks at once, or say why not."""
+"""Tests for ``even_steps``."""
 
 from __future__ import annotations
 
+import copy
+import pickle
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
@@ -18,12 +20,13 @@ from collectives.errors import (
     ExchangeMismatch,
 )
 from collectives.testing import Simulation, simulate
+from tests.support import accelerator
 
 When = Literal["first", "last"]
 
 
 def batches(rank: int) -> list[int | None]:
-    """Another number on each rank: 4, 6, 3, 5, 7, 4, ...; one of them is None."""
+    """Return 4, 6, 3, 5 or 7 batches, depending on the rank. The first batch is None."""
     return [None, *[10 * rank + i for i in range(1, (4, 6, 3, 5, 7)[rank % 5])]]
 
 
@@ -35,8 +38,8 @@ def test_all_ranks_make_the_same_number_of_steps(
 ) -> None:
     def program(adapter: Adapter) -> list[int | None]:
         exchange = Exchange(Graph(size, [(0, 0)]), adapter)
-        mine = batches(exchange.rank)
-        loader: Any = mine if sized[exchange.rank % len(sized)] else iter(mine)
+        local = batches(exchange.rank)
+        loader: Any = local if sized[exchange.rank % len(sized)] else iter(local)
         found = []
         for batch in even_steps(loader, exchange, when=when):
             exchange.all_reduce(torch.ones(1, requires_grad=True))
@@ -54,11 +57,12 @@ def test_ranks_agree_once_for_the_loop_or_before_each_step(sized: bool) -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Ring, adapter)
         steps = even_steps(range(4) if sized else iter(range(4)), exchange)
-        assert len(list(steps)) == 4
+        assert sum(1 for _ in steps) == 4
         return exchange.stats()["exchanges"]
 
-    # ceil(log2(5)) = 3 exchanges: for the lengths, and perhaps before each step and at the end.
-    assert simulate(5, program) == [3 if sized else 18] * 5
+    # An agreement takes ceil(log2(5)) = 3 exchanges. The first loop starts with two agreements, and
+    # an unsized loader adds one per step and one at the end.
+    assert simulate(5, program) == [6 if sized else 21] * 5
 
 
 class Stream(IterableDataset[int]):
@@ -73,7 +77,7 @@ def test_a_loader_over_a_stream_has_no_length() -> None:
 
 def test_all_ranks_may_leave_at_the_same_step() -> None:
     def program(adapter: Adapter) -> float:
-        """The loop that was left ends later, at another step of the next loop on each rank."""
+        """Each rank finalizes the abandoned iterator at a different step of the next loop."""
         exchange = Exchange(Ring, adapter)
         left = [iter(even_steps(range(9), exchange))]
         next(left[0])
@@ -87,43 +91,43 @@ def test_all_ranks_may_leave_at_the_same_step() -> None:
 
 
 @pytest.mark.parametrize("sized", [True, False])
-def test_a_rank_that_leaves_alone_is_an_error_and_takes_nothing_from_the_loop(sized: bool) -> None:
+def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         for step in even_steps(range(5) if sized else iter(range(5)), exchange):
             if exchange.rank == 1 and step == 2:
                 break
             exchange.shift(torch.ones(1))
-        exchange.shift(torch.ones(1))  # like those of the loop, but for the step
+        exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
 
     with pytest.raises(ExchangeMismatch, match="step 2"):
         simulate(3, program)
 
 
-class Short(list[int]):
-    """A loader that says five, whatever it holds."""
+class WrongLength(list[int]):
+    """A loader whose length is always 5, regardless of its contents."""
 
     def __len__(self) -> int:
         return 5
 
 
 @pytest.mark.parametrize(
-    ("count", "when", "says"),
-    [(3, "first", "it ended after 3"), (3, "last", "it ended after 3"), (7, "last", "it goes on")],
+    ("count", "when", "actual"),
+    [(3, "first", "only 3"), (3, "last", "only 3"), (7, "last", "more")],
 )
 @pytest.mark.ranks(1, 3)
 def test_a_wrong_length_is_an_error_on_all_ranks(
-    rank: int, world_size: int, count: int, when: When, says: str
+    rank: int, world_size: int, count: int, when: When, actual: str
 ) -> None:
     exchange, wrong = Exchange(Ring, RawDDPAdapter()), rank == world_size - 1
     error = ArgumentError if wrong else ExchangeError
-    with pytest.raises(error, match=f"says 5 batches, but {says}"):  # noqa: PT012
-        for _ in even_steps(Short(range(count if wrong else 5)), exchange, when=when):
+    with pytest.raises(error, match=f"is 5, but the loader yielded {actual}"):  # noqa: PT012
+        for _ in even_steps(WrongLength(range(count if wrong else 5)), exchange, when=when):
             exchange.shift(torch.ones(1))
         exchange.all_reduce(torch.ones(1))
 
 
-def test_arguments_are_checked_before_the_ranks_are_up() -> None:
+def test_arguments_are_validated_before_binding() -> None:
     class TooEarly:
         def context(self) -> Any:
             raise ContextError("too early")
@@ -136,3 +140,50 @@ def test_arguments_are_checked_before_the_ranks_are_up() -> None:
     steps = even_steps([1], exchange)
     with pytest.raises(ContextError, match="too early"):
         next(iter(steps))
+
+
+@pytest.mark.parametrize(("when", "expected"), [("first", 3), ("last", 6)])
+def test_len_is_the_agreed_number_of_steps(when: Any, expected: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        data = batches(exchange.rank)
+        steps: Any = even_steps(data, exchange, when=when)
+        for epoch in range(2):
+            if exchange.rank == 0:  # Only rank 0 displays a progress bar.
+                assert len(steps) == expected
+            assert sum(1 for _ in steps) == len(steps) == expected + epoch
+            data.append(0)
+
+    simulate(3, program)
+
+
+def test_wrapped_dataloader_shares_state_and_can_be_copied() -> None:
+    data: Any = range(4)
+    loader = DataLoader(data, batch_size=2)
+    wrapped = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)))
+    loader.collate_fn = sum
+    for each in (wrapped, copy.deepcopy(wrapped), pickle.loads(pickle.dumps(wrapped))):
+        assert type(each).__bases__ == (DataLoader,)
+        assert list(each) == [1, 5]
+    assert type(loader) is DataLoader
+
+
+def test_resumed_loader_may_yield_fewer_batches_than_its_length() -> None:
+    class Resumed(WrongLength):
+        state_dict = load_state_dict = dict
+
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        return list(even_steps(Resumed(range(2 + exchange.rank)), exchange))
+
+    assert simulate(2, program) == [[0, 1]] * 2
+
+
+@accelerator.ranks(2, 3)
+def test_agreement_does_not_synchronize_the_device(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    exchange.shift(torch.ones(1, device=accelerator.device()))
+    with accelerator.host_syncs() as syncs:
+        for loader in (range(2 + rank), iter(range(2 + rank))):
+            assert list(even_steps(loader, exchange)) == [0, 1]
+    assert syncs == []

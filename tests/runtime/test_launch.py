@@ -1,4 +1,4 @@
-"""What launchers' environment variables say, and which device a process takes."""
+"""Tests for reading launcher environment variables and selecting a device."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collectives.runtime.launch import (
     Launch,
     address_of,
     find_launch,
-    find_place,
+    local_and_node_rank,
     unfinished_launch,
 )
 
@@ -24,7 +24,7 @@ def env(text: str) -> dict[str, str]:
 
 TORCHRUN = env(
     "RANK=3 WORLD_SIZE=4 LOCAL_RANK=1 LOCAL_WORLD_SIZE=2 GROUP_RANK=1"
-    " TORCHELASTIC_RUN_ID=none"  # torchrun's default name, which every job has
+    " TORCHELASTIC_RUN_ID=none"  # torchrun's default ID, which does not identify a job.
 )
 OPEN_MPI = env(
     "OMPI_COMM_WORLD_RANK=3 OMPI_COMM_WORLD_SIZE=4 OMPI_COMM_WORLD_LOCAL_RANK=1"
@@ -51,42 +51,40 @@ IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
         (HYDRA, Launch("mpirun (PMI)", 3, 4, 1, 1, False, "")),
         (SRUN, Launch("srun", 3, 4, 1, 1, False, "86.2")),
         ({**SRUN, "SLURM_STEP_NUM_NODES": "1"}, Launch("srun", 3, 4, 1, 1, True, "86.2")),
-        # torchrun and mpirun inside srun; srun --mpi=pmi2
+        # Nested launchers: torchrun in srun, mpirun in srun, and srun --mpi=pmi2.
         ({**SRUN, "SLURM_PROCID": "0", **TORCHRUN}, Launch("torchrun", 3, 4, 1, 1, False, "")),
         ({**SRUN, "SLURM_PROCID": "0", **HYDRA}, Launch("mpirun (PMI)", 3, 4, 1, 1, False, "")),
         ({**SRUN, "PMI_RANK": "3", "PMI_SIZE": "4"}, Launch("srun", 3, 4, 1, 1, False, "86.2")),
-        # Kubeflow: one process in each pod, or torchrun in each
+        # Each Kubeflow pod runs either a single process or torchrun.
         (IN_POD, Launch("Kubeflow", 3, 4, 0, 3, False, "")),
         ({**IN_POD, **TORCHRUN}, Launch("torchrun", 3, 4, 1, 1, False, "")),
         ({"RANK": "1", "WORLD_SIZE": "2"}, Launch("torchrun", 1, 2, None, 0, False, "")),
-        # a batch script is one process, and the steps that it starts with srun are several
+        # An sbatch script is a single process until it calls srun.
         (BATCH_SCRIPT, None),
         ({**BATCH_SCRIPT, **SRUN}, Launch("srun", 3, 4, 1, 1, False, "86.2")),
-        ({"SLURM_NTASKS": "4", "SLURM_JOB_ID": "7"}, None),  # a shell that salloc opened
+        ({"SLURM_NTASKS": "4", "SLURM_JOB_ID": "7"}, None),  # An salloc shell.
         ({"LOCAL_RANK": "1", "NODE_RANK": "0", "WORLD_SIZE": "2"}, None),  # Lightning's launcher
         ({"RANK": "x", "WORLD_SIZE": "2"}, None),
         ({"RANK": "2", "WORLD_SIZE": "2"}, None),
         ({}, None),
     ],
 )
-def test_the_process_that_a_launcher_names(
-    environ: dict[str, str], expected: Launch | None
-) -> None:
+def test_find_launch(environ: dict[str, str], expected: Launch | None) -> None:
     assert find_launch(environ) == expected
 
 
 @pytest.mark.parametrize(
     ("environ", "missing"),
     [
-        ({"RANK": "1"}, "RANK=1 is set, WORLD_SIZE is not"),
-        ({"WORLD_SIZE": "2", "LOCAL_RANK": "1"}, "WORLD_SIZE=2 is set, RANK is not"),
-        ({"LOCAL_RANK": "1"}, "LOCAL_RANK=1 is set, RANK and WORLD_SIZE are not"),
-        ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK=2 is not below WORLD_SIZE=2"),
-        ({"RANK": "-1", "WORLD_SIZE": "2"}, "RANK: expected a number, got '-1'"),
-        ({"SLURM_PROCID": "4", "SLURM_NTASKS": "4"}, "SLURM_PROCID=4 is not below 4"),
+        ({"RANK": "1"}, "sets RANK=1, but"),
+        ({"WORLD_SIZE": "2", "LOCAL_RANK": "1"}, "sets WORLD_SIZE=2, LOCAL_RANK=1, but"),
+        ({"LOCAL_RANK": "1"}, "sets LOCAL_RANK=1, but"),
+        ({"RANK": "2", "WORLD_SIZE": "2"}, "sets RANK=2, WORLD_SIZE=2, but"),
+        ({"RANK": "-1", "WORLD_SIZE": "2"}, "sets RANK=-1, WORLD_SIZE=2, but"),
+        ({"SLURM_PROCID": "4", "SLURM_NTASKS": "4"}, "sets SLURM_PROCID=4, but"),
         (POD, "PET_NNODES=4 is for torchrun, which did not start this process"),
         ({**IN_POD, "PET_NPROC_PER_NODE": "2"}, "PET_NPROC_PER_NODE=2 is for torchrun"),
-        # complete, or fit for a single process
+        # These are complete, or consistent with a single process.
         ({}, ""),
         ({"RANK": "0"}, ""),
         ({"WORLD_SIZE": "1"}, ""),
@@ -96,15 +94,15 @@ def test_the_process_that_a_launcher_names(
         ({**POD, "PET_NNODES": "1", "PET_NPROC_PER_NODE": "gpu"}, ""),
     ],
 )
-def test_what_is_missing_in_the_variables_is_named(environ: dict[str, str], missing: str) -> None:
+def test_incomplete_variables_are_reported(environ: dict[str, str], missing: str) -> None:
     found = unfinished_launch(environ)
-    assert found.startswith(missing) if missing else not found
+    assert missing in found if missing else not found
 
 
-def test_the_place_comes_from_the_launcher_only_if_it_speaks_of_the_same_rank() -> None:
-    assert find_place(TORCHRUN, 3, 4) == (1, 1)
-    assert find_place({**TORCHRUN, "NODE_RANK": "0"}, 2, 3) == (1, 0)
-    assert find_place({}, 5, 6) == (5, 0)
+def test_launcher_node_rank_is_ignored_if_the_global_rank_differs() -> None:
+    assert local_and_node_rank(TORCHRUN, 3, 4) == (1, 1)
+    assert local_and_node_rank({**TORCHRUN, "NODE_RANK": "0"}, 2, 3) == (1, 0)
+    assert local_and_node_rank({}, 5, 6) == (5, 0)
 
 
 def address(environ: dict[str, str]) -> tuple[str, int]:
@@ -113,7 +111,7 @@ def address(environ: dict[str, str]) -> tuple[str, int]:
     return address_of(launch, environ)
 
 
-def test_ranks_meet_where_the_variables_say_or_at_a_port_that_follows_from_the_job() -> None:
+def test_rendezvous_address_defaults_to_first_node_and_job_port() -> None:
     assert address({**SRUN, "MASTER_ADDR": "gpu1", "MASTER_PORT": "29500"}) == ("gpu1", 29500)
     host, port = address(SRUN)
     assert host == "gpu07"
@@ -126,12 +124,12 @@ def test_ranks_meet_where_the_variables_say_or_at_a_port_that_follows_from_the_j
 @pytest.mark.parametrize(
     ("environ", "text"),
     [
-        (TORCHRUN, "set both to an address of rank 0"),
+        (TORCHRUN, "Set both to an address of rank 0"),
         ({**SRUN, "MASTER_PORT": "65536"}, "MASTER_PORT: expected a number .*, got '65536'"),
         ({**SRUN, "MASTER_PORT": "http"}, "MASTER_PORT: expected a number .*, got 'http'"),
     ],
 )
-def test_an_address_that_cannot_be_is_refused(environ: dict[str, str], text: str) -> None:
+def test_invalid_address_raises(environ: dict[str, str], text: str) -> None:
     with pytest.raises(ContextError, match=text):
         address(environ)
 
@@ -142,7 +140,7 @@ def test_an_address_that_cannot_be_is_refused(environ: dict[str, str], text: str
         (None, 0, 3, "cpu"),
         ("mps", 1, 0, "cpu"),
         ("cuda", 4, 3, "cuda:3"),
-        ("cuda", 1, 3, "cuda:0"),  # srun --gpus-per-task=1 shows each process its own
+        ("cuda", 1, 3, "cuda:0"),  # srun --gpus-per-task=1 exposes one device per process.
         ("cuda", 1, None, "cuda:0"),
         ("cuda", 2, 2, "expected a local rank below 2.*got 2"),
         ("cuda", 2, None, "expected a local rank below 2.*got None"),

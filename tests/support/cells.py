@@ -1,4 +1,4 @@
-"""Marks of the runtime matrix: which cells of docs/where_it_runs.md a test shows."""
+"""Marks that link tests to the cells of the runtime table in docs/where_it_runs.md."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ RUNTIMES = ("lightning", "fabric", "raw")
 def runtimes(
     *features: str, only: Collection[str] = RUNTIMES, slow: Collection[str] = ()
 ) -> pytest.MarkDecorator:
-    """Run a test under each ``runtime``, and with each ``feature`` if there are several.
+    """Parametrize a test over ``runtime``, and over ``feature`` if several are given.
 
     Args:
-        *features: Rows of the table.
-        only: Names of runtimes.
-        slow: Features and runtimes that only ``make matrix`` runs: what every day needs to know is
-            known from the others.
+        *features: The rows of the table that the test covers.
+        only: The runtimes to test.
+        slow: The features and runtimes that run only in ``make matrix``.
     """
     cases, first = [], int(len(features) == 1)
     for feature, runtime in itertools.product(features, only):

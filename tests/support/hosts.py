@@ -1,7 +1,7 @@
-"""Several hosts on one machine: network namespaces, joined by a switch that is one as well.
+"""Emulates several hosts on one machine, using network namespaces connected by a bridge.
 
-Needs Linux, root, and ``ip`` and ``tc`` of iproute2. Nothing outside of the namespaces is touched,
-and all of them have the same addresses, so that runs side by side do not meet.
+This requires Linux, root, and iproute2. The bridge has its own namespace, so the machine's network
+is not modified and concurrent test runs are isolated from each other.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ import pytest
 
 __all__ = ["INTERFACE", "Hosts", "enter", "hosts"]
 
-INTERFACE = "eth0"  # of every host
-_NEW_NETWORK = 0x40000000  # CLONE_NEWNET
+INTERFACE = "eth0"  # The network interface of every host.
+_CLONE_NEWNET = 0x40000000
 _numbers = itertools.count()
 
 
 class Hosts:
-    """Hosts and the switch between them; ``close()`` ends all that runs there.
+    """Emulated hosts and their switch. ``close()`` kills all processes that run on them.
 
     Args:
-        count: Number of hosts.
+        count: The number of hosts.
 
     Raises:
-        OSError, subprocess.CalledProcessError: This machine cannot make them.
+        OSError, subprocess.CalledProcessError: If network namespaces cannot be created.
     """
 
     def __init__(self, count: int) -> None:
-        for line in _run("ip netns list").splitlines():  # what a run that was killed has left
+        for line in _run("ip netns list").splitlines():  # Clean up after killed test runs.
             owner = re.match(r"collectives-(\d+)-", line)
             if owner is not None and not Path(f"/proc/{owner[1]}").exists():
                 _remove(line.split()[0])
@@ -66,17 +66,17 @@ class Hosts:
             _run(f"ip -n {name} link set lo up")
 
     def address(self, host: int) -> str:
-        """Return the address that the others reach it by."""
+        """Return the IP address of a host."""
         return f"10.77.0.{host + 1}"
 
     def cable(self, host: int, state: str, end: str = "switch") -> None:
-        """Cut its cable, by "down", or mend it, by "up": at the switch, or at the host itself."""
+        """Set the link of a host "up" or "down", at the "switch" or the "host" end."""
         ends = {"switch": (self.switch, f"port{host}"), "host": (self.names[host], INTERFACE)}
         _run("ip -n {} link set {} {}".format(*ends[end], state))
 
     def lose(self, host: int, share: float) -> None:
-        """Lose that share of all packets which reach the host, each by chance."""
-        # Load a random number; below the limit: 2, drop; else: 0, let it pass.
+        """Randomly drop the given fraction of a host's incoming packets."""
+        # This BPF program returns 2 (drop) if a random number is below the limit, else 0 (pass).
         program = f"4,32 0 0 4294963256,53 1 0 {int(share * 2**32)},6 0 0 2,6 0 0 0"
         where = f"tc -n {self.names[host]}"
         _run(f"{where} qdisc add dev {INTERFACE} clsact")
@@ -91,15 +91,15 @@ def enter(name: str) -> None:
     """Move this thread, and all threads and processes that it starts, into a host."""
     with Path("/run/netns", name).open() as place:
         libc = ctypes.CDLL(None, use_errno=True)
-        if libc.setns(place.fileno(), _NEW_NETWORK) != 0:
+        if libc.setns(place.fileno(), _CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), f"cannot enter {name}")
 
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    """Two hosts on one machine; skipped where it can have none."""
+    """Provide two emulated hosts, or skip the test if the machine does not support them."""
     if not sys.platform.startswith("linux") or os.geteuid() != 0 or not shutil.which("tc"):
-        pytest.skip("hosts are made by root, on Linux, with iproute2")
+        pytest.skip("emulated hosts require Linux, root and iproute2")
     try:
         made = Hosts(2)
     except subprocess.CalledProcessError as error:
@@ -109,8 +109,8 @@ def hosts() -> Iterator[Hosts]:
 
 
 def _remove(name: str) -> None:
-    """End what runs in a namespace, all of it started by us, and remove it."""
-    with suppress(subprocess.CalledProcessError):  # it does not exist
+    """Kill the processes in one of our namespaces and delete it."""
+    with suppress(subprocess.CalledProcessError):  # The namespace may not exist.
         for process in _run(f"ip netns pids {name}").split():
             with suppress(ProcessLookupError):
                 os.kill(int(process), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Trains a recipe under a Trainer or a Fabric: on this rank, or on ranks that they start."""
+"""Runs a training recipe under a Lightning Trainer or Fabric."""
 
 from __future__ import annotations
 
@@ -23,27 +23,23 @@ from collectives import Exchange, Ring
 
 from .recipe import (
     TIMEOUT,
-    Moves,
+    AnyExchange,
     Recipe,
     Weights,
+    compute_loss,
     evaluate,
-    loss_of,
+    full_weights,
     run,
-    weights_of,
 )
-
-__all__ = [
-    "Trained", "a_fabric", "a_trainer", "loop_of_fabric", "under_fabric", "under_lightning",
-]  # fmt: skip
 
 _Base: Any = ClusterEnvironment
 
 
 class GroupEnvironment(_Base):  # type: ignore[misc]
-    """Lets Lightning and Fabric find their ranks in the process group that a test has already."""
+    """A cluster environment that takes its ranks from the test's existing process group."""
 
     creates_processes_externally = True
-    main_address, main_port = "127.0.0.1", 0  # nobody connects to it
+    main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
     detect = staticmethod(lambda: True)
     world_size = staticmethod(dist.get_world_size)
     global_rank = local_rank = staticmethod(dist.get_rank)
@@ -51,34 +47,38 @@ class GroupEnvironment(_Base):  # type: ignore[misc]
     set_world_size = set_global_rank = staticmethod(lambda _: None)
 
 
-def devices(ddp: Callable[..., object], recipe: Recipe, given: dict[str, Any]) -> dict[str, Any]:
-    """Return options for a Trainer or a Fabric over the ranks of the test, or as they are given."""
+def device_options(
+    ddp: Callable[..., object], recipe: Recipe, overrides: dict[str, Any]
+) -> dict[str, Any]:
+    """Return Trainer or Fabric options that use all ranks of the test, unless overridden."""
     options: dict[str, Any] = {"accelerator": "cpu", "devices": 1, "strategy": "auto"}
     if dist.is_initialized():
         options |= {"devices": dist.get_world_size(), "plugins": [GroupEnvironment()]}
         options["strategy"] = ddp(**recipe.ddp)
-    return {**options, **given}
+    return {**options, **overrides}
 
 
 # ---- Lightning -----------------------------------------------------------------------------------
 
 
-class Trained(pl.LightningModule):
-    """Trains a recipe, over an Exchange or over what stands for it in one process."""
+class RecipeModule(pl.LightningModule):
+    """Trains a recipe with an Exchange, or with its single-process reference."""
 
-    def __init__(self, recipe: Recipe, moves: Moves | None = None, **adapter: Any) -> None:
+    def __init__(self, recipe: Recipe, exchange: AnyExchange | None = None, **adapter: Any) -> None:
         super().__init__()
         self.recipe = recipe
-        self.moves = moves or Exchange(Ring, LightningAdapter(self, **adapter), timeout=TIMEOUT)
-        self.net = recipe.net(self.moves)
+        self.exchange = exchange or Exchange(
+            Ring, LightningAdapter(self, **adapter), timeout=TIMEOUT
+        )
+        self.net = recipe.net(self.exchange)
         self.automatic_optimization = not recipe.split and recipe.kind != "gossip"
 
     def train_dataloader(self) -> Iterable[Tensor]:
-        batches = self.recipe.batches(self.moves)
+        batches = self.recipe.batches(self.exchange)
         return DataLoader(batches, batch_size=None) if isinstance(batches, list) else batches  # type: ignore[arg-type]
 
     def training_step(self, rows: Tensor) -> Tensor:
-        loss = loss_of(self.net(rows), self.net)
+        loss = compute_loss(self.net(rows), self.net)
         if not self.automatic_optimization:
             strategy: Any = self.trainer.strategy
             gossip = self.recipe.kind == "gossip"
@@ -112,8 +112,8 @@ class Trained(pl.LightningModule):
         return self.recipe.optimizers(self.net)
 
 
-def a_trainer(recipe: Recipe, **given: Any) -> pl.Trainer:
-    """Return a quiet Trainer."""
+def make_trainer(recipe: Recipe, **overrides: Any) -> pl.Trainer:
+    """Return a Trainer without logging, checkpointing or console output."""
     quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
     defaults: dict[str, Any] = {
         **dict.fromkeys(quiet, False),
@@ -125,34 +125,34 @@ def a_trainer(recipe: Recipe, **given: Any) -> pl.Trainer:
         "accumulate_grad_batches": recipe.accumulate,
         "gradient_clip_val": recipe.clip,
     }
-    return pl.Trainer(**{**defaults, **devices(DDPStrategy, recipe, given)})
+    return pl.Trainer(**{**defaults, **device_options(DDPStrategy, recipe, overrides)})
 
 
-def under_lightning(recipe: Recipe, **given: Any) -> Weights:
-    module = Trained(recipe)
+def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
+    module = RecipeModule(recipe)
     if recipe.resume is not None:
-        given["max_epochs"] = 2  # the one before included
-    a_trainer(recipe, **given).fit(module, ckpt_path=recipe.resume)
-    return weights_of(module.net)
+        overrides["max_epochs"] = 2  # This includes the epoch in the checkpoint.
+    make_trainer(recipe, **overrides).fit(module, ckpt_path=recipe.resume)
+    return full_weights(module.net)
 
 
 # ---- Fabric --------------------------------------------------------------------------------------
 
 
-def a_fabric(recipe: Recipe, **given: Any) -> Fabric:
+def make_fabric(recipe: Recipe, **overrides: Any) -> Fabric:
     """Return a Fabric that is not launched yet."""
-    # Its "64-true" gives results in float32, as torch's default dtype is.
+    # Fabric's "64-true" would cast the outputs to the default dtype, float32.
     precision = "32-true" if recipe.precision == "64-true" else recipe.precision
-    return Fabric(precision=precision, **devices(FabricDDP, recipe, given))  # type: ignore[arg-type]
+    return Fabric(precision=precision, **device_options(FabricDDP, recipe, overrides))  # type: ignore[arg-type]
 
 
-def under_fabric(recipe: Recipe, **given: Any) -> Weights:
-    # Lists: a tensor from a process that it has started would end with that process.
-    found = a_fabric(recipe, **given).launch(partial(loop_of_fabric, recipe=recipe))
-    return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in found.items()}
+def under_fabric(recipe: Recipe, **overrides: Any) -> Weights:
+    # Workers return lists, because their shared-memory tensors would not outlive them.
+    actual = make_fabric(recipe, **overrides).launch(partial(fabric_loop, recipe=recipe))
+    return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in actual.items()}
 
 
-def loop_of_fabric(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, list[Any]]:
+def fabric_loop(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, list[Any]]:
     with Exchange(Ring, FabricAdapter(fabric, **adapter), timeout=TIMEOUT) as exchange:
         net = recipe.net(exchange)
         model = fabric.setup_module(net, _reapply_compile=False)
@@ -163,7 +163,7 @@ def loop_of_fabric(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, 
 
         def loss(rows: Tensor) -> Tensor:
             with fabric.autocast():
-                return loss_of(model(rows), net)
+                return compute_loss(model(rows), net)
 
         def clip(optimizer: Any) -> None:
             if recipe.clip is not None:
@@ -173,4 +173,4 @@ def loop_of_fabric(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, 
         run(recipe, net, optimizers, loss, fabric.backward, clip=clip, no_sync=no_sync)
         if recipe.save is not None:
             fabric.save(recipe.save, state)
-        return {name: weight.tolist() for name, weight in weights_of(net).items()}
+        return {name: weight.tolist() for name, weight in full_weights(net).items()}

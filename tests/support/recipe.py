@@ -1,7 +1,7 @@
-"""One training, told once: on the ranks of every runtime, and by one process of plain torch.
+"""A configurable training job that runs under every runtime and in a single process.
 
-That process is the reference. There ``Whole`` stands for the Exchange: ranks are the first dim of
-every tensor, and ``torch.roll`` moves what would travel.
+The single-process run is the reference. It replaces the Exchange with ``StackedRanks``, which
+stacks the ranks along the first dimension and exchanges data with ``torch.roll``.
 """
 
 from __future__ import annotations
@@ -20,18 +20,13 @@ from torch.utils.checkpoint import checkpoint
 
 from collectives import Exchange, Received, even_steps
 
-__all__ = [
-    "TIMEOUT", "Moves", "Net", "Recipe", "Weights", "Whole", "assert_trained", "evaluate",
-    "loss_of", "reference", "rows_of", "run", "run_plainly", "weights_of",
-]  # fmt: skip
-
 Weights = dict[str, Tensor]
-TIMEOUT = 20.0  # seconds of each exchange
+TIMEOUT = 20.0  # In seconds, per exchange.
 DTYPES = {"64": torch.float64, "32": torch.float32, "bf16": torch.bfloat16, "16": torch.float16}
 
 
-class Whole:
-    """Moves the rows of all ranks at once."""
+class StackedRanks:
+    """A single-process stand-in for Exchange. The first tensor dimension is the rank."""
 
     def __init__(self, size: int) -> None:
         self.size, self.rank = size, torch.arange(size).reshape(size, 1, 1)
@@ -42,122 +37,123 @@ class Whole:
     def exchange(self, *, to_left: Tensor, to_right: Tensor) -> Received[Tensor, Tensor]:
         return Received(from_left=to_right.roll(1, 0), from_right=to_left.roll(-1, 0))
 
-    def ring_fold(self, fn: Callable[..., Tensor], x: Tensor, *args: Tensor, params: Any) -> Tensor:
-        del params
+    def ring_fold(self, fn: Callable[..., Tensor], x: Tensor, *args: Tensor) -> Tensor:
         return torch.stack([fn(0, x.roll(hop, 0), *args) for hop in range(self.size)]).sum(0)
 
     def all_reduce(self, mean: Tensor, op: str) -> Tensor:
         del op
-        return mean  # over the rows of all ranks already
+        return mean  # The input already covers the batches of all ranks.
 
     def join(self, loss: Tensor) -> Tensor:
         return loss
 
 
-Moves = Exchange | Whole
+AnyExchange = Exchange | StackedRanks
 
 
 class Net(nn.Module):
-    """Two layers with an exchange between them.
+    """Two linear layers with an exchange between them.
 
     Args:
-        moves: Exchanges.
-        kind: How: by "shift", "start_shift" or "ring_fold"; by a shift inside of a "checkpoint", or
-            a "reentrant" one; "skip": by a shift, and with a layer that only odd ranks use;
-            "gossip": not at all, since weights are averaged after each step, and not gradients.
+        exchange: The Exchange or its single-process reference.
+        kind: "shift", "start_shift" and "ring_fold" select the operation. "checkpoint" and
+            "reentrant" run a shift under activation checkpointing. "skip" adds a layer that only
+            odd ranks use. "gossip" exchanges nothing in the forward pass.
     """
 
-    def __init__(self, moves: Moves, kind: str) -> None:
+    def __init__(self, exchange: AnyExchange, kind: str) -> None:
         super().__init__()
         with torch.random.fork_rng():
             torch.manual_seed(1)
             self.encoder, self.head = nn.Linear(4, 3), nn.Linear(3, 2)
             if kind == "skip":
                 self.extra = nn.Linear(2, 2)
-        self.moves, self.kind = moves, kind
+        self.exchange, self.kind = exchange, kind
 
-    def forward(self, rows: Tensor) -> Tensor:
+    def forward(self, batch: Tensor) -> Tensor:
         if self.kind not in ("checkpoint", "reentrant"):
-            return self.compute(rows)
-        again = self.kind == "reentrant"  # which needs an input with a gradient
-        made: Tensor = checkpoint(self.compute, rows.requires_grad_(again), use_reentrant=again)
-        return made
+            return self.compute(batch)
+        reentrant = self.kind == "reentrant"  # This variant needs an input that requires grad.
+        output: Tensor = checkpoint(
+            self.compute, batch.requires_grad_(reentrant), use_reentrant=reentrant
+        )
+        return output
 
-    def compute(self, rows: Tensor) -> Tensor:
-        hidden = self.encoder(rows).tanh()
+    def compute(self, batch: Tensor) -> Tensor:
+        hidden = self.encoder(batch).tanh()
         if self.kind == "ring_fold":
-            term: Callable[..., Tensor] = lambda _, block, mine: self.head(block * mine)  # noqa: E731
-            made: Tensor = self.moves.ring_fold(term, hidden, hidden)
-            return made
-        made = self.head(hidden)
+            term: Callable[..., Tensor] = lambda _, block, local: self.head(block * local)  # noqa: E731
+            output: Tensor = self.exchange.ring_fold(term, hidden, hidden)
+            return output
+        output = self.head(hidden)
         if self.kind == "gossip":
-            return made
-        if self.kind == "start_shift" and isinstance(self.moves, Exchange):
-            pending = self.moves.start_shift(hidden)
-            made = made + self.head(pending.wait() / 2)
+            return output
+        if self.kind == "start_shift" and isinstance(self.exchange, Exchange):
+            pending = self.exchange.start_shift(hidden)
+            output = output + self.head(pending.wait() / 2)
         else:
-            made = made + self.head(self.moves.shift(hidden) / 2)
-        odd = self.moves.rank % 2
+            output = output + self.head(self.exchange.shift(hidden) / 2)
+        odd = self.exchange.rank % 2
         if self.kind == "skip" and (isinstance(odd, Tensor) or odd):
-            made = made + odd * self.extra(made)
-        owned: Tensor = made.clone()  # FSDP2 takes no view
+            output = output + odd * self.extra(output)
+        owned: Tensor = output.clone()  # FSDP2 does not support outputs that are views.
         return owned
 
 
-def loss_of(mine: Tensor, net: Net) -> Tensor:
-    """Exchange outside of the module; rank 0 has no use for what comes from its left."""
+def compute_loss(local: Tensor, net: Net) -> Tensor:
+    """Return a loss with an exchange of its own. Rank 0 ignores what arrives from the left."""
     if net.kind == "gossip":
-        return mine.square().mean()
-    left, right = net.moves.exchange(to_left=mine * 2, to_right=mine.exp())
-    loss, late = mine * right, net.moves.rank > 0
-    if isinstance(late, Tensor) or late:
-        loss = loss + late * mine.tanh() * left
+        return local.square().mean()
+    left, right = net.exchange.exchange(to_left=local * 2, to_right=local.exp())
+    loss, uses_left = local * right, net.exchange.rank > 0
+    if isinstance(uses_left, Tensor) or uses_left:
+        loss = loss + uses_left * local.tanh() * left
     return loss.mean()
 
 
-def rows_of(number: int, moves: Moves) -> Tensor:
-    """Return a batch in float64: that of this rank, or those of all ranks."""
-    generator = torch.Generator().manual_seed(number)
-    rows = torch.randn(4, 3, 4, generator=generator, dtype=torch.float64)
-    return rows[: moves.size] if isinstance(moves, Whole) else rows[moves.rank]
+def make_batch(index: int, exchange: AnyExchange) -> Tensor:
+    """Return this rank's float64 batch, or the stacked batches of all ranks for the reference."""
+    generator = torch.Generator().manual_seed(index)
+    batch = torch.randn(4, 3, 4, generator=generator, dtype=torch.float64)
+    return batch[: exchange.size] if isinstance(exchange, StackedRanks) else batch[exchange.rank]
 
 
-def evaluate(net: Net, rows: Tensor | None = None) -> Tensor:
+def evaluate(net: Net, batch: Tensor | None = None) -> Tensor:
     """Return the mean loss of all ranks, on every rank."""
-    rows = rows_of(99, net.moves).to(net.head.weight.dtype) if rows is None else rows
+    batch = make_batch(99, net.exchange).to(net.head.weight.dtype) if batch is None else batch
     with torch.no_grad():
-        return net.moves.all_reduce(loss_of(net(rows), net), "mean")
+        return net.exchange.all_reduce(compute_loss(net(batch), net), "mean")
 
 
-def weights_of(net: nn.Module) -> Weights:
+def full_weights(net: nn.Module) -> Weights:
     weights = {name: parameter.detach() for name, parameter in net.named_parameters()}
     shards = {name: w.full_tensor() for name, w in weights.items() if isinstance(w, DTensor)}
     return {name: weight.clone() for name, weight in {**weights, **shards}.items()}
 
 
-def go_on(_: Net) -> None:
+def no_op(_: Net) -> None:
     pass
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """How to train.
+    """The configuration of a training job.
 
     Args:
-        kind: Of the Net.
-        steps: Of the optimizer.
-        accumulate: Batches for each step.
-        clip: Largest norm of the gradient.
-        split: One optimizer for the encoder and one for the rest; in Lightning stepped by hand.
-        precision: As Lightning names it.
-        ddp: Options of DistributedDataParallel.
-        compiled: Compile the Net as one graph.
-        longer: Batches that rank 0 has more.
-        even: Loop by ``even_steps``.
-        after_step: Looks at the Net after each step, and says whether that was the last.
-        at_end: Looks at the Net on every rank when all is done.
-        resume: Go on from this checkpoint.
-        save: Make a checkpoint at the end.
+        kind: The variant of ``Net``.
+        steps: The index of optimizer steps.
+        accumulate: The index of batches per optimizer step.
+        clip: The maximum gradient norm.
+        split: Whether the encoder has its own optimizer. Lightning then uses manual optimization.
+        precision: A Lightning precision setting.
+        ddp: Keyword arguments for DistributedDataParallel.
+        compiled: Whether to compile the model with ``fullgraph=True``.
+        extra_batches: The index of additional batches on rank 0.
+        even: Whether to wrap the batches in ``even_steps``.
+        after_step: Called with the model after each step. A true result stops the training.
+        at_end: Called with the model on every rank after the training.
+        resume: The checkpoint to resume from.
+        save: The path of the checkpoint to save after the training.
     """
 
     kind: str = "shift"
@@ -168,22 +164,22 @@ class Recipe:
     precision: str = "64-true"
     ddp: Mapping[str, bool] = field(default_factory=dict)
     compiled: bool = False
-    longer: int = 0
+    extra_batches: int = 0
     even: bool = False
-    after_step: Callable[[Net], object] = go_on
-    at_end: Callable[[Net], object] = go_on
+    after_step: Callable[[Net], object] = no_op
+    at_end: Callable[[Net], object] = no_op
     resume: Path | None = None
     save: Path | None = None
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of the weights."""
+        """The dtype of the weights."""
         bits, _, how = self.precision.partition("-")
         return torch.float32 if how == "mixed" else DTYPES[bits]
 
-    def net(self, moves: Moves) -> Net:
-        net = Net(moves, self.kind).to(self.dtype)
-        if self.compiled and isinstance(moves, Exchange):
+    def net(self, exchange: AnyExchange) -> Net:
+        net = Net(exchange, self.kind).to(self.dtype)
+        if self.compiled and isinstance(exchange, Exchange):
             net.compile(fullgraph=True, backend="aot_eager")
         return net
 
@@ -193,12 +189,16 @@ class Recipe:
         rest = [p for name, p in net.named_parameters() if "encoder" not in name]
         return [torch.optim.SGD(net.encoder.parameters(), 0.1), torch.optim.SGD(rest, 0.05)]
 
-    def batches(self, moves: Moves) -> Iterable[Tensor]:
+    def batches(self, exchange: AnyExchange) -> Iterable[Tensor]:
         count = self.steps * self.accumulate
-        if isinstance(moves, Exchange) and moves.rank == 0:
-            count += self.longer
-        batches = [rows_of(number, moves).to(self.dtype) for number in range(count)]
-        return even_steps(batches, moves) if self.even and isinstance(moves, Exchange) else batches
+        if isinstance(exchange, Exchange) and exchange.rank == 0:
+            count += self.extra_batches
+        batches = [make_batch(index, exchange).to(self.dtype) for index in range(count)]
+        return (
+            even_steps(batches, exchange)
+            if self.even and isinstance(exchange, Exchange)
+            else batches
+        )
 
     def autocast(self) -> torch.autocast:
         dtype = torch.float16 if self.precision == "16-mixed" else torch.bfloat16
@@ -216,11 +216,11 @@ def run(
     clip: Callable[[Any], object] = lambda _: None,
     no_sync: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> None:
-    """Train in a loop of our own; ``loss`` is that of a batch, the rest is the runtime's."""
-    for number, rows in enumerate(recipe.batches(net.moves), start=1):
-        last = number % recipe.accumulate == 0
+    """Run a custom training loop, using the runtime's functions for backward and optimization."""
+    for index, batch in enumerate(recipe.batches(net.exchange), start=1):
+        last = index % recipe.accumulate == 0
         with nullcontext() if last and recipe.kind != "gossip" else no_sync():
-            backward(net.moves.join(loss(rows)) / recipe.accumulate)
+            backward(net.exchange.join(loss(batch)) / recipe.accumulate)
         if last:
             for optimizer in optimizers:
                 clip(optimizer)
@@ -231,16 +231,16 @@ def run(
     recipe.at_end(net)
 
 
-def run_plainly(
+def run_with_torch(
     recipe: Recipe, net: Net, model: nn.Module, optimizers: list[torch.optim.Optimizer]
 ) -> None:
-    """Train with nothing but torch; ``model`` is the Net, or wraps it."""
-    # Its own first scale is too large for float16 here, and it would leave out steps.
+    """Train with plain PyTorch. ``model`` is either ``net`` or a wrapper around it."""
+    # The default initial scale would overflow fp16 here and skip steps.
     scaler = torch.amp.GradScaler("cpu", 256, enabled=recipe.precision == "16-mixed")
 
-    def loss(rows: Tensor) -> Tensor:
+    def loss(batch: Tensor) -> Tensor:
         with recipe.autocast():
-            return loss_of(model(rows), net)
+            return compute_loss(model(batch), net)
 
     def clip(optimizer: torch.optim.Optimizer) -> None:
         if recipe.clip is not None:
@@ -257,24 +257,24 @@ def run_plainly(
 
 
 def reference(recipe: Recipe, *sizes: int) -> Weights:
-    """Train in this process on the batches of all ranks, for each number of ranks in turn."""
-    net = recipe.net(Whole(1))
+    """Train in a single process on the batches of all ranks, for one epoch per world size."""
+    net = recipe.net(StackedRanks(1))
     optimizers = recipe.optimizers(net)
     for size in sizes:
-        net.moves = Whole(size)
-        run_plainly(recipe, net, net, optimizers)
-    return weights_of(net)
+        net.exchange = StackedRanks(size)
+        run_with_torch(recipe, net, net, optimizers)
+    return full_weights(net)
 
 
-# How far apart the weights may be: the bits of one rank and of all are not summed in one order.
+# The distributed run and the reference sum in different orders, so they round differently.
 TOLERANCES = {
     "64-true": 1e-12, "32-true": 1e-6, "bf16-true": 4e-3, "16-true": 1e-3, "bf16-mixed": 3e-3,
     "16-mixed": 1e-3,
 }  # fmt: skip
 
 
-def assert_trained(found: Weights, expected: Weights, precision: str = "64-true") -> None:
-    assert found.keys() == expected.keys()
+def assert_weights_close(actual: Weights, expected: Weights, precision: str = "64-true") -> None:
+    assert actual.keys() == expected.keys()
     atol, rtol = TOLERANCES[precision], 0.01 if "16" in precision else 1e-6
-    for name, weight in found.items():
+    for name, weight in actual.items():
         torch.testing.assert_close(weight, expected[name], atol=atol, rtol=rtol, msg=name)

@@ -1,6 +1,6 @@
-"""Trains a recipe under each runtime.
+"""Runs a training recipe under any runtime.
 
-What needs Lightning is in ``lightnings.py``, which takes seconds to import.
+The Lightning runtimes are in ``lightnings.py`` and are imported lazily, because that takes seconds.
 """
 
 from __future__ import annotations
@@ -20,46 +20,45 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 
-from .recipe import TIMEOUT, Recipe, Weights, loss_of, run, run_plainly, weights_of
+from .recipe import TIMEOUT, Recipe, Weights, compute_loss, full_weights, run, run_with_torch
 
 __all__ = ["train"]
 
 
-def train(runtime: str, recipe: Recipe, **given: Any) -> Weights:
-    """Train on this rank, or on ranks that the runtime starts.
+def train(runtime: str, recipe: Recipe, **overrides: Any) -> Weights:
+    """Train on this rank, or on ranks that the runtime launches, and return the weights.
 
     Args:
         runtime: "lightning", "fabric", "raw", "accelerate" or "deepspeed".
-        recipe: What is trained, and how.
-        **given: Options of the Trainer or the Fabric; of these, a plain script knows ``strategy``
-            and ``devices``.
+        recipe: The training configuration.
+        **overrides: Trainer or Fabric options. "raw" supports ``strategy`` and ``devices``.
     """
     module = ".lightnings" if runtime in ("lightning", "fabric") else ".runtimes"
     under = getattr(importlib.import_module(module, __package__), f"under_{runtime}")
-    weights: Weights = under(recipe, **given)
+    weights: Weights = under(recipe, **overrides)
     return weights
 
 
 def under_raw(recipe: Recipe, strategy: str = "", devices: int = 1, **loop: Any) -> Weights:
-    """Train in a plain script; ``ddp_fork`` and ``ddp_spawn``: on ranks that it starts."""
+    """Train with plain DDP. The ``ddp_fork`` and ``ddp_spawn`` strategies launch the ranks."""
     if strategy:
         with tempfile.TemporaryDirectory() as folder:
             file, method = Path(folder, "weights.pt"), strategy.removeprefix("ddp_")
-            start_processes(started, (recipe, devices, file), devices, start_method=method)
+            start_processes(worker, (recipe, devices, file), devices, start_method=method)
             weights: Weights = torch.load(file)
             return weights
     with RawDDPAdapter(timeout=60) as adapter:
-        return loop_of_torch(adapter, recipe, **loop)
+        return torch_loop(adapter, recipe, **loop)
 
 
-def started(rank: int, recipe: Recipe, size: int, file: Path) -> None:
+def worker(rank: int, recipe: Recipe, size: int, file: Path) -> None:
     with RawDDPAdapter(rank=rank, size=size, timeout=60) as adapter:
-        weights = loop_of_torch(adapter, recipe)
+        weights = torch_loop(adapter, recipe)
         if rank == 0:
             torch.save(weights, file)
 
 
-def loop_of_torch(
+def torch_loop(
     adapter: RawDDPAdapter, recipe: Recipe, wrap: Callable[..., nn.Module] = DistributedDataParallel
 ) -> Weights:
     with Exchange(Ring, adapter, timeout=TIMEOUT) as exchange:
@@ -70,10 +69,10 @@ def loop_of_torch(
             weights, state = torch.load(recipe.resume)
             net.load_state_dict(weights)
             optimizers[0].load_state_dict(state)
-        run_plainly(recipe, net, model, optimizers)
+        run_with_torch(recipe, net, model, optimizers)
         if recipe.save is not None and exchange.rank == 0:
             torch.save([net.state_dict(), optimizers[0].state_dict()], recipe.save)
-        return weights_of(net)
+        return full_weights(net)
 
 
 def under_accelerate(recipe: Recipe) -> Weights:
@@ -82,16 +81,16 @@ def under_accelerate(recipe: Recipe) -> Weights:
     accelerator = Accelerator(cpu=True)
     net = recipe.net(Exchange(Ring, RawDDPAdapter(), timeout=TIMEOUT))
     model, *optimizers = accelerator.prepare(net, *recipe.optimizers(net))
-    run(recipe, net, optimizers, lambda x: loss_of(model(x), net), accelerator.backward)
-    accelerator.end_training()  # destroys the group
-    return weights_of(net)
+    run(recipe, net, optimizers, lambda x: compute_loss(model(x), net), accelerator.backward)
+    accelerator.end_training()  # This destroys the process group.
+    return full_weights(net)
 
 
 def under_deepspeed(recipe: Recipe) -> Weights:
-    """With ZeRO stage 1, which shards the state of the optimizer."""
+    """Train with ZeRO stage 1, which shards the optimizer state."""
     import deepspeed
 
-    # A faster all-reduce within a host, for which it would compile C++ for minutes.
+    # Disable the shared-memory all-reduce, whose C++ extension takes minutes to compile.
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     deepspeed.init_distributed("gloo")
     net = recipe.net(Exchange(Ring, RawDDPAdapter(), timeout=TIMEOUT))
@@ -103,6 +102,6 @@ def under_deepspeed(recipe: Recipe) -> Weights:
     }
     (optimizer,) = recipe.optimizers(net)
     engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
-    run(recipe, net, [engine], lambda x: loss_of(engine(x), net), engine.backward)
+    run(recipe, net, [engine], lambda x: compute_loss(engine(x), net), engine.backward)
     dist.destroy_process_group()
-    return weights_of(net)
+    return full_weights(net)

@@ -1,7 +1,7 @@
-"""What launchers start: ``python -m tests.support.script RUNTIME FOLDER [STRATEGY]``.
+"""The script for launcher tests: ``python -m tests.support.script RUNTIME FOLDER [STRATEGY]``.
 
-Every rank trains, and writes to ``FOLDER/<rank>.pt`` where it is and its weights. ``HOSTS`` and
-``RANKS`` say how many hosts there are, and how many ranks on each: 1 and 2, if they are not set.
+Every rank trains and saves its results to ``FOLDER/<rank>.pt``. The environment variables ``HOSTS``
+(default 1) and ``RANKS`` (default 2) set the number of nodes and of ranks per node.
 """
 
 from __future__ import annotations
@@ -19,67 +19,72 @@ import torch
 
 from collectives import Exchange
 
-from .recipe import Net, Recipe, weights_of
+from .recipe import Net, Recipe, full_weights
 from .runtimes import train
 
 __all__ = ["main"]
 
 
 def report(folder: Path, net: Net) -> None:
-    """Write down what this rank knows of itself, and its weights."""
-    assert isinstance(net.moves, Exchange)
-    here = net.moves._adapter.context()
-    place = (here.rank, here.size, here.local_rank, here.node_rank)
-    torch.save((place, os.getpid(), weights_of(net)), folder / f"{here.rank}.pt")
+    """Save the rank information, process ID and weights of this process."""
+    assert isinstance(net.exchange, Exchange)
+    context = net.exchange._adapter.context()
+    ranks = (context.rank, context.size, context.local_rank, context.node_rank)
+    torch.save((ranks, os.getpid(), full_weights(net)), folder / f"{context.rank}.pt")
 
 
 def die_once(mark: Path, net: Net) -> None:
     """Kill the last rank after its first step, in the first attempt."""
-    if net.moves.rank == net.moves.size - 1 and not mark.exists():
+    if net.exchange.rank == net.exchange.size - 1 and not mark.exists():
         mark.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def main(runtime: str, folder: Path, strategy: str = "", **given: Any) -> None:
-    """Train; where torchrun can start all ranks again, from a checkpoint in the middle."""
+def main(runtime: str, folder: Path, strategy: str = "", **overrides: Any) -> None:
+    """Train the model. If torchrun allows restarts, kill a rank and resume from a checkpoint."""
     hosts, ranks = (int(os.environ.get(name, n)) for name, n in (("HOSTS", "1"), ("RANKS", "2")))
     if runtime in ("lightning", "fabric"):
-        given = {"devices": ranks, "num_nodes": hosts, "strategy": strategy or "ddp", **given}
+        overrides = {
+            "devices": ranks,
+            "num_nodes": hosts,
+            "strategy": strategy or "ddp",
+            **overrides,
+        }
         if "KUBERNETES_PORT" in os.environ:
             from lightning.fabric.plugins.environments.kubeflow import KubeflowEnvironment
 
-            given["plugins"] = [KubeflowEnvironment()]
+            overrides["plugins"] = [KubeflowEnvironment()]
     elif strategy:
-        given = {"devices": ranks, "strategy": strategy}
+        overrides = {"devices": ranks, "strategy": strategy}
     middle = folder / "middle.ckpt"
     if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") == "0":
         recipe = Recipe(precision="32-true", at_end=partial(report, folder))
     else:
         if not middle.exists():
-            train(runtime, Recipe(precision="32-true", save=middle), **given)
+            train(runtime, Recipe(precision="32-true", save=middle), **overrides)
         recipe = Recipe(
             precision="32-true",
             resume=middle,
             after_step=partial(die_once, folder / "killed"),
             at_end=partial(report, folder),
         )
-    train(runtime, recipe, **given)
+    train(runtime, recipe, **overrides)
 
 
-def main_of_ray(runtime: str, folder: Path) -> None:
-    """Do the same in two workers of Ray Train, which makes their process group."""
+def ray_main(runtime: str, folder: Path) -> None:
+    """Run ``main`` in two Ray Train workers. Ray creates the process group."""
     import ray.train
     from ray.train.torch import TorchConfig, TorchTrainer
 
     def work() -> None:
-        given: dict[str, Any] = {}
+        overrides: dict[str, Any] = {}
         if runtime == "lightning":
             from ray.train.lightning import RayDDPStrategy, RayLightningEnvironment
 
-            given = {"strategy": RayDDPStrategy(), "plugins": [RayLightningEnvironment()]}
-        main(runtime, folder, **given)
+            overrides = {"strategy": RayDDPStrategy(), "plugins": [RayLightningEnvironment()]}
+        main(runtime, folder, **overrides)
 
-    # Ray puts sockets there, whose paths must be short.
+    # Ray creates Unix sockets in this directory, so its path must be short.
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as short:
         memory = 100 * 2**20
         ray.init(num_cpus=2, include_dashboard=False, object_store_memory=memory, _temp_dir=short)
@@ -94,6 +99,4 @@ def main_of_ray(runtime: str, folder: Path) -> None:
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
-    (main_of_ray if "UNDER_RAY" in os.environ else main)(
-        sys.argv[1], Path(sys.argv[2]), *sys.argv[3:]
-    )
+    (ray_main if "UNDER_RAY" in os.environ else main)(sys.argv[1], Path(sys.argv[2]), *sys.argv[3:])

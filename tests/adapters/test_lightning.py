@@ -1,0 +1,399 @@
+"""Tests for training with the Lightning and Fabric adapters."""
+
+from __future__ import annotations
+
+import copy
+import csv
+import importlib
+import pickle
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
+import torch
+import torch.distributed as dist
+from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring, even_steps
+from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.nn import HaloConv1d
+
+FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
+
+
+class _GroupEnvironment:
+    """Takes its ranks from the existing process group. It is mixed into either package's base."""
+
+    creates_processes_externally = True
+    main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
+    detect = staticmethod(lambda: True)
+    world_size = staticmethod(dist.get_world_size)
+    global_rank = local_rank = staticmethod(dist.get_rank)
+    node_rank = staticmethod(lambda: 0)
+    set_world_size = set_global_rank = staticmethod(lambda number: None)
+
+
+def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
+    """Return a Trainer or Fabric of the given package that runs on the ranks of the test."""
+    path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
+    base: Any = importlib.import_module(path).ClusterEnvironment
+    size = dist.get_world_size()
+    plugin = type("GroupEnvironment", (_GroupEnvironment, base), {})()
+    options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
+    options["accelerator"] = "cpu"
+    if kind == "Fabric":
+        return importlib.import_module(FABRICS[namespace]).Fabric(**options)
+    quiet = ("enable_checkpointing", "enable_progress_bar", "enable_model_summary", "logger")
+    defaults = {"max_epochs": 2, "num_sanity_val_steps": 0, "use_distributed_sampler": False}
+    trainer = importlib.import_module(namespace).Trainer
+    return trainer(**{**defaults, **dict.fromkeys(quiet, False), **options})
+
+
+def batches() -> DataLoader[tuple[Tensor, ...]]:
+    return DataLoader(TensorDataset(torch.arange(32.0).reshape(8, 4) / 32), batch_size=2)
+
+
+class Nets(nn.Module):
+    """Two layers. Only the neighboring rank uses the output of the second."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(1)
+        self.first, self.second = nn.Linear(4, 2), nn.Linear(4, 2)
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        return self.first(x), self.second(x)
+
+
+def compute_loss(local: Tensor, rank: int, from_left: Tensor) -> Tensor:
+    """Return a loss that ignores the received tensor on rank 0."""
+    loss = local.square().mean()
+    return (loss + (local * from_left).mean() if rank else loss).exp()
+
+
+def make_net(namespace: str = "lightning.pytorch", *, manual: bool = False, **hooks: Any) -> Any:
+    """Return a LightningModule that exchanges, and never calls join."""
+    base: Any = importlib.import_module(namespace).LightningModule
+
+    class Net(base):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.nets = Nets()
+            self.exchange = Exchange(Ring, LightningAdapter(self), timeout=20)
+            self.automatic_optimization = not manual
+
+        def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:  # noqa: ARG002
+            local, remote = self.nets(batch[0])
+            loss = compute_loss(local, self.exchange.rank, self.exchange.shift(remote))
+            if manual:
+                optimizer = self.optimizers()
+                optimizer.zero_grad()
+                self.manual_backward(loss)
+                optimizer.step()
+            return loss
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    return type("Net", (Net,), hooks)()
+
+
+def trained_in_one_process(size: int, accumulated: int) -> nn.Module:
+    nets = Nets()
+    optimizer = torch.optim.SGD(nets.parameters(), 0.1)
+    for number, (x,) in enumerate([*batches()] * 2):
+        local, remote = nets(x)
+        loss = torch.stack([compute_loss(local, rank, remote) for rank in range(size)]).mean()
+        (loss / accumulated).backward()
+        if (number + 1) % accumulated == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    return nets
+
+
+CONFIGURATIONS: dict[str, dict[str, Any]] = {
+    "ddp": {},
+    "find_unused_parameters": {"strategy": "ddp_find_unused_parameters_true"},
+    "accumulation": {"accumulate_grad_batches": 2},
+    "bf16": {"precision": "bf16-mixed"},
+    "manual": {},
+    "manual, find_unused_parameters": {"strategy": "ddp_find_unused_parameters_true"},
+}
+
+
+@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.parametrize("configuration", CONFIGURATIONS)
+def test_loss_is_joined_automatically(configuration: str, world_size: int) -> None:
+    net = make_net(manual="manual" in configuration)
+    trainer = make_runtime("Trainer", **CONFIGURATIONS[configuration])
+    trainer.fit(net, batches())
+    expected = trained_in_one_process(world_size, trainer.accumulate_grad_batches)
+    tolerance = 0.02 if configuration == "bf16" else 1e-6
+    for local, remote in zip(net.nets.parameters(), expected.parameters(), strict=True):
+        torch.testing.assert_close(local, remote, atol=tolerance, rtol=0)
+
+
+@pytest.mark.ranks(2)
+def test_an_exception_on_one_rank_reaches_the_others(rank: int) -> None:
+    def on_train_batch_start(self: Any, *_: object) -> None:
+        if (rank, self.global_step) == (1, 3):
+            raise ValueError("bad batch")
+
+    net = make_net(on_train_batch_start=on_train_batch_start)
+    expected = ValueError if rank == 1 else PeerLost
+    with pytest.raises(expected, match="bad batch"):
+        make_runtime("Trainer").fit(net, batches())
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("namespace", FABRICS)
+def test_loggers_receive_increments_in_each_stage_and_after_tuning(
+    namespace: str, rank: int, tmp_path: Path
+) -> None:
+    """The Tuner replaces the Trainer's callbacks while it looks for a learning rate."""
+    net = make_net(namespace, lr=0.1)
+    for version in range(2):
+        csv_logger = importlib.import_module(f"{namespace}.loggers").CSVLogger
+        logger = csv_logger(tmp_path / str(rank), name="", version=version)
+        trainer = make_runtime("Trainer", namespace, logger=logger, log_every_n_steps=2)
+        if version == 0:
+            tuner = importlib.import_module(f"{namespace}.tuner").Tuner(trainer)
+            tuner.lr_find(net, batches(), num_training=3, update_attr=False)
+        trainer.fit(net, batches())
+        if rank == 0:
+            with (tmp_path / f"0/version_{version}/metrics.csv").open() as file:
+                rows = [(row["step"], row["exchange/exchanges"]) for row in csv.DictReader(file)]
+            assert rows == [(str(step), "4") for step in (1, 3, 5, 7)]  # Two steps, with backward.
+
+
+@pytest.mark.ranks(1, 2)
+def test_checkpoints_and_copies_contain_no_callback(
+    rank: int, world_size: int, tmp_path: Path
+) -> None:
+    copies: list[Any] = []
+
+    def on_train_batch_end(self: Any, *_: object) -> None:
+        copies[:] = [copy.deepcopy(self), cloudpickle.dumps(self)]
+        pickle.dumps(self.trainer.callbacks)
+
+    net = make_net(on_train_batch_end=on_train_batch_end)
+    trainer = make_runtime("Trainer")
+    trainer.fit(net, batches())
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    assert torch.load(tmp_path / "last.ckpt", weights_only=True)["callbacks"] == {}
+    assert trainer.callbacks == []
+    assert b"_ExchangeHooks" not in copies[1]
+    for module in (net, copies[0], pickle.loads(copies[1])):
+        assert set(module.state_dict()) == {f"nets.{name}" for name in Nets().state_dict()}
+        arrived = module.exchange.shift(torch.tensor([rank]))
+        assert arrived.item() == (rank - 1) % world_size
+
+
+@pytest.mark.ranks(2)
+def test_ranks_in_different_training_batches_raise(rank: int) -> None:
+    def training_step(self: Any, batch: list[Tensor], batch_idx: int) -> None:
+        if batch_idx >= rank:
+            self.exchange.shift(batch[0])
+
+    # Each rank has its own Trainer, so that Lightning's collectives do not keep them in step.
+    net = make_net(training_step=training_step, manual=True)
+    net.exchange = Exchange(Ring, LightningAdapter(net, group=dist.group.WORLD), timeout=20)
+    with pytest.raises(ExchangeMismatch, match="step"):
+        make_runtime("Trainer", devices=1, strategy="auto", plugins=None).fit(net, batches())
+
+
+def as_loader(batches: Any) -> DataLoader[Any]:
+    return DataLoader(batches, batch_size=None)
+
+
+def uneven_loaders(rank: int) -> list[DataLoader[Any]]:
+    return [as_loader(torch.ones(count, 1)) for count in ((1, 2) if rank else (2, 1))]
+
+
+@pytest.mark.ranks(2, 3, timeout=60)
+@pytest.mark.parametrize("stage", ["validate", "test", "predict"])
+def test_ranks_in_different_evaluation_loaders_raise(stage: str, rank: int) -> None:
+    def step(self: Any, batch: Tensor, batch_idx: int, dataloader_idx: int) -> Any:  # noqa: ARG001
+        return self.exchange.all_reduce(batch)
+
+    net = make_net(validation_step=step, test_step=step, predict_step=step)
+    with pytest.raises(ExchangeMismatch, match="step"):
+        getattr(make_runtime("Trainer"), stage)(net, uneven_loaders(rank))
+
+
+@pytest.mark.ranks(2)
+def test_valid_asymmetric_evaluation_is_not_a_mismatch(rank: int) -> None:
+    def setup(self: Any, **_: object) -> None:
+        if rank == 0:
+            assert self.exchange.size == 2  # This installs the callback earlier than on rank 1.
+
+    def step(self: Any, batch: Tensor, batch_idx: int, dataloader_idx: int) -> None:  # noqa: ARG001
+        if batch_idx == 0:
+            totals.append(self.exchange.all_reduce(batch).item())
+
+    def epoch_end(self: Any) -> None:
+        totals.append(self.exchange.all_reduce(torch.ones(1)).item())
+
+    totals: list[float] = []
+    net = make_net(setup=setup, validation_step=step, on_validation_epoch_end=epoch_end)
+    make_runtime("Trainer").validate(net, uneven_loaders(rank))
+    assert totals == [2, 2, 2]
+
+
+@pytest.mark.ranks(2, 3)
+def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
+    net, trainer = make_net(), make_runtime("Trainer", accumulate_grad_batches=2)
+    loader = DataLoader(TensorDataset(torch.zeros(3 + 2 * rank, 4)))
+    trainer.fit(net, even_steps(loader, net.exchange))
+    assert trainer.num_training_batches == 3
+    assert trainer.global_step == trainer.estimated_stepping_batches == 4
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("namespace", FABRICS)
+def test_callback_is_appended_and_belongs_to_the_trainers_package(namespace: str) -> None:
+    package, during_fit = importlib.import_module(namespace), list[object]()
+    net = make_net(namespace, on_train_end=lambda self: during_fit.extend(self.trainer.callbacks))
+    own = package.Callback()
+    trainer = make_runtime("Trainer", namespace, callbacks=[own], max_steps=1)
+    trainer.fit(net, batches())
+    first, added = during_fit
+    assert first is own
+    assert isinstance(added, package.Callback)
+    assert not hasattr(added, "losses")
+    net.exchange.shift(torch.ones(1))
+    assert trainer.callbacks == [own]
+
+
+@pytest.mark.ranks(2, 3)
+def test_skipped_batch_is_freed_and_does_not_affect_training(world_size: int) -> None:
+    """Under DDP, Lightning only allows skipping a batch in manual optimization."""
+    net, skipped = make_net(manual=True), list[weakref.ref[Tensor]]()
+    ordinary_step = net.training_step
+
+    def training_step(batch: list[Tensor], batch_idx: int) -> Any:
+        assert all(reference() is None for reference in skipped)
+        if batch[0].isfinite().all():
+            return ordinary_step(batch, batch_idx)
+        saved_input = batch[0].clone()
+        skipped.append(weakref.ref(saved_input))
+        net.exchange.shift(net.nets.second(saved_input))
+        return None
+
+    net.training_step = training_step
+    data = [[torch.full((2, 4), torch.nan)], *batches()]
+    make_runtime("Trainer").fit(net, as_loader(data))
+    assert len(skipped) == 2
+    expected = trained_in_one_process(world_size, 1)
+    torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
+
+
+class Gan(LightningModule):
+    """Computes the generator's output once and uses it in two backward passes."""
+
+    def __init__(self, distributed: bool, join: bool = False) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+        torch.manual_seed(0)
+        exchange = Exchange(Ring, LightningAdapter(self), timeout=20)
+        self.join = exchange.join if join else torch.clone
+
+        def conv() -> nn.Module:
+            if distributed:
+                return HaloConv1d(1, 1, 3, padding=1, exchange=exchange, dims={-1: "ring"})
+            return nn.Conv1d(1, 1, 3, padding=1, padding_mode="circular")
+
+        self.generator = nn.Sequential(conv(), nn.Tanh(), conv())
+        self.discriminator = nn.Sequential(conv(), nn.Tanh(), conv())
+
+    def training_step(self, noise: Tensor) -> None:
+        fake = self.join(self.generator(noise))
+        optimizers: Any = self.optimizers()
+        for optimizer, image, target in zip(optimizers, (fake.detach(), fake), (0, 1), strict=True):
+            optimizer.zero_grad()
+            self.manual_backward((self.discriminator(image) - target).square().mean())
+            optimizer.step()
+
+    def configure_optimizers(self) -> list[torch.optim.SGD]:
+        return [torch.optim.SGD(n.parameters(), 0.1) for n in (self.discriminator, self.generator)]
+
+
+@pytest.mark.ranks(2, 3)
+def test_gan_with_halo_layers_is_exact_with_the_remedy_that_its_error_names(
+    rank: int, world_size: int
+) -> None:
+    gan, reference = Gan(distributed=True, join=True), Gan(distributed=False)
+    noise = torch.randn(2, 1, 1, 12)
+    trainer = make_runtime("Trainer", strategy="ddp_find_unused_parameters_true")
+    trainer.fit(gan, as_loader(noise.chunk(world_size, -1)[rank]))
+    make_runtime("Trainer", devices=1, strategy="auto", plugins=None).fit(
+        reference, as_loader(noise)
+    )
+    torch.testing.assert_close(list(gan.parameters()), list(reference.parameters()))
+
+    trainer = make_runtime("Trainer", strategy="ddp_find_unused_parameters_true")
+    with pytest.raises(ExchangeError, match=r"fake = exchange\.join\(generator\(x\)\)"):
+        trainer.fit(Gan(distributed=True), as_loader(noise))
+
+
+@pytest.mark.ranks(2, 3)
+def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
+    net = make_net(configure_model=lambda self: None)
+    trainer = make_runtime("Trainer", strategy=ModelParallelStrategy())
+    with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
+        trainer.fit(net, batches())
+    assert LightningAdapter(trainer, mesh_axis="data_parallel").context().size == 1
+    assert LightningAdapter(trainer, group=lambda: dist.group.WORLD).context().size == world_size
+    fabric = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
+    fabric.launch()
+    with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
+        FabricAdapter(fabric).context()
+
+
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_checkpoint_is_saved_when_one_rank_raises(rank: int, tmp_path: Path) -> None:
+    def on_train_batch_start(self: Any, *_: object) -> None:
+        if (rank, self.global_step) == (1, 2):
+            raise ValueError("bad batch")
+        self.exchange.all_reduce(torch.ones(1))
+
+    saver = OnExceptionCheckpoint(tmp_path)
+    trainer = make_runtime("Trainer", callbacks=[saver], enable_checkpointing=True)
+    with pytest.raises(ValueError if rank == 1 else PeerLost, match="bad batch"):
+        trainer.fit(make_net(on_train_batch_start=on_train_batch_start), batches())
+    assert torch.load(saver.ckpt_path)["global_step"] == 2
+
+
+@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.parametrize("namespace", FABRICS)
+def test_fabric_and_raw_ddp_match_single_process(namespace: str, world_size: int) -> None:
+    def train(adapter: Adapter, nets: Any, backward: Callable[[Tensor], None]) -> None:
+        exchange = Exchange(Ring, adapter, timeout=20)
+        optimizer = torch.optim.SGD(nets.parameters(), 0.1)
+        for (x,) in [*batches()] * 2:
+            local, remote = nets(x)
+            loss = compute_loss(local, exchange.rank, exchange.shift(remote))
+            backward(exchange.join(loss))
+            optimizer.step()
+            optimizer.zero_grad()
+        expected = trained_in_one_process(world_size, 1)
+        for one, other in zip(nets.parameters(), expected.parameters(), strict=True):
+            torch.testing.assert_close(one, other)
+
+    fabric = make_runtime("Fabric", namespace)
+    fabric.launch()
+    train(FabricAdapter(fabric), fabric.setup_module(Nets()), fabric.backward)
+    train(RawDDPAdapter(), DistributedDataParallel(Nets()), lambda loss: loss.backward())

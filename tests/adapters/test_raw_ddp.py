@@ -1,0 +1,143 @@
+"""Tests for RawDDPAdapter as a context manager that owns the default process group."""
+
+from __future__ import annotations
+
+import gc
+import os
+import time
+import weakref
+from collections.abc import Iterator
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # not listed
+from torch.nn.parallel import DistributedDataParallel
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.errors import ContextError, PeerLost
+from tests.support import accelerator
+
+
+@pytest.fixture
+def agent() -> Iterator[int]:
+    """Provide the port of a store that outlives the ranks, like that of torchrun's agent."""
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    yield store.port
+    del store
+
+
+def set_torchrun_environment(
+    monkeypatch: pytest.MonkeyPatch, rank: int, size: int, **more: object
+) -> None:
+    """Set the environment variables of torchrun."""
+    for name, value in {"RANK": rank, "WORLD_SIZE": size, **more}.items():
+        monkeypatch.setenv(name, str(value))
+
+
+def shift_once(adapter: Adapter) -> int:
+    exchange = Exchange(Ring, adapter, timeout=20)
+    return int(exchange.shift(torch.tensor([exchange.rank])).item())
+
+
+@pytest.mark.ranks(1, 2, 3, backend=None)
+def test_context_manager_can_be_entered_repeatedly(
+    rank: int, world_size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_torchrun_environment(
+        monkeypatch, rank, world_size, LOCAL_RANK=rank, LOCAL_WORLD_SIZE=world_size
+    )
+    models = []  # The models outlive their process groups.
+    for _ in range(3):
+        with RawDDPAdapter(device="cpu", timeout=20) as adapter, RawDDPAdapter() as inner:
+            models.append(DistributedDataParallel(nn.Linear(1, 1)))
+            assert shift_once(adapter) == shift_once(inner) == (rank - 1) % world_size
+        assert not dist.is_initialized()
+
+
+@pytest.mark.ranks(2)
+def test_exchange_raises_after_the_group_is_destroyed(rank: int) -> None:
+    adapter = RawDDPAdapter()
+    exchange = Exchange(Ring, adapter)
+    assert exchange.shift(torch.tensor(rank)) == 1 - rank
+    dist.destroy_process_group()
+    assert len(exchange.flight_record().entries) == 2  # The rendezvous and the shift.
+    for destroyed in (exchange, Exchange(Ring, adapter)):
+        with pytest.raises(ContextError, match="2 ranks"):
+            destroyed.shift(torch.tensor(rank))
+
+
+@pytest.mark.ranks(1, backend=None)
+@pytest.mark.filterwarnings("ignore:Device capability")
+def test_unknown_backend_raises() -> None:
+    with pytest.raises(ContextError, match=r"(?i)cannot initialize the process group.*bogus"):
+        RawDDPAdapter(rank=0, size=1, backend="bogus", device="cpu").__enter__()
+
+
+@pytest.mark.ranks(2, backend=None)
+def test_destroyed_group_outlives_ddp_and_is_freed_later(rank: int) -> None:
+    with RawDDPAdapter(rank=rank, size=2, device="cpu", timeout=20):
+        model = DistributedDataParallel(nn.Linear(1, 1))
+        group = weakref.ref(model.process_group)
+    del model
+    gc.collect()
+    assert group() is not None
+    with RawDDPAdapter(rank=rank, size=2, device="cpu", timeout=20):
+        pass
+    assert group() is None
+
+
+@pytest.mark.ranks(2, backend=None)
+def test_torchrun_restart_ignores_stale_store_keys(
+    rank: int, agent: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """pytorch/pytorch#135712, #167288: the store keeps gloo's addresses of attempt 0."""
+    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": agent}
+    set_torchrun_environment(monkeypatch, rank, 2, **address, TORCHELASTIC_USE_AGENT_STORE=True)
+    for late in (0, 1):
+        time.sleep(0.5 * (rank == late))
+        child = os.fork()
+        if child == 0:
+            with RawDDPAdapter(device="cpu", timeout=20) as adapter:
+                os._exit(shift_once(adapter))  # Exit without cleaning up.
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1 - rank
+
+
+@pytest.mark.ranks(3, backend=None)
+def test_rendezvous_timeout_names_the_missing_rank(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_torchrun_environment(monkeypatch, rank, 3, LOCAL_RANK=rank, LOCAL_WORLD_SIZE=3)
+    if rank != 1:
+        with pytest.raises(ContextError, match="rank 1 did not join"), RawDDPAdapter(timeout=2):
+            pytest.fail("joined")
+
+
+@pytest.mark.ranks(2, backend=None)
+@pytest.mark.parametrize("ends", ["with an error", "too early"])
+def test_leaving_the_context_raises_peer_lost_on_waiting_ranks(ends: str, rank: int) -> None:
+    def program() -> None:
+        with RawDDPAdapter(rank=rank, size=2, device="cpu", timeout=20) as adapter:
+            shift_once(adapter)
+            if rank == 0:
+                shift_once(adapter)
+            if ends == "with an error":
+                raise ValueError("no labels")
+
+    if rank == 0 or ends == "too early":
+        with pytest.raises(PeerLost, match="no labels" if ends == "with an error" else "end of"):
+            program()
+    else:
+        with pytest.raises(ValueError, match="no labels"):
+            program()
+
+
+@accelerator.ranks(2, group=False)
+def test_device_without_an_index_selects_the_local_accelerator(rank: int) -> None:
+    kind = accelerator.device().type
+    with RawDDPAdapter(device=kind) as adapter:
+        exchange = Exchange(Ring, adapter)
+        assert exchange.device == torch.device(kind, rank)
+        assert exchange.shift(torch.full((), rank, device=kind)).item() == 1 - rank
