@@ -116,6 +116,7 @@ def _wrap_dataloader(
 
     class EvenStepsDataLoader(base):  # type: ignore[misc]
         __slots__ = ("_steps",)
+        _steps: _EvenSteps
 
         def __new__(cls, *args: Any, **kwargs: Any) -> Any:
             # Lightning and Fabric inject a sampler by calling type(loader)(..., sampler=...).

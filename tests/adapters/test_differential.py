@@ -366,25 +366,21 @@ def compare(scenarios: list[Any], strategy: str, folder: Path) -> None:
         assert runs[1].events == runs[0].events, scenario.__name__
 
 
-@pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
 @pytest.mark.ranks(2, timeout=200)
-def test_trainer_is_unaffected_on_two_ranks(strategy: str, tmp_path: Path) -> None:
-    compare(SCENARIOS, strategy, tmp_path)
+def test_trainer_is_unaffected_under_ddp(tmp_path: Path) -> None:
+    compare(SCENARIOS, "ddp", tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("strategy", "scenarios"),
-    [
-        ("ddp", [samplers, lr_find, sigterm]),
-        pytest.param("ddp", SCENARIOS, marks=pytest.mark.matrix),
-        pytest.param("fsdp2", SCENARIOS, marks=pytest.mark.matrix),
-    ],
-)
 @pytest.mark.ranks(3, timeout=200)
-def test_trainer_is_unaffected_on_three_ranks(
-    strategy: str, scenarios: list[Scenario], tmp_path: Path
-) -> None:
-    compare(scenarios, strategy, tmp_path)
+def test_trainer_is_unaffected_under_fsdp2(tmp_path: Path) -> None:
+    compare([lr_find, sigterm], "fsdp2", tmp_path)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
+@pytest.mark.ranks(2, 3, timeout=280)
+def test_trainer_is_unaffected_in_all_scenarios(strategy: str, tmp_path: Path) -> None:
+    compare(SCENARIOS, strategy, tmp_path)
 
 
 @pytest.mark.ranks(1, backend=None, timeout=100)

@@ -6,6 +6,7 @@ import copy
 import csv
 import importlib
 import pickle
+import signal
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -17,7 +18,7 @@ import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
 from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
-from lightning.pytorch import LightningModule
+from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import Tensor, nn
@@ -30,6 +31,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, even_steps
 from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.nn import HaloConv1d
+from tests.support import accelerator
 
 FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
 
@@ -134,16 +136,14 @@ CONFIGURATIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.ranks(1, 2, 3)
-@pytest.mark.parametrize("configuration", CONFIGURATIONS)
-def test_loss_is_joined_automatically(configuration: str, world_size: int) -> None:
-    net = make_net(manual="manual" in configuration)
-    trainer = make_runtime("Trainer", **CONFIGURATIONS[configuration])
-    trainer.fit(net, batches())
-    expected = trained_in_one_process(world_size, trainer.accumulate_grad_batches)
-    tolerance = 0.02 if configuration == "bf16" else 1e-6
-    for local, remote in zip(net.nets.parameters(), expected.parameters(), strict=True):
-        torch.testing.assert_close(local, remote, atol=tolerance, rtol=0)
+@pytest.mark.ranks(1, 2, 3, timeout=100)
+def test_loss_is_joined_automatically(world_size: int) -> None:
+    for name, options in CONFIGURATIONS.items():
+        net, trainer = make_net(manual="manual" in name), make_runtime("Trainer", **options)
+        trainer.fit(net, batches())
+        expected = trained_in_one_process(world_size, trainer.accumulate_grad_batches).state_dict()
+        atol = 0.02 if name == "bf16" else 1e-6
+        torch.testing.assert_close(net.nets.state_dict(), expected, atol=atol, rtol=0, msg=name)
 
 
 @pytest.mark.ranks(2)
@@ -314,7 +314,7 @@ class Gan(LightningModule):
         def conv() -> nn.Module:
             if distributed:
                 return HaloConv1d(1, 1, 3, padding=1, exchange=exchange, dims={-1: "ring"})
-            return nn.Conv1d(1, 1, 3, padding=1, padding_mode="circular")
+            return nn.Conv1d(1, 1, 3, padding=1)
 
         self.generator = nn.Sequential(conv(), nn.Tanh(), conv())
         self.discriminator = nn.Sequential(conv(), nn.Tanh(), conv())
@@ -364,6 +364,7 @@ def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
 
 
 @pytest.mark.ranks(2, 3, timeout=60)
+@pytest.mark.filterwarnings("ignore:.*ckpt_path")  # Lightning looks for a checkpoint to resume.
 def test_checkpoint_is_saved_when_one_rank_raises(rank: int, tmp_path: Path) -> None:
     def on_train_batch_start(self: Any, *_: object) -> None:
         if (rank, self.global_step) == (1, 2):
@@ -397,3 +398,27 @@ def test_fabric_and_raw_ddp_match_single_process(namespace: str, world_size: int
     fabric.launch()
     train(FabricAdapter(fabric), fabric.setup_module(Nets()), fabric.backward)
     train(RawDDPAdapter(), DistributedDataParallel(Nets()), lambda loss: loss.backward())
+
+
+@accelerator.ranks(2, group=False)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_training_on_an_accelerator_resumes_after_sigterm(tmp_path: Path) -> None:
+    def fit(net: Any, **options: Any) -> None:
+        trainer = Trainer(
+            accelerator=accelerator.for_lightning(),
+            devices=2,
+            strategy="ddp",
+            max_epochs=2,
+            callbacks=[OnExceptionCheckpoint(tmp_path)],
+            use_distributed_sampler=False,
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        trainer.fit(net, even_steps(batches(), net.exchange), **options)
+
+    with pytest.raises(SystemExit):
+        fit(make_net(on_train_epoch_end=lambda _: signal.raise_signal(signal.SIGTERM)))
+    resumed = make_net()
+    fit(resumed, ckpt_path=tmp_path / "on_exception.ckpt")
+    torch.testing.assert_close(resumed.nets.state_dict(), trained_in_one_process(2, 1).state_dict())

@@ -100,7 +100,7 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
             exchange.shift(torch.ones(1))
         exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
 
-    with pytest.raises(ExchangeMismatch, match="step 2"):
+    with pytest.raises(ExchangeMismatch, match="differ in loop: '2'"):
         simulate(3, program)
 
 
