@@ -31,14 +31,13 @@ from .engine.plan import Plan, Transfer
 from .errors import ArgumentError, ExchangeError
 from .exchange import Exchange
 from .operations.p2p import start_trees
-from .runtime.bind import GroupChoice, GroupOrFunction, bind_torch, default_group
+from .runtime.bind import GroupAdapter, GroupOrFunction, default_group
 from .topology import Graph
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
     from .operations.pending import Pending
-    from .runtime.context import Context
 
 
 def neighbour_exchange(
@@ -170,7 +169,7 @@ class RingComm:
 
     def __init__(self, process_group: ProcessGroup | None = None) -> None:
         self._group = process_group or default_group()
-        context = _Adapter(_weak(self._group), None).context()
+        context = GroupAdapter(_weak(self._group), None).context()
         self.rank, self.world_size = context.rank, context.size
         self._next, self._previous = (self.rank + 1) % context.size, (self.rank - 1) % context.size
         members = _global_ranks(self._group)
@@ -253,15 +252,6 @@ class RingComm:
 # ---- helpers -------------------------------------------------------------------------------------
 
 
-class _Adapter:
-    def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
-        self._group, self._device = group, device
-
-    def context(self) -> Context:
-        hint = "call torch.distributed.init_process_group() first"
-        return bind_torch(GroupChoice(self._group), "script", hint, device=self._device)
-
-
 def _weak(group: ProcessGroup | None) -> GroupOrFunction | None:
     """Return a weak reference, so that the cache below does not keep a destroyed group alive."""
     # On ranks outside the group, new_group() returns an integer instead.
@@ -270,7 +260,7 @@ def _weak(group: ProcessGroup | None) -> GroupOrFunction | None:
 
 @lru_cache(maxsize=8)  # Creating an Exchange costs several times as much as a small message.
 def _exchange_for(group: GroupOrFunction | None, device: torch.device) -> Exchange:
-    return Exchange(lambda size: Graph(size, ()), _Adapter(group, device), name="compat")
+    return Exchange(lambda size: Graph(size, ()), GroupAdapter(group, device), name="compat")
 
 
 def _global_ranks(group: ProcessGroup | None) -> list[int]:

@@ -106,7 +106,7 @@ def _raise_group_not_pickled() -> None:
 class GroupAdapter:
     """An adapter for an existing process group, for code that cannot import ``adapters``."""
 
-    def __init__(self, group: ProcessGroup | None, device: torch.device | None) -> None:
+    def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
         self._choice, self._device = GroupChoice(group), device
 
     def context(self) -> Context:

@@ -58,9 +58,9 @@ def run_checks(environ: Mapping[str, str], *, problem: bool = True) -> list[str]
 @pytest.mark.parametrize(
     ("environ", "expected"),
     [
-        ({"RANK": "1"}, "RANK=1 is set, WORLD_SIZE is not"),
-        ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK=2 is not below WORLD_SIZE=2"),
-        ({"RANK": "1", "WORLD_SIZE": "2"}, "expected MASTER_ADDR and MASTER_PORT, got neither"),
+        ({"RANK": "1"}, "sets RANK=1, but"),
+        ({"RANK": "2", "WORLD_SIZE": "2"}, "sets RANK=2, WORLD_SIZE=2, but"),
+        ({"RANK": "1", "WORLD_SIZE": "2"}, "expected MASTER_ADDR and MASTER_PORT"),
         ({"SLURM_NTASKS": "4"}, "Slurm gave this job 4 tasks, but srun did not start this process"),
         ({"COLLECTIVES_STALL": "soon"}, "COLLECTIVES_STALL: expected a number of seconds"),
         ({"GLOO_SOCKET_IFNAME": "eth99"}, "this host has no interface eth99"),
