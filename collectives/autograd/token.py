@@ -20,6 +20,7 @@ the outputs::
 
 from __future__ import annotations
 
+from enum import IntEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,15 @@ if TYPE_CHECKING:
     from ..engine.order import Chain
 
 _MAX_VISITED_NODES = 1000
+
+
+class Origin(IntEnum):
+    """What the local autograd graph of a tensor leads to. The highest value takes precedence."""
+
+    NOTHING = 0
+    FREED_GRAPH = 1
+    REMOTE = 2  # An exchange of local constants, which may carry gradients to other ranks.
+    LEAF = 3
 
 
 def apply_ordered(
@@ -60,12 +70,12 @@ def apply_ordered(
     recomputing = gradient_of is None and inside_backward()
     chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
     token = previous = order.root_token if chain is None else order.token
-    needs_gradient = False
+    origin = Origin.NOTHING
     if gradient_of is not None:
         token = token + gradient_of  # The forward node may belong to a chain that is closed.
     elif chain is not None:
-        args, needs_gradient = prepare_inputs(communicator, args)
-    link = Link(communicator, chain, needs_gradient=needs_gradient)
+        args, origin = prepare_inputs(communicator, args)
+    link = Link(communicator, chain, origin)
     token, *outputs = function.apply(link, token, *args)  # type: ignore[no-untyped-call]
     if chain is not None:
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
@@ -77,13 +87,11 @@ class Link:
     """The position of one autograd node on the token chain, available as ``ctx.link``.
 
     Attributes:
-        needs_gradient: Whether any input of the node depends on a leaf that requires grad.
+        origin: The origin of the node's outputs. The token does not count as an input.
     """
 
-    def __init__(
-        self, communicator: Communicator, chain: Chain | None, *, needs_gradient: bool
-    ) -> None:
-        self.needs_gradient = needs_gradient
+    def __init__(self, communicator: Communicator, chain: Chain | None, origin: Origin) -> None:
+        self.origin = Origin.REMOTE if origin is Origin.NOTHING else origin
         self._communicator, self._chain = communicator, chain
         self._previous_sequence_number = communicator.sequence_number
         self._entry: Entry | None = None
@@ -108,7 +116,7 @@ class Link:
         if entry is None and self._communicator.sequence_number > self._previous_sequence_number:
             entry = self._communicator.recorder.entries[-1]
         if entry is not None and self._chain is not None:
-            self._chain.add(entry, needs_gradient=self.needs_gradient)
+            self._chain.add(entry, needs_gradient=self.origin is Origin.LEAF)
         self._entry, ctx.link = entry, self
         token = torch.empty(0, device="cpu")
         # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
@@ -152,47 +160,42 @@ def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:
 
 def prepare_inputs(
     communicator: Communicator, args: Sequence[object]
-) -> tuple[tuple[object, ...], bool]:
-    """Return the inputs for a new node, and whether any of them needs a gradient.
+) -> tuple[tuple[object, ...], Origin]:
+    """Return the inputs for a new node, and their combined origin.
 
     A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
     detached. Otherwise the token would lead the next backward pass into that graph.
     """
-    inputs, needs_gradient = list(args), False
+    inputs, combined = list(args), Origin.NOTHING
     for index, x in enumerate(args):
         if isinstance(x, Tensor) and x.requires_grad:
-            reaches_leaf, freed = _search_graph(x)
-            needs_gradient |= reaches_leaf
-            if freed and not forward_ad_active():
+            origin = _find_origin(x)
+            combined = max(combined, origin)
+            if origin is Origin.FREED_GRAPH and not forward_ad_active():
                 inputs[index] = leaf = x.detach().requires_grad_()
                 leaf.register_hook(partial(_reject_gradient, communicator.here))  # type: ignore[no-untyped-call]
-    return tuple(inputs), needs_gradient
+    return tuple(inputs), combined
 
 
-def _search_graph(x: Tensor) -> tuple[bool, bool]:
-    """Return whether a gradient of ``x`` can reach a leaf, and whether its whole graph is freed.
-
-    The root token does not count as a leaf, although it makes all received tensors require grad.
-    """
+def _find_origin(x: Tensor) -> Origin:
+    """Search the graph of ``x`` for a leaf, stopping at exchanges and at freed nodes."""
     if x.grad_fn is None:
-        return True, False
-    stack, visited = [x.grad_fn], {x.grad_fn}
-    freed = constant_exchange = False
-    while stack and len(visited) < _MAX_VISITED_NODES:
+        return Origin.LEAF
+    stack, visited, origin = [x.grad_fn], {x.grad_fn}, Origin.NOTHING
+    while stack and origin is not Origin.LEAF:
         node = stack.pop()
         link = getattr(node, "link", None)
         if saved_tensors_freed(node):
-            freed = True
-        elif isinstance(link, Link) and not link.needs_gradient:
-            constant_exchange = True
-        elif isinstance(link, Link) or not node.next_functions:
-            return True, False
+            origin = max(origin, Origin.FREED_GRAPH)
+        elif isinstance(link, Link):
+            origin = max(origin, link.origin)
+        elif not node.next_functions or len(visited) > _MAX_VISITED_NODES:
+            origin = Origin.LEAF
         else:
             parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
             visited |= parents
             stack += parents
-    # An exchange of local constants may still carry gradients to the leaves of other ranks.
-    return bool(stack), freed and not stack and not constant_exchange
+    return origin
 
 
 def _reject_gradient(here: str, gradient: Tensor | None) -> None:

@@ -26,6 +26,7 @@ from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
+from ..utils.precision import HALF_DTYPES, upcast
 from ..utils.torch_internals import (
     forward_ad_active,
     inside_backward,
@@ -310,7 +311,7 @@ def _make_loop(
 def _fold(loop: _Loop, fn: Callable[..., object], tree: object, args: Sequence[object]) -> object:
     local_block, block_spec = loop.flatten(tree)
     body, here = _Body(loop, fn, block_spec), loop.exchange.communicator.here
-    wide_args = body.upcast(args)
+    wide_args = body.upcast_args(args)
     specs: list[Spec] = []
 
     def add_term(hop: int, total: list[Tensor]) -> list[Tensor]:
@@ -319,7 +320,7 @@ def _fold(loop: _Loop, fn: Callable[..., object], tree: object, args: Sequence[o
             return total
         if not total:
             specs.extend(_specs(term))
-            return [x.to(_accumulation_dtype(x.dtype)) for x in term]
+            return [upcast(x) for x in term]
         for expected, found in zip(specs, _specs(term), strict=True):
             if expected != found:
                 raise ArgumentError(
@@ -344,7 +345,7 @@ def _scan(
     local_block, block_spec = loop.flatten(tree)
     initial, carry_spec = loop.flatten(carry)
     body = _Body(loop, fn, block_spec, carry_spec)
-    wide_args = body.upcast(args)
+    wide_args = body.upcast_args(args)
 
     def update(hop: int, state: list[Tensor]) -> list[Tensor]:
         return body.run(hop, state, args, wide_args) or []
@@ -363,7 +364,7 @@ def _reduce(
     """Circulate the blocks, and compute ``state = update(hop, state)`` for each of them."""
     device = common_device(loop.exchange.communicator, loop.operation, local_block)
     backward = _RingBackward(loop, body, device)
-    anchor = torch.empty(0, device=loop.exchange.device)
+    anchor = torch.empty(0, device=device)
     blocks = loop.blocks(local_block, grad=torch.is_grad_enabled() and not body.checkpointed)
     with closing(blocks):
         for hop, (source, received) in enumerate(blocks):
@@ -420,15 +421,13 @@ class _Body:
             flags = zip(block, self._requires_grad[hop], strict=True)
             self._blocks[hop] = [x.detach().requires_grad_(flag) for x, flag in flags]
 
-    def upcast(self, args: Sequence[object]) -> list[object]:
+    def upcast_args(self, args: Sequence[object]) -> list[object]:
         """Cast the fp16 and bf16 tensors that need a gradient to float32.
 
         Every hop casts them back down, so autograd sums their gradients in float32.
         """
         return [
-            x.to(_accumulation_dtype(x.dtype))
-            if self.checkpointed and isinstance(x, Tensor) and x.requires_grad
-            else x
+            upcast(x) if self.checkpointed and isinstance(x, Tensor) and x.requires_grad else x
             for x in args
         ]
 
@@ -560,7 +559,7 @@ class _RingBackward:
 
     def accumulate(self, hop: int, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Add the local gradients of a block to those from the ranks that received it later."""
-        totals = [x if x is None else x.to(_accumulation_dtype(x.dtype)) for x in gradients]
+        totals = [x if x is None else upcast(x) for x in gradients]
         wait, self._wait = self._wait, None
         if wait is not None:
             for i, received in enumerate(none_for_integers(self._block_specs[hop], wait())):
@@ -647,7 +646,7 @@ class _Boundary(torch.autograd.Function):
 
 
 def _accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
-    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+    return torch.float32 if dtype in HALF_DTYPES else dtype
 
 
 def _specs(tensors: Iterable[Tensor]) -> list[Spec]:
