@@ -1,0 +1,207 @@
+"""After warm-up, mismatches, peer failures, timeouts and Ctrl-C behave as they do on CPUs."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
+from tests.support import accelerator
+
+
+def data(size: int = 2) -> Tensor:
+    return torch.full((size,), 1.0 + dist.get_rank(), device=accelerator.device())
+
+
+def warmed_up(name: str = "a", timeout: float = 30) -> Exchange:
+    """Return a ring that has already run forward and backward with the shapes of these tests."""
+    ring = Exchange(Ring, RawDDPAdapter(), name=name)
+    dist.barrier()
+    for _ in range(2):
+        ring.shift(data(), timeout=timeout)
+        ring.join(ring.shift(data().requires_grad_()).sum()).backward()
+    dist.barrier()
+    return ring
+
+
+def check_default_group_works() -> None:
+    """This also proves that no unmatched message is blocking the stream."""
+    total = torch.ones(1, device=accelerator.device())
+    dist.all_reduce(total)
+    assert total.item() == dist.get_world_size()
+
+
+def skip_backward(a: Exchange, _: Exchange, deviate: bool) -> None:
+    loss = a.join(a.shift(data().requires_grad_()).sum())
+    if deviate:
+        a.shift(data().requires_grad_())
+    else:
+        loss.backward()
+
+
+def skip_step(a: Exchange, _: Exchange, deviate: bool) -> None:
+    a.mark_step(2 if deviate else 1)
+    a.shift(data())
+
+
+def swap_calls(a: Exchange, b: Exchange, deviate: bool) -> None:
+    (b if deviate else a).shift(data())
+
+
+def short_batch(a: Exchange, _: Exchange, deviate: bool) -> None:
+    a.shift(data(1 if deviate else 2))
+
+
+def other_reduction(a: Exchange, _: Exchange, deviate: bool) -> None:
+    a.all_reduce(data(), "mean" if deviate else "sum")
+
+
+@pytest.mark.parametrize(
+    "program", [skip_backward, skip_step, swap_calls, short_batch, other_reduction]
+)
+@accelerator.ranks(2)
+def test_mismatch_raises(rank: int, program: Callable[[Exchange, Exchange, bool], None]) -> None:
+    a, b = warmed_up("a"), warmed_up("b")
+    with pytest.raises(ExchangeMismatch):
+        program(a, b, rank == 1)
+    check_default_group_works()
+
+
+@pytest.mark.parametrize("operation", [Exchange.shift, Exchange.all_reduce])
+@accelerator.ranks(5)
+def test_mismatch_blocks_no_stream_on_distant_ranks(
+    rank: int, operation: Callable[[Exchange, Tensor], Tensor]
+) -> None:
+    """Ranks 0 and 4 agree with both of their neighbors, so they may post their payloads."""
+    ring = warmed_up()
+    expected = operation(ring, data()).tolist()
+
+    def train() -> None:
+        for _ in range(5):
+            assert operation(ring, data(1 if rank == 2 else 2)).tolist() == expected
+
+    with pytest.raises(ExchangeMismatch):
+        train()
+    check_default_group_works()
+
+
+@pytest.mark.parametrize("size", [2, 1], ids=["known shape", "new shape"])
+@accelerator.ranks(2)
+def test_peer_exception_is_reported_with_its_cause(rank: int, size: int) -> None:
+    ring = warmed_up()
+    if rank == 1:
+        with pytest.raises(MemoryError), ring:
+            raise MemoryError("out of memory")
+    else:
+        with pytest.raises(PeerLost, match="rank 1 raised MemoryError: out of memory"):
+            ring.shift(data(size))
+    check_default_group_works()
+
+
+@accelerator.ranks(2)
+def test_call_can_extend_the_timeout(rank: int) -> None:
+    ring = warmed_up(timeout=3)
+    time.sleep(3.5 * rank)
+    assert ring.shift(data(), timeout=60).tolist() == [2 - rank] * 2
+
+
+@accelerator.ranks(2)
+def test_call_can_shorten_the_timeout(rank: int) -> None:
+    ring = warmed_up()
+    if rank == 0:
+        start = time.monotonic()
+        with pytest.raises(ExchangeTimeout):
+            ring.shift(data(), timeout=0.3)
+        assert 0.3 <= time.monotonic() - start < 3.3
+    check_default_group_works()
+
+
+@accelerator.ranks(2)
+def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = warmed_up()
+    post, delayed = dist.batch_isend_irecv, []
+
+    def post_late(batch: list[dist.P2POp]) -> list[dist.Work]:
+        delayed.append(batch)
+        time.sleep(0.5 * rank)  # Rank 0 aborts while its payload is still in flight.
+        return post(batch)
+
+    monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
+    y = ring.shift(data())
+    ring.abort("the disk is full")
+    assert delayed
+    assert y.tolist() == [2 - rank] * 2
+    with pytest.raises(ExchangeError, match="the disk is full"):
+        ring.shift(data())
+
+
+@accelerator.ranks(2)
+def test_ctrl_c_interrupts_backward(rank: int) -> None:
+    """Backward waits in the device's autograd thread, where Python runs no signal handlers."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    ring = warmed_up()
+    loss = ring.join(ring.shift(data().requires_grad_()).sum())
+    if rank == 0:
+        threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+        start = time.monotonic()
+        with pytest.raises(KeyboardInterrupt):
+            loss.backward()
+        assert time.monotonic() - start < 4  # The promised second, plus slack for a busy machine.
+    check_default_group_works()
+
+
+@accelerator.ranks(2)
+def test_error_in_backward_names_the_forward_call_site(rank: int) -> None:
+    ring = warmed_up()
+    y, line = ring.shift(data().requires_grad_()), inspect.stack(0)[0].lineno
+    dist.barrier()
+    if rank == 1:
+        ring.abort("the disk is full")
+    else:
+        with pytest.raises(PeerLost, match=rf"test_failures\.py:{line}\b"):
+            ring.join(y.sum()).backward()
+
+
+@accelerator.ranks(2)
+def test_double_backward_is_independent_of_autograd_sequence_numbers(rank: int) -> None:
+    """The main thread and the device thread number their autograd nodes independently.
+
+    The engine runs ready nodes in the order of these numbers. Here the two counters overtake each
+    other at a different step on each rank.
+    """
+    ring = Exchange(Ring, RawDDPAdapter())
+
+    def loss_of(shift: Callable[[Tensor], Tensor], x: Tensor, w: Tensor) -> Tensor:
+        x = x.clone().requires_grad_()
+        hidden = shift(x * w)
+        for _ in range(30):
+            hidden = hidden.sin()
+        other = shift(3 * w)
+        (gradient,) = torch.autograd.grad(hidden.sum(), x, create_graph=True)
+        return gradient.square().sum() + other.square().sum()
+
+    inputs, all_weights = torch.rand(2, 2, 3, dtype=torch.float64)
+    w = all_weights[rank].to(ring.device).requires_grad_()
+    for _ in range(150 if rank == 0 else 0):
+        w.sin()
+    found = []
+    for _ in range(30):
+        w.grad = None
+        ring.join(loss_of(ring.shift, inputs[rank].to(ring.device), w)).backward()
+        found.append(w.grad)
+
+    all_weights = all_weights.clone().requires_grad_()
+    loss = loss_of(lambda x: x.roll(1, 0), inputs, all_weights)
+    (expected,) = torch.autograd.grad(loss, all_weights)
+    torch.testing.assert_close(found, [expected[rank]] * 30, check_device=False)
