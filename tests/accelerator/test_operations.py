@@ -297,7 +297,9 @@ def c10d_operators(exchange: Exchange, forward: Forward) -> set[str]:
 
 
 @accelerator.ranks(2, 4)
-def test_native_collectives_serve_whole_groups_with_equal_shapes(rank: int, world_size: int) -> None:
+def test_native_collectives_serve_whole_groups_with_equal_shapes(
+    rank: int, world_size: int
+) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     step(ring, ring.shift, ring.device)
     native = {

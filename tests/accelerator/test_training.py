@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import lightning as L
 import pytest
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel

@@ -1,58 +1,65 @@
-"""Play the faults, or those with one of some words in their name: ``python -m tests.faults``."""
+"""Run the fault-injection tests on every transport and print a report."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 import time
-from collections.abc import Callable
 
-import torch
+from tests.support.fake_accelerator import build
 
-from .harness import Run, play
+from .harness import ACCELERATOR, TRANSPORTS, Fault, run_faults
 from .table import FAULTS
 
 
-def main() -> Callable[[], None] | None:
-    """Print what came of each fault; in a process that was forked, return what it runs."""
-    parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
-    parser.add_argument("words", nargs="*", help="play faults with one of these in their name only")
-    parser.add_argument("--over", choices=("same host", "gloo"), help="the default is both")
-    parser.add_argument("--json", action="store_true", help="print an object a line")
-    given = parser.parse_args()
-    chosen = [
-        (fault, over)
-        for over in ("same host", "gloo")
-        for fault in FAULTS
-        if over in fault.over and given.over in (None, over)
-        if not given.words or any(word in fault.name for word in given.words)
-    ]
-    failed, began = [], time.monotonic()
+def serve_pytest() -> None:
+    """Read (name, transport) pairs from stdin, and print the problems of each as a JSON line."""
+    by_name = {fault.name: fault for fault in FAULTS}
+    for run in run_faults([(by_name[name], transport) for name, transport in json.load(sys.stdin)]):
+        print(json.dumps([run.fault.name, run.problems(busy=True)]), flush=True)
 
-    def report(run: Run) -> None:
-        complaints = run.complaints()
-        if complaints:
-            failed.append(run)
-        if given.json:
-            print(json.dumps([run.fault.name, run.over, complaints]), flush=True)
-            return
+
+def print_report(faults: list[Fault], transports: list[str], *, busy: bool) -> bool:
+    """Run the faults, print one line for each, and return whether all passed."""
+    if ACCELERATOR in transports:
+        if reason := build.missing_requirement():
+            print(f"Skipping one transport: {reason}.", flush=True)
+            transports.remove(ACCELERATOR)
+        else:
+            build.build()
+    cases = [(fault, t) for t in transports for fault in faults if t in fault.transports]
+    passed, start = 0, time.monotonic()
+    for run in run_faults(cases):
+        problems = run.problems(busy=busy)
+        passed += not problems
         expected = " or ".join(error.__name__ for error in run.fault.expected.errors) or "no error"
-        name, verdict = f"{run.fault.name} ({run.over})", "FAILED" if complaints else "ok"
-        print(f"{name:<70}{expected:<30}{run.detected():6.2f} s  {verdict}", flush=True)
-        print(*(f"    {complaint}\n" for complaint in complaints), sep="", end="", flush=True)
+        latency = "" if math.isnan(run.latency()) else f"{run.latency():.2f} s"
+        verdict = "FAILED" if problems else "ok"
+        line = f"{run.fault.name:<58}{run.transport:<18}{expected:<33}{latency:>7}  {verdict}"
+        print(line, *problems, sep="\n    ", flush=True)
+    for fault in faults:
+        for transport, reason in fault.not_applicable.items():
+            if transport in transports:
+                print(f"Not applicable: {fault.name} ({transport}). {reason}")
+    print(f"{passed} of {len(cases)} passed in {time.monotonic() - start:.0f} s")
+    return passed == len(cases) > 0
 
-    torch.set_num_threads(1)
-    part = play(chosen, report)
-    if part is None:
-        if not given.json:
-            held, seconds = len(chosen) - len(failed), time.monotonic() - began
-            print(f"{held} of {len(chosen)} faults end as promised; {seconds:.0f} s")
-        sys.exit(1 if failed else 0)
-    return part
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
+    parser.add_argument("words", nargs="*", help="select the faults whose names contain any of these")
+    parser.add_argument("--transport", choices=TRANSPORTS, action="append", help="default: all")
+    parser.add_argument("--busy", action="store_true", help="accept errors up to timeout + 3 s")
+    parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
+    if options.pytest:
+        serve_pytest()
+    elif not print_report(faults, options.transport or list(TRANSPORTS), busy=options.busy):
+        sys.exit(1)
 
 
 if __name__ == "__main__":
-    play_part = main()
-    if play_part is not None:
-        play_part()
+    main()

@@ -1,7 +1,7 @@
-"""Plays faults on real processes, and says what is not as expected.
+"""Injects faults into real processes and compares each process's outcome with the expected one.
 
-One process imports everything and stays without threads; the ranks of all faults are forked from
-it, signalled, listened to through a pipe, and ended if they do not end by themselves.
+A single-threaded supervisor imports torch once and forks all workers. It reads their events from a
+pipe, sends the signals that they request, and kills those that do not exit.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import atexit
 import faulthandler
 import gc
 import json
+import math
 import os
 import select
 import shutil
@@ -20,306 +21,329 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
-from torch.distributed import TCPStore  # type: ignore[attr-defined]  # documented, but not listed
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing from __all__
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from tests.support.fake_accelerator import backend, install
 
-DEADLINE = 4.0  # seconds that each exchange may take
-STALL = 0.5  # from here on the watchdog looks why
-SLACK = 2.5  # on top of every limit, for machines that are busy
-JOIN_TIMEOUT = 6.0  # of process groups
-STORE = -1  # the process that hosts the store where no rank does
-_AT_A_TIME = 2
+SAME_HOST, GLOO, ACCELERATOR = TRANSPORTS = ("same host", "gloo", "fake accelerator")
+STALL = 0.5  # Seconds of waiting after which the watchdog starts its diagnosis.
+STORE = -1  # The index of the process that hosts an external store.
+
+_SLACK = 2.5  # Seconds added to every expected latency, to allow for scheduling delays.
+_GRACE = 3.0  # The library guarantees an error at most this many seconds after the timeout.
+_CONCURRENT_RUNS = 4
+
+Action = Callable[["Worker"], object]
 
 
 @dataclass(frozen=True)
 class Expected:
-    """What one process must see."""
+    """The expected outcome of one process.
 
-    errors: tuple[type[BaseException], ...] = ()  # it raises one of these; none: no error at all
-    within: float = 0.0  # seconds after the fault
-    says: tuple[str, ...] = ()  # parts of the error's text
-    code: int | None = None  # how it ends; None: as Python does after that error, or without one
-    threads: bool = False  # whether threads may live until the very end of the process
+    Args:
+        errors: The process raises one of these exceptions. If empty, it raises none.
+        latency: Seconds from the fault to the exception, on an idle machine.
+        mentions: Substrings of the error message.
+        exit_code: The exit code, if it differs from Python's default for that outcome.
+        leaks_threads: Whether threads may still be running when the interpreter exits.
+    """
+
+    errors: tuple[type[BaseException], ...] = ()
+    latency: float = 0.0
+    mentions: tuple[str, ...] = ()
+    exit_code: int | None = None
+    leaks_threads: bool = False
 
 
 @dataclass(frozen=True, eq=False)
 class Fault:
-    """What goes wrong, and what every process must then see."""
+    """A program that contains a fault, and its expected outcome.
+
+    Args:
+        name: The name in reports and test IDs.
+        program: The function that every process runs.
+        expected: The outcome of every process that is not in ``overrides``.
+        overrides: Outcomes by process index. None means that the process is not checked.
+        size: The number of processes.
+        external_store: Whether a separate process hosts the store, as under torchrun.
+        timeout: The timeout of each exchange, in seconds.
+        group_timeout: The timeout of the process group, in seconds.
+        time_limit: Seconds after which the remaining processes are killed.
+        not_applicable: The transports on which the outcome is not guaranteed, with the reasons.
+    """
 
     name: str
-    program: Callable[[Player], object]  # what every process runs
-    expected: Expected = field(default_factory=Expected)  # of every process,
-    but: Mapping[int, Expected | None] = field(default_factory=dict)  # except these; None: it dies
+    program: Action
+    expected: Expected = field(default_factory=Expected)
+    overrides: Mapping[int, Expected | None] = field(default_factory=dict)
     size: int = 4
-    store: Literal["rank 0", "outside"] = "rank 0"  # who hosts it; outside: as torchrun's agent
-    over: tuple[str, ...] = ("same host", "gloo")  # where messages travel
-    limit: float = 40.0  # seconds until what still runs is killed
+    external_store: bool = False
+    timeout: float = 10.0
+    group_timeout: float = 20.0
+    time_limit: float = 45.0
+    not_applicable: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def judged(self) -> dict[int, Expected]:
-        found = {number: self.but.get(number, self.expected) for number in range(self.size)}
-        return {number: expected for number, expected in found.items() if expected is not None}
+    def expectations(self) -> dict[int, Expected]:
+        by_index = {i: self.overrides.get(i, self.expected) for i in range(self.size)}
+        return {i: expected for i, expected in by_index.items() if expected is not None}
+
+    @property
+    def transports(self) -> list[str]:
+        return [transport for transport in TRANSPORTS if transport not in self.not_applicable]
 
 
 @dataclass
-class Player:
-    """One process of a fault, and the training loop that it runs."""
+class Worker:
+    """One process of a run, with the state of its training loop."""
 
     fault: Fault
-    number: int
-    folder: Path
-    events: int
-    adapter: RawDDPAdapter = field(default_factory=RawDDPAdapter)
+    transport: str
+    index: int
+    directory: Path
+    pipe: int
     step: int = 0
-    shape: tuple[int, ...] = (64,)
 
-    def tell(self, kind: str, **details: object) -> None:
-        event = {"by": self.number, "at": time.monotonic(), "kind": kind, **details}
-        os.write(self.events, json.dumps(event).encode() + b"\n")
+    def main(self, program: Action) -> None:
+        atexit.register(self._report_threads)  # The first handler to be registered runs last.
+        if self.transport == ACCELERATOR:
+            install()
+        try:
+            program(self)
+        except BaseException as error:
+            classes = [cls.__name__ for cls in type(error).__mro__]
+            self.report("error", classes=classes, text=str(error)[:3000])
+            self.set_flag(f"{self.index} raised")
+            raise
 
-    def send_signal(self, to: int, what: int, then: int = 0, after: float = 0.0) -> None:
-        """Let the director signal a process, and once more ``after`` seconds; it is the fault."""
-        self.tell("signal", to=to, what=what, then=then, after=after)
+    def report(self, kind: str, **details: object) -> None:
+        """Send an event to the supervisor."""
+        event = {"index": self.index, "time": time.monotonic(), "kind": kind, **details}
+        os.write(self.pipe, json.dumps(event).encode() + b"\n")
+
+    def set_flag(self, flag: str) -> None:
+        (self.directory / flag).touch()
+
+    def wait_for(self, *flags: str) -> None:
+        """Wait until other workers have set these flags."""
+        while not all((self.directory / flag).exists() for flag in flags):
+            time.sleep(0.02)
 
     @contextmanager
-    def joined(self, rank: int | None = None, size: int | None = None) -> Iterator[None]:
-        """Be a rank of a process group, and have an Exchange over it."""
-        rank = self.number if rank is None else rank
-        os.environ.update(RANK=str(rank), WORLD_SIZE=str(size or self.fault.size))
-        self.adapter = RawDDPAdapter(timeout=JOIN_TIMEOUT)
-        with self.adapter:
-            self.exchange = self.another()
+    def joined(self, rank: int | None = None, size: int = 0, job: int = 0) -> Iterator[None]:
+        """Join a process group and create ``self.exchange`` over it."""
+        rank = self.index if rank is None else rank
+        size = size or self.fault.size
+        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
+        messages = self.directory / f"job {job}"
+        messages.mkdir(exist_ok=True)
+        os.environ[backend.DIRECTORY_VARIABLE] = str(messages)
+        device = f"fakegpu:{rank}" if self.transport == ACCELERATOR else "cpu"
+        with RawDDPAdapter(device=device, timeout=self.fault.group_timeout) as self.adapter:
+            self.device = torch.device(device)
+            self.exchange = self.new_exchange()
             yield
 
-    def another(self, topology: Any = Ring, name: str = "kv") -> Exchange:
-        return Exchange(topology, self.adapter, name=name, timeout=DEADLINE)
+    def new_exchange(self, topology: Any = Ring, name: str = "kv") -> Exchange:
+        return Exchange(topology, self.adapter, name=name, timeout=self.fault.timeout)
 
-    def wait_for(self, *names: str) -> None:
-        """Wait until files of other processes are in the folder that they share."""
-        while not all((self.folder / name).exists() for name in names):
-            time.sleep(0.01)
+    def payloads(
+        self, shape: Sequence[int] = (64,), dtype: torch.dtype = torch.float32
+    ) -> list[torch.Tensor]:
+        """Return this step's tensors for the left and the right neighbor."""
+        values = (self._value(self.exchange.rank, side) for side in (0, 1))
+        return [torch.full(shape, value, dtype=dtype, device=self.device) for value in values]
 
-    def payload(self, dtype: torch.dtype = torch.float32) -> list[torch.Tensor]:
-        """Return what goes to the left and to the right at this step."""
-        values = (_value(self.step, self.exchange.rank, side) for side in (0, 1))
-        return [torch.full(self.shape, value, dtype=dtype) for value in values]
-
-    def both_ways(self, over: Exchange | None = None, dtype: torch.dtype = torch.float32) -> None:
-        """Exchange with both neighbors, and tell of values that they did not send."""
-        left, right = self.payload(dtype)
-        got = (over or self.exchange).exchange(to_left=left, to_right=right)
+    def run_step(self, exchange: Exchange | None = None, **payload_options: Any) -> None:
+        """Exchange with both neighbors, and report any value that they did not send."""
+        left, right = self.payloads(**payload_options)
+        from_left, from_right = (exchange or self.exchange).exchange(to_left=left, to_right=right)
         rank, size = self.exchange.rank, self.exchange.size
-        for data, peer, side in ((got.from_left, rank - 1, 1), (got.from_right, rank + 1, 0)):
-            if not bool((data == _value(self.step, peer % size, side)).all()):
-                self.tell("wrong data")
+        for received, peer, side in ((from_left, rank - 1, 1), (from_right, rank + 1, 0)):
+            if (received != self._value(peer % size, side)).any():
+                self.report("wrong data")
+
+    def _value(self, rank: int, side: int) -> int:
+        return self.step * 100 + rank * 10 + side
+
+    def _report_threads(self) -> None:
+        def running() -> list[str]:
+            # Python lists native threads, such as autograd's, under the name "Dummy".
+            ignored = ("MainThread", "Dummy", backend.BACKEND)
+            return [t.name for t in threading.enumerate() if not t.name.startswith(ignored)]
+
+        if not self.fault.expectations.get(self.index, Expected()).leaks_threads:
+            deadline = time.monotonic() + 8.0
+            while running() and time.monotonic() < deadline:
+                time.sleep(0.02)
+            self.report("exit", threads=running())
 
 
-def _value(step: int, rank: int, side: int) -> int:
-    return step * 100 + rank * 10 + side
-
-
-# ---- the director --------------------------------------------------------------------------------
-
-
-@dataclass
 class Run:
-    """One fault that is being played."""
+    """The supervisor's record of one fault on one transport."""
 
-    fault: Fault
-    over: str
-    folder: Path
-    began: float = field(default_factory=time.monotonic)
-    pids: dict[int, int] = field(default_factory=dict)
-    ended: dict[int, int] = field(default_factory=dict)
-    events: list[dict[str, Any]] = field(default_factory=list)
-    due: list[tuple[float, int, int]] = field(default_factory=list)
-    unread: bytes = b""
+    def __init__(self, fault: Fault, transport: str, directory: Path) -> None:
+        self.fault, self.transport, self._directory = fault, transport, directory
+        self._deadline = time.monotonic() + fault.time_limit
+        self._pids: dict[int, int] = {}
+        self._exit_codes: dict[int, int] = {}
+        self._events: list[dict[str, Any]] = []
+        self._pending_signals: list[dict[str, Any]] = []
+        self._partial_line = b""
+        self._read_end, self._write_end = os.pipe()
+        # While this socket is bound, the kernel gives its port to nobody else. The store can still
+        # listen on it, because both sockets set SO_REUSEADDR.
+        self._port_reservation = socket.socket()
+        self._port_reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._port_reservation.bind(("127.0.0.1", 0))
 
-    def __post_init__(self) -> None:
-        self.read_end, self.write_end = os.pipe()
+    def start(self) -> None:
+        """Fork the workers. Only the supervisor returns."""
+        if self.fault.external_store:
+            self._fork(STORE, _host_store)
+        for index in range(self.fault.size):
+            self._fork(index, self.fault.program)
 
-    def start(self) -> Callable[[], None] | None:
-        """Fork the processes; return what to run in each of them, and None here."""
-        address = {"MASTER_ADDR": "127.0.0.1"}
-        if self.fault.store == "outside":
-            if part := self._fork(STORE, _host_store, {}):
-                return part
-            while not any(event["kind"] == "port" for event in self.events):
-                self.listen()
-            port = next(event["port"] for event in self.events if event["kind"] == "port")
-            address |= {"MASTER_PORT": str(port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
-        else:
-            with socket.socket() as probe:
-                probe.bind(("127.0.0.1", 0))
-                address["MASTER_PORT"] = str(probe.getsockname()[1])
-        for number in range(self.fault.size):
-            if part := self._fork(number, self.fault.program, address):
-                return part
-        return None
-
-    def _fork(
-        self, number: int, program: Callable[[Player], object], address: dict[str, str]
-    ) -> Callable[[], None] | None:
+    def _fork(self, index: int, program: Action) -> None:
         if pid := os.fork():
-            self.pids[number] = pid
-            return None
-        log = os.open(self.folder / f"{number}.log", os.O_WRONLY | os.O_CREAT)
+            self._pids[index] = pid
+            return
+        log = os.open(self._directory / f"{index}.log", os.O_WRONLY | os.O_CREAT)
         os.dup2(log, sys.stdout.fileno())
         os.dup2(log, sys.stderr.fileno())
         faulthandler.register(signal.SIGUSR1, all_threads=True)
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        os.environ.update(address, COLLECTIVES_SAME_HOST="off" if self.over == "gloo" else "on")
-        player = Player(self.fault, number, self.folder, self.write_end)
+        os.environ.update(
+            MASTER_ADDR="127.0.0.1",
+            MASTER_PORT=str(self._port_reservation.getsockname()[1]),
+            TORCHELASTIC_USE_AGENT_STORE=str(self.fault.external_store),
+            COLLECTIVES_SAME_HOST="on" if self.transport == SAME_HOST else "off",
+        )
+        Worker(self.fault, self.transport, index, self._directory, self._write_end).main(program)
+        sys.exit(0)  # Unlike os._exit(), this also tests the shutdown of the interpreter.
 
-        def part() -> None:
-            atexit.register(_tell_what_is_left, player)  # the first to register is the last to run
-            try:
-                program(player)
-            except BaseException as error:
-                classes = [kind.__name__ for kind in type(error).__mro__]
-                player.tell("error", classes=classes, text=str(error)[:3000])
-                raise
-
-        return part
-
-    def listen(self) -> None:
-        """Take in what the processes tell, signal them, and see who has ended."""
-        while select.select([self.read_end], [], [], 0.0)[0]:
-            *lines, self.unread = (self.unread + os.read(self.read_end, 1 << 20)).split(b"\n")
-            for line in lines:
-                event = json.loads(line)
-                self.events.append(event)
-                if event["kind"] == "signal":
-                    self.due.append((0.0, event["to"], event["what"]))
-                    if event["then"]:
-                        self.due.append((event["at"] + event["after"], event["to"], event["then"]))
-        for cue in [cue for cue in self.due if cue[0] <= time.monotonic()]:
-            self.due.remove(cue)
-            self.events.append({"by": cue[1], "at": time.monotonic(), "kind": "fault"})
-            if cue[1] not in self.ended:
-                os.kill(self.pids[cue[1]], cue[2])
-        for number, pid in self.pids.items():
-            if number not in self.ended:
-                done, status = os.waitpid(pid, os.WNOHANG)
-                if done:
-                    self.ended[number] = os.waitstatus_to_exitcode(status)
-
-    def over_yet(self) -> bool:
-        """Return whether all have ended, or the time is up; then end what still runs."""
-        self.listen()
-        late = self.fault.judged.keys() - self.ended.keys()
-        if late and time.monotonic() < self.began + self.fault.limit:
+    def poll(self) -> bool:
+        """Process events and return whether the run is over. If it is, kill remaining workers."""
+        for index in self._pids.keys() - self._exit_codes.keys():
+            exited, status = os.waitpid(self._pids[index], os.WNOHANG)
+            if exited:
+                self._exit_codes[index] = os.waitstatus_to_exitcode(status)
+        self._read_events()
+        self._send_signals()
+        unfinished = self.fault.expectations.keys() - self._exit_codes.keys()
+        if unfinished and time.monotonic() < self._deadline:
             return False
-        self.listen()
-        for number in late:
-            os.kill(self.pids[number], signal.SIGUSR1)  # it writes its stacks into its log
-        time.sleep(0.3 * bool(late))
-        for number in self.pids.keys() - self.ended.keys():
-            with suppress(ProcessLookupError):
-                os.kill(self.pids[number], signal.SIGKILL)
-            os.waitpid(self.pids[number], 0)
-        os.close(self.read_end)
-        os.close(self.write_end)
+        for index in unfinished:
+            os.kill(self._pids[index], signal.SIGUSR1)  # The worker dumps its stacks to its log.
+            time.sleep(0.1)
+        for index in self._pids.keys() - self._exit_codes.keys():
+            os.kill(self._pids[index], signal.SIGKILL)
+            os.waitpid(self._pids[index], 0)
+        os.close(self._read_end)
+        os.close(self._write_end)
+        self._port_reservation.close()
         return True
 
-    # ---- what came of it ----
+    def _read_events(self) -> None:
+        while select.select([self._read_end], [], [], 0.0)[0]:
+            data = self._partial_line + os.read(self._read_end, 1 << 20)
+            *lines, self._partial_line = data.split(b"\n")
+            for event in map(json.loads, lines):
+                (self._pending_signals if event["kind"] == "signal" else self._events).append(event)
 
-    @property
-    def fault_at(self) -> float:
-        return max((e["at"] for e in self.events if e["kind"] == "fault"), default=float("nan"))
+    def _send_signals(self) -> None:
+        now = time.monotonic()
+        for request in [r for r in self._pending_signals if r["time"] + r["delay"] <= now]:
+            self._pending_signals.remove(request)
+            self._events.append({"index": request["target"], "time": now, "kind": "fault"})
+            if request["target"] not in self._exit_codes:
+                os.kill(self._pids[request["target"]], request["number"])
 
-    def told(self, kind: str, by: int) -> list[dict[str, Any]]:
-        return [e for e in self.events if e["kind"] == kind and e["by"] == by]
+    def _find(self, kind: str, index: int | None = None) -> list[dict[str, Any]]:
+        return [e for e in self._events if e["kind"] == kind and index in (None, e["index"])]
 
-    def detected(self) -> float:
-        """Return after how many seconds the last process raised an error."""
-        errors = [event["at"] for event in self.events if event["kind"] == "error"]
-        return max(errors, default=self.fault_at) - self.fault_at
+    def latency(self, index: int | None = None) -> float:
+        """Return the seconds from the fault to a process's error, by default to the last error."""
+        fault, error = (
+            max((float(event["time"]) for event in events), default=math.nan)
+            for events in (self._find("fault"), self._find("error", index))
+        )
+        return error - fault
 
-    def complaints(self) -> list[str]:
-        """Return what is not as expected."""
-        judged = self.fault.judged.items()
-        return [f"process {n} {text}" for n, told in judged for text in self._complaints(n, told)]
+    def problems(self, *, busy: bool) -> list[str]:
+        """Return the differences from the expected outcome.
 
-    def _complaints(self, number: int, expected: Expected) -> Iterator[str]:
-        errors, code = self.told("error", number), self.ended.get(number)
-        if self.told("wrong data", number):
+        Args:
+            busy: Whether to require only the guaranteed latency, the timeout plus 3 seconds.
+        """
+        return [
+            f"process {index} {problem}"
+            for index, expected in self.fault.expectations.items()
+            for problem in self._problems_of(index, expected, busy)
+        ]
+
+    def _problems_of(self, index: int, expected: Expected, busy: bool) -> Iterator[str]:
+        if self._find("wrong data", index):
             yield "received wrong data"
-        wanted = {error.__name__ for error in expected.errors}
-        codes = {0} if not errors else {1}
-        if errors:
-            error = errors[0]
-            kind, text, after = error["classes"][0], error["text"], error["at"] - self.fault_at
-            codes = {-2, 130} if kind == "KeyboardInterrupt" else codes
-            if not wanted & set(error["classes"]):
-                yield f"raised {kind}, expected {wanted or 'no error'}: {text}"
-            elif missing := [part for part in expected.says if part not in text]:
-                yield f"raised a {kind} that does not say {missing}: {text}"
-            elif not after <= expected.within + SLACK:  # nor if it is not a number
-                yield f"took {after:.2f} s, expected {expected.within:g} s + {SLACK:g} s: {text}"
-        elif wanted:
-            yield f"raised nothing, expected {wanted}"
-        codes = codes if expected.code is None else {expected.code}
-        if code not in codes:
-            log = (self.folder / f"{number}.log").read_text(errors="replace")[-4000:]
-            how = "did not end" if code is None else f"ended with {code}, expected {codes}"
-            yield f"{how}:\n{log}"
-        for event in self.told("end", number):
-            if event["threads"] and not expected.threads:
-                yield f"left threads behind: {', '.join(event['threads'])}"
+        allowed = {error.__name__ for error in expected.errors}
+        limit = max(expected.latency + _SLACK, self.fault.timeout + _GRACE if busy else 0)
+        exit_codes = {0}
+        if errors := self._find("error", index):
+            classes, text = errors[0]["classes"], errors[0]["text"]
+            exit_codes = {-signal.SIGINT, 130} if classes[0] == "KeyboardInterrupt" else {1}
+            if not allowed.intersection(classes):
+                yield f"raised {classes[0]}, expected {allowed or 'no error'}: {text}"
+            elif missing := [part for part in expected.mentions if part not in text]:
+                yield f"raised {classes[0]} without mentioning {missing}: {text}"
+            elif not self.latency(index) <= limit:  # NaN means that the fault was never injected.
+                yield f"raised after {self.latency(index):.2f} s, expected {limit:g} s: {text}"
+        elif allowed:
+            yield f"raised nothing, expected {allowed}"
+        if expected.exit_code is not None:
+            exit_codes = {expected.exit_code}
+        if (code := self._exit_codes.get(index)) not in exit_codes:
+            log = (self._directory / f"{index}.log").read_text(errors="replace")[-4000:]
+            outcome = "did not exit" if code is None else f"exited with {code}, not {exit_codes}"
+            yield f"{outcome}:\n{log}"
+        for event in self._find("exit", index):
+            if event["threads"]:
+                yield f"leaked threads: {', '.join(event['threads'])}"
 
 
-def _host_store(player: Player) -> None:
-    """Be the agent of a launcher: host the store, and nothing else."""
-    timeout = timedelta(seconds=JOIN_TIMEOUT)
-    store = TCPStore("127.0.0.1", 0, is_master=True, timeout=timeout, wait_for_workers=False)
-    player.tell("port", port=store.port)
+def _host_store(_: Worker) -> None:
+    """Host the store until killed, as torchrun's agent does."""
+    port = int(os.environ["MASTER_PORT"])
+    _store = TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
     signal.pause()
 
 
-def _tell_what_is_left(player: Player) -> None:
-    end = time.monotonic() + 3.0
-    while len(threading.enumerate()) > 1 and time.monotonic() < end:
-        time.sleep(0.02)
-    others = [t.name for t in threading.enumerate() if t is not threading.main_thread()]
-    player.tell("end", threads=others)
+def run_faults(cases: Sequence[tuple[Fault, str]]) -> Iterator[Run]:
+    """Run (fault, transport) pairs, a few at a time, and yield each run when it is over.
 
-
-def play(
-    faults: Sequence[tuple[Fault, str]], report: Callable[[Run], None]
-) -> Callable[[], None] | None:
-    """Play faults, some at a time, and report each.
-
-    Returns:
-        None here; in each process that was forked, what it runs. The caller runs it as the last
-        thing, so that the process ends as any Python program does.
+    Forked workers exit by raising through this function, so callers must not catch exceptions.
     """
-    # torch's store asks for the name of every client that connects, and answers nobody meanwhile:
-    # a name server that is slow must not decide.
+    # torch's store blocks on a reverse DNS lookup of every client, so limit the time that it takes.
     os.environ.update(RES_OPTIONS="timeout:1 attempts:1", GLOO_SOCKET_IFNAME="lo")
-    os.environ.update(COLLECTIVES_STALL=str(STALL))
-    waiting, running = list(faults), list[Run]()
+    os.environ.update(COLLECTIVES_STALL=str(STALL), COLLECTIVES_FLIGHT_RECORD="off")
+    torch.set_num_threads(1)
     gc.collect()
-    gc.freeze()  # or every collection in every fork would copy the pages of torch's objects
-    folder = tempfile.mkdtemp()
+    gc.freeze()  # Otherwise garbage collection in each worker would copy the shared pages.
+    waiting, running = list(cases), list[Run]()
+    root = tempfile.mkdtemp(prefix="faults-")
     while waiting or running:
-        if waiting and len(running) < _AT_A_TIME:
-            run = Run(*waiting.pop(0), Path(tempfile.mkdtemp(dir=folder)))
-            running.append(run)
-            if part := run.start():
-                return part
-        for run in [run for run in running if run.over_yet()]:
+        if waiting and len(running) < _CONCURRENT_RUNS:
+            running.append(Run(*waiting.pop(0), Path(tempfile.mkdtemp(dir=root))))
+            running[-1].start()
+        for run in [run for run in running if run.poll()]:
             running.remove(run)
-            report(run)
-        time.sleep(0.01)
-    shutil.rmtree(folder)
-    return None
+            yield run
+        time.sleep(0.02)
+    shutil.rmtree(root)

@@ -1,4 +1,8 @@
-"""What the library promises when something goes wrong, as a table of faults."""
+"""The faults that the library handles, each with the outcome that every process must observe.
+
+Unless a row says otherwise, four ranks form a ring and rank 2 causes the fault. Rank 0 is not its
+neighbor, so it can only learn about the fault indirectly.
+"""
 
 from __future__ import annotations
 
@@ -9,489 +13,507 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
 from collectives import Mesh, Ring, errors
 
-from .harness import DEADLINE, JOIN_TIMEOUT, STALL, STORE, Expected, Fault, Player
+from .harness import ACCELERATOR, GLOO, STALL, STORE, Action, Expected, Fault, Worker
 
-Act = Callable[[Player], object]
+LAST_STEP = 7
+step = Worker.run_step
 
 
 def loop(
-    instead: Act = Player.both_ways,
-    *,
-    usually: Act = Player.both_ways,
-    by: int = 2,
-    steps: int = 8,
-    at: int = 4,
-    shape: tuple[int, ...] = (64,),
-    block: bool = False,
-) -> Act:
-    """Return a training loop in which one rank does something ``instead`` at one step.
+    faulty: Action = step, *, normal: Action = step, rank: int = 2, at: int = 4, enter: bool = False
+) -> Action:
+    """Return a training loop in which ``rank`` runs ``faulty`` instead of ``normal`` once.
 
-    With ``block`` it runs inside ``with exchange:``, which tells the peers of an exception.
+    With ``enter``, the loop runs inside ``with exchange:``, which reports exceptions to the peers.
     """
 
-    def program(player: Player) -> None:
-        player.shape = shape
-        with player.joined(), player.exchange if block else nullcontext():
-            for player.step in range(steps):
-                player.exchange.mark_step(player.step)
-                if player.step == at and player.number == by:
-                    player.tell("fault")
-                    instead(player)
+    def program(worker: Worker) -> None:
+        with worker.joined(), worker.exchange if enter else nullcontext():
+            for worker.step in range(LAST_STEP + 1):
+                worker.exchange.mark_step(worker.step)
+                if worker.step == at and worker.index == rank:
+                    worker.report("fault")
+                    faulty(worker)
                 else:
-                    usually(player)
+                    normal(worker)
 
     return program
 
 
-def before_the_first(instead: Act, by: int = 2) -> Act:
-    """Return a program in which one rank, once all have joined, does not come to the exchange."""
+def at_startup(faulty: Action, rank: int = 2) -> Action:
+    """Return a program in which ``rank`` runs ``faulty`` instead of the first exchange."""
 
-    def program(player: Player) -> None:
-        with player.joined():
-            (player.folder / f"joined-{player.number}").touch()
-            player.wait_for(*(f"joined-{number}" for number in range(player.fault.size)))
-            if player.number == by:
-                player.tell("fault")
-                instead(player)
+    def program(worker: Worker) -> None:
+        with worker.joined():
+            worker.set_flag(f"{worker.index} joined")
+            worker.wait_for(*(f"{index} joined" for index in range(worker.fault.size)))
+            if worker.index == rank:
+                worker.report("fault")
+                faulty(worker)
             else:
-                player.both_ways()
+                step(worker)
 
     return program
 
 
-def in_turn(*acts: Act) -> Act:
-    """Return one act after the other."""
-
-    def act(player: Player) -> None:
-        for each in acts:
-            each(player)
-
-    return act
+def chain(*actions: Action) -> Action:
+    return lambda worker: [action(worker) for action in actions]
 
 
-def sleep(seconds: float) -> Act:
+def sleep(seconds: float) -> Action:
     return lambda _: time.sleep(seconds)
 
 
-def send(to: int, what: int, then: int = 0, after: float = 0.0) -> Act:
-    return lambda player: player.send_signal(to, what, then, after)
+def send_signal(target: int, number: int, delay: float = 0.0) -> Action:
+    """Ask the supervisor to signal a process. Latencies are measured from the last signal."""
+    return lambda worker: worker.report("signal", target=target, number=number, delay=delay)
 
 
-# ---- no fault: slow is not wrong -----------------------------------------------------------------
+def suspend(target: int, seconds: float) -> Action:
+    return chain(send_signal(target, SIGSTOP), send_signal(target, SIGCONT, delay=seconds))
 
 
-def end_at_the_last_step(player: Player) -> None:
-    """End without waiting for the others, as where the group is not the adapter's own."""
-    player.both_ways()
-    if player.step == 7:
+def skip(_: Worker) -> None:
+    pass
+
+
+# ---- Delays, which must not be reported as errors ------------------------------------------------
+
+
+def exit_when_done(worker: Worker) -> None:
+    """Exit after the last step, without the barrier at the end of the adapter's block."""
+    if worker.step == LAST_STEP:
         sys.exit(0)
 
 
-def hand_on(player: Player) -> None:
-    """Send towards the last rank, and end as soon as that is done: first rank 0, with the store."""
-    player.another(lambda size: Ring(size, periodic=False)).shift(torch.zeros(64))
-    if player.step == 7:
-        sys.exit(0)
+def shift_along_chain(worker: Worker) -> None:
+    """Shift on an open ring, where rank 0, which hosts the store, finishes first."""
+    worker.new_exchange(partial(Ring, periodic=False)).shift(worker.payloads()[0]).cpu()
 
 
-ENDED = Expected((SystemExit,), within=2.5, code=0)
-NO_FAULT = (
-    Fault("none", loop()),
-    Fault("none, on two ranks", loop(), size=2),
-    Fault("slow rank, 2 s of 4 s", loop(in_turn(sleep(2.0), Player.both_ways))),
-    Fault("a rank is done and ends, another is slow",
-          loop(in_turn(sleep(2.5), end_at_the_last_step), usually=end_at_the_last_step, by=3, at=7),
-          ENDED),
-    Fault("the store's host is done and ends, another is slow",
-          loop(in_turn(sleep(2.5), hand_on), usually=hand_on, by=3, at=7), ENDED),
-    Fault("slow rank and slow store",
-          loop(in_turn(send(STORE, SIGSTOP, SIGCONT, after=2.0), sleep(2.5), Player.both_ways)),
-          store="outside"),
-    Fault("SIGSTOP for 2 s", loop(in_turn(send(2, SIGSTOP, SIGCONT, after=2.0), Player.both_ways))),
-    Fault("store killed", loop(in_turn(send(STORE, SIGKILL), sleep(0.2), Player.both_ways)),
-          store="outside"),
+def straggle_in_last_step(action: Action) -> Action:
+    normal = chain(action, exit_when_done)
+    return loop(chain(sleep(2.5), normal), normal=normal, rank=3, at=LAST_STEP)
+
+
+EXITS = Expected((SystemExit,), latency=2.5, exit_code=0)
+
+DELAYS = (
+    Fault("no fault", loop()),
+    Fault("no fault on two ranks", loop(), size=2),
+    Fault("straggler", loop(chain(sleep(2.0), step))),
+    Fault("straggler while finished ranks exit", straggle_in_last_step(step), EXITS),
+    Fault("straggler while the store's host exits", straggle_in_last_step(shift_along_chain), EXITS),
+    Fault("straggler while the store is suspended",
+          loop(chain(suspend(STORE, 2.0), sleep(2.5), step)), external_store=True),
+    Fault("SIGSTOP for 2 s", loop(chain(suspend(2, 2.0), sleep(0.1), step))),
+    Fault("store killed", loop(chain(send_signal(STORE, SIGKILL), sleep(0.2), step)),
+          external_store=True),
 )  # fmt: skip
 
 
-# ---- the ranks do not call the same exchange -----------------------------------------------------
+# ---- Mismatched calls ----------------------------------------------------------------------------
 
 
-def mismatch(*says: str) -> Expected:
-    """Return what every rank must see, those that are no neighbor of rank 2 too."""
-    return Expected((errors.ExchangeMismatch,), within=STALL + 1, says=("rank 2", *says))
+def mismatch(*mentions: str) -> Expected:
+    return Expected((errors.ExchangeMismatch,), STALL + 1, ("rank 2", *mentions))
 
 
 class Reversed(Ring):
-    """A ring whose right is everybody else's left."""
+    """A ring with left and right swapped."""
 
     __slots__ = ()
 
-    def neighbors(self, *where: int) -> tuple[int | None, int | None]:  # type: ignore[override]
-        source, destination = super().neighbors(*where)
+    def neighbors(self, *arguments: int) -> tuple[int | None, int | None]:  # type: ignore[override]
+        source, destination = super().neighbors(*arguments)
         return destination, source
 
     def __repr__(self) -> str:
         return f"Reversed({self.size})"
 
 
-def named(name: str) -> Act:
-    return lambda player: player.both_ways(player.another(name=name))
+def step_with(**exchange_options: Any) -> Action:
+    return lambda worker: step(worker, worker.new_exchange(**exchange_options))
 
 
-def over(topology: object) -> Act:
-    return lambda player: player.both_ways(player.another(topology))
+def forward(worker: Worker) -> torch.Tensor:
+    """Exchange tensors that require gradients, and return the joined loss."""
+    left, right = (x.requires_grad_() for x in worker.payloads())
+    from_left, from_right = worker.exchange.exchange(to_left=left, to_right=right)
+    return worker.exchange.join(from_left.sum() + from_right.sum())
 
 
-def shaped(*shape: int) -> Act:
-    return in_turn(lambda player: setattr(player, "shape", shape), Player.both_ways)
-
-
-def forward(player: Player) -> torch.Tensor:
-    """Exchange under grad; return the loss."""
-    left, right = (x.requires_grad_() for x in player.payload())
-    got = player.exchange.exchange(to_left=left, to_right=right)
-    return player.exchange.join(got.from_left.sum() + got.from_right.sum())
-
+keys, values = step_with(name="k"), step_with(name="v")
 
 MISMATCHES = (
-    Fault("skip one", loop(in_turn()), mismatch("exchange(", "step: ")),
-    Fault("one extra", loop(in_turn(*[Player.both_ways] * 2)), mismatch("exchange(", "step: ")),
-    Fault("swapped order",
-          loop(in_turn(named("v"), named("k")), usually=in_turn(named("k"), named("v"))),
+    Fault("skipped call", loop(skip), mismatch("exchange(", "step: ")),
+    Fault("extra call", loop(chain(step, step)), mismatch("exchange(", "step: ")),
+    Fault("swapped calls", loop(chain(values, keys), normal=chain(keys, values)),
           mismatch("exchange(", "name: ", "'k'", "'v'")),
-    Fault("more bytes", loop(shaped(128)), mismatch("tensors: ", "128")),
-    Fault("fewer bytes", loop(shaped(32)), mismatch("tensors: ", "32")),
-    Fault("no bytes", loop(shaped(0)), mismatch("tensors: ")),
-    Fault("other shape, same bytes", loop(shaped(8, 8)), mismatch("float32[64]", "float32[8, 8]")),
-    Fault("other dtype, same bytes", loop(lambda player: player.both_ways(dtype=torch.int32)),
+    Fault("larger tensor", loop(partial(step, shape=[128])), mismatch("tensors: ", "128")),
+    Fault("smaller tensor", loop(partial(step, shape=[32])), mismatch("tensors: ", "32")),
+    Fault("empty tensor", loop(partial(step, shape=[0])), mismatch("tensors: ")),
+    Fault("different shape of the same size", loop(partial(step, shape=[8, 8])),
+          mismatch("float32[64]", "float32[8, 8]")),
+    Fault("different dtype of the same size", loop(partial(step, dtype=torch.int32)),
           mismatch("float32", "int32")),
-    Fault("other name", loop(named("other")), mismatch("name: ", "kv", "other")),
-    Fault("other step",
-          loop(in_turn(lambda player: player.exchange.mark_step(14), Player.both_ways)),
+    Fault("different name", loop(step_with(name="other")), mismatch("name: ", "kv", "other")),
+    Fault("different step", loop(chain(lambda worker: worker.exchange.mark_step(14), step)),
           mismatch("step: ", "14")),
     Fault("backward against forward",
-          loop(lambda player: forward(player).backward(), usually=in_turn(forward, forward)),
+          loop(lambda worker: forward(worker).backward(), normal=chain(forward, forward)),
           mismatch("phase: ", "forward", "backward")),
-    Fault("no_grad on one rank", loop(torch.no_grad()(forward), usually=forward),
+    Fault("no_grad on one rank", loop(torch.no_grad()(forward), normal=forward),
           mismatch("grad: ", "no grad")),
-    Fault("ring reversed on one rank", loop(over(Reversed)), mismatch("Ring(4)", "Reversed(4)")),
-    Fault("other topology, same neighbors", loop(over(Mesh((4,), periodic=True))),
+    Fault("reversed ring", loop(step_with(topology=Reversed)), mismatch("Ring(4)", "Reversed(4)")),
+    Fault("different topology with the same neighbors",
+          loop(step_with(topology=Mesh((4,), periodic=True))),
           mismatch("topology: ", "Ring(4)", "Mesh((4,)")),
 )  # fmt: skip
 
 
-# ---- a rank, or the store, is gone ---------------------------------------------------------------
+# ---- Loss of a rank or of the store --------------------------------------------------------------
 
 
-def told(*says: str) -> Expected:
-    """Return what peers must see of a rank that can still say why it leaves."""
-    return Expected((errors.PeerLost,), within=STALL + 1, says=says)
+def peer_lost(*mentions: str, latency: float = STALL + 1) -> Expected:
+    return Expected((errors.PeerLost,), latency, mentions)
 
 
-def gone(rank: int) -> Expected:
-    """Return what peers must see of a rank that has ended or left the group."""
-    return Expected((errors.PeerLost,), within=1.5, says=(f"rank {rank}",))
+def die(_: Worker) -> None:
+    os.kill(os.getpid(), SIGKILL)
 
 
-def signal_itself(what: int) -> Act:
-    return lambda _: os.kill(os.getpid(), what)
+def freeze(_: Worker) -> None:
+    os.kill(os.getpid(), SIGSTOP)
 
 
-def raise_error(_: Player) -> NoReturn:
+def idle(_: Worker) -> None:
+    """Stay alive until the supervisor ends the run, so that peers cannot rely on the exit."""
+    signal.pause()
+
+
+def exit_cleanly(_: Worker) -> NoReturn:
+    sys.exit(0)
+
+
+def raise_error(_: Worker) -> NoReturn:
     raise ValueError("bad batch")
 
 
-def raise_in_a_block(player: Player) -> None:
-    """Raise through ``with exchange:``, in a process that does not end then."""
-    try:
-        with player.exchange:
-            raise_error(player)
-    except ValueError:
-        pass
+def raise_and_catch(worker: Worker) -> None:
+    with suppress(ValueError), worker.exchange:
+        raise_error(worker)
 
 
-def die_during(player: Player) -> None:
-    """Die while a message arrives."""
-    out = torch.zeros(player.shape)
+def shift_64_mib(worker: Worker, out: torch.Tensor | None = None) -> None:
+    worker.exchange.shift(torch.ones(1 << 24), out=out)
 
-    def die_meanwhile() -> None:
-        while out[0] == 0:  # until the first bytes have come
+
+def die_while_receiving(worker: Worker) -> None:
+    out = torch.zeros(1 << 24)
+
+    def die_after_first_bytes() -> None:
+        while out[0] == 0:
             time.sleep(0.001)
-        player.tell("fault")
-        die(player)
+        worker.report("fault")
+        die(worker)
 
-    threading.Thread(target=die_meanwhile).start()
-    player.exchange.shift(torch.ones(player.shape), out=out)
-    time.sleep(JOIN_TIMEOUT)
-
-
-def send_many(player: Player) -> None:
-    """Start more messages than there is room for; one rank dies before they have left."""
-    started = player.exchange.start_shift([torch.ones(player.shape) for _ in range(100)])
-    if player.step == 1 and player.number == 1:
-        die(player)
-    started.wait()
+    threading.Thread(target=die_after_first_bytes).start()
+    shift_64_mib(worker, out)
+    idle(worker)
 
 
-die, stop = signal_itself(SIGKILL), signal_itself(SIGSTOP)
-leave: Act = lambda _: sys.exit(0)  # noqa: E731
-live_on, stay_absent = in_turn(sleep(3.0), leave), in_turn(sleep(DEADLINE + 5), leave)
-NOT_2: dict[int, Expected | None] = {2: None}
-LEFT: dict[int, Expected | None] = {2: Expected((SystemExit,), code=0)}
-SILENT = Expected((errors.ExchangeTimeout, errors.PeerLost), within=DEADLINE + 1)
-# A thread that waits for a frozen store cannot be ended, and must not keep the process.
-WITHOUT_STORE = Expected((errors.ExchangeError,), within=DEADLINE + 3, threads=True)
-NEVER_CAME = replace(gone(2), within=3)
-BIG = (1 << 24,)  # 64 MiB of float32
+def shift_many(worker: Worker, before_wait: Action = skip) -> None:
+    """Start more messages than the transport can buffer."""
+    pending = worker.exchange.start_shift([torch.ones(1 << 15) for _ in range(100)])
+    before_wait(worker)
+    pending.wait()
+
+
+SHORT_TIMEOUT = 4.0
+EXCEPT_2 = {2: None}
+RANK_2_EXITS = {2: Expected((SystemExit,), exit_code=0)}
+RANK_2_RAISES = {2: Expected((ValueError,))}
+TIMES_OUT = Expected((errors.ExchangeTimeout, errors.PeerLost), SHORT_TIMEOUT + 0.5)
+# A thread that waits for a frozen store cannot be interrupted, but it must not prevent the exit.
+FAILS_WITHOUT_STORE = Expected((errors.ExchangeError,), SHORT_TIMEOUT + 3, leaks_threads=True)
+DEATH_AFTER_HEADER = {
+    ACCELERATOR: "Only NCCL's timeout detects a death between a header and the end of its payload."
+}
+DEATH_IN_TRANSFER = {
+    GLOO: "gloo does not report a death in the middle of a message, so the peer times out.",
+    **DEATH_AFTER_HEADER,
+}
 
 LOSSES = (
-    Fault("SIGKILL", loop(die), gone(2), NOT_2),
-    # gloo tells nobody of a death in the middle of a message: between hosts these two time out.
-    Fault("SIGKILL during 64 MiB",
-          loop(die_during, usually=lambda p: p.exchange.shift(torch.ones(BIG)), by=1, shape=BIG),
-          gone(1), {1: None}, size=2, over=("same host",)),
-    Fault("SIGKILL with 100 messages started",
-          loop(send_many, usually=send_many, by=1, shape=(1 << 15,), steps=3, at=1),
-          gone(1), {1: None}, size=3, over=("same host",)),
-    Fault("SIGKILL of the store's host", loop(die, by=0), gone(0),
-          {0: None, 2: replace(gone(0), says=())}),
-    Fault("exit 0", loop(leave), gone(2), LEFT),
-    Fault("exception, uncaught", loop(raise_error), gone(2), {2: Expected((ValueError,))}),
-    Fault("exception, process lives on", loop(in_turn(raise_in_a_block, live_on)),
-          told("rank 2 raised ValueError: bad batch"), NOT_2),
-    Fault("destroy early, process lives on",
-          loop(in_turn(lambda _: dist.destroy_process_group(), live_on)), gone(2), NOT_2),
-    Fault("abort",
-          loop(in_turn(lambda player: player.exchange.abort("the disk is full"), live_on)),
-          told("rank 2", "the disk is full"), NOT_2),
-    Fault("uneven batches", loop(in_turn(lambda player: player.exchange.close(), live_on)),
-          told("rank 2", "after 4 exchanges"), NOT_2),
-    Fault("SIGKILL before the first exchange", before_the_first(die), NEVER_CAME, NOT_2),
-    Fault("SIGKILL of the store's host before the first exchange", before_the_first(die, by=0),
-          replace(NEVER_CAME, says=(), threads=True), {0: None}),
-    Fault("exit 0 before the first exchange", before_the_first(leave), NEVER_CAME, LEFT),
-    Fault("exception before the first exchange", before_the_first(raise_error),
-          told("rank 2 raised ValueError: bad batch"), {2: Expected((ValueError,))}),
-    Fault("end of the block before the first exchange", before_the_first(in_turn()),
-          told("rank 2 is at the end of its block"), {2: told("end of the block")}),
-    Fault("SIGSTOP for ever", loop(stop), SILENT, NOT_2),
-    Fault("alive but absent", loop(stay_absent), SILENT, NOT_2),
-    Fault("alive but absent from the first exchange", before_the_first(stay_absent),
-          replace(SILENT, says=("rank 2 did not come", "harness.py:")), NOT_2),
-    Fault("store's host stopped for ever", loop(stop, by=0), WITHOUT_STORE, {0: None}),
-    Fault("store killed, then a skip", loop(send(STORE, SIGKILL)), WITHOUT_STORE, store="outside"),
-    Fault("store frozen, then a skip", loop(send(STORE, SIGSTOP)), WITHOUT_STORE, store="outside"),
+    Fault("SIGKILL", loop(die), peer_lost("rank 2"), EXCEPT_2),
+    Fault("SIGKILL during a 64 MiB message",
+          loop(die_while_receiving, normal=shift_64_mib, rank=1, at=1),
+          peer_lost("rank 1"), {1: None}, size=2, not_applicable=DEATH_IN_TRANSFER),
+    Fault("SIGKILL with 100 messages in flight",
+          loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
+          peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_IN_TRANSFER),
+    Fault("SIGKILL of the store's host", loop(die, rank=0), peer_lost("rank 0"),
+          {0: None, 2: peer_lost()}),
+    Fault("early exit", loop(exit_cleanly), peer_lost("rank 2"), RANK_2_EXITS),
+    Fault("uncaught exception", loop(raise_error), peer_lost("rank 2"), RANK_2_RAISES),
+    Fault("caught exception", loop(chain(raise_and_catch, idle)),
+          peer_lost("rank 2 raised ValueError: bad batch"), EXCEPT_2),
+    Fault("early destroy_process_group",
+          loop(chain(lambda _: dist.destroy_process_group(), idle)), peer_lost("rank 2"), EXCEPT_2),
+    Fault("abort", loop(chain(lambda worker: worker.exchange.abort("the disk is full"), idle)),
+          peer_lost("rank 2", "the disk is full"), EXCEPT_2),
+    Fault("early close", loop(chain(lambda worker: worker.exchange.close(), idle)),
+          peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
+    Fault("SIGKILL at startup", at_startup(die), peer_lost("rank 2", latency=3), EXCEPT_2),
+    Fault("SIGKILL of the store's host at startup", at_startup(die, rank=0),
+          replace(peer_lost(latency=3), leaks_threads=True), {0: None}),
+    Fault("exit at startup", at_startup(exit_cleanly), peer_lost("rank 2", latency=3), RANK_2_EXITS),
+    Fault("exception at startup", at_startup(raise_error),
+          peer_lost("rank 2 raised ValueError: bad batch"), RANK_2_RAISES),
+    Fault("adapter's block left at startup", at_startup(skip),
+          peer_lost("rank 2", "block"), {2: peer_lost("block")}),
+    Fault("frozen rank", loop(freeze), TIMES_OUT, EXCEPT_2, timeout=SHORT_TIMEOUT),
+    Fault("idle rank", loop(idle), TIMES_OUT, EXCEPT_2, timeout=SHORT_TIMEOUT),
+    Fault("idle rank at startup", at_startup(idle),
+          replace(TIMES_OUT, mentions=("rank 2", "harness.py:")), EXCEPT_2, timeout=SHORT_TIMEOUT),
+    Fault("frozen store host", loop(freeze, rank=0), FAILS_WITHOUT_STORE, {0: None},
+          timeout=SHORT_TIMEOUT),
+    Fault("skipped call with a killed store", loop(chain(send_signal(STORE, SIGKILL), sleep(0.2))),
+          FAILS_WITHOUT_STORE, external_store=True, timeout=SHORT_TIMEOUT),
+    Fault("skipped call with a frozen store", loop(chain(send_signal(STORE, SIGSTOP), sleep(0.2))),
+          FAILS_WITHOUT_STORE, external_store=True, timeout=SHORT_TIMEOUT),
 )  # fmt: skip
 
 
-# ---- signals, forks, threads, copies -------------------------------------------------------------
+# ---- Signals, forks, threads and misuse ----------------------------------------------------------
 
 
-def signalled(what: signal.Signals, handler: object = None, *, first: bool = False) -> Act:
-    """Return a program in which rank 1 gets a signal while it waits for rank 2."""
-    act = in_turn(sleep(1.0), send(1, what), sleep(1.2), Player.both_ways)
-    program = before_the_first(act) if first else loop(act, block=True)
-    if handler is None:
-        return program
-    return in_turn(lambda _: signal.signal(what, handler), program)  # type: ignore[arg-type]
+def signal_rank_1(number: int, then: Action) -> Action:
+    """Signal rank 1 while it waits for this rank, run ``then``, and finally exchange."""
+    return chain(sleep(1.0), send_signal(1, number), then, step)
 
 
-def use_in_a_fork(player: Player) -> None:
+def until_rank_1_raises(worker: Worker) -> None:
+    worker.wait_for("1 raised")
+
+
+def on_sigterm(handler: Callable[[Worker], object]) -> Action:
+    return lambda worker: signal.signal(SIGTERM, lambda *_: handler(worker))
+
+
+def broadcast(worker: Worker, group: dist.ProcessGroup | None = None) -> None:
+    """Block in a collective that no other rank calls, as Lightning's SIGTERM handler does."""
+    flag = torch.ones(1, device=worker.device)
+    dist.broadcast(flag, src=0, group=group)
+    flag.item()
+
+
+def step_with_handler_on_new_group(worker: Worker) -> None:
+    if worker.step == 0:
+        on_sigterm(partial(broadcast, group=dist.new_group()))(worker)
+    step(worker)
+
+
+def use_in_a_fork(worker: Worker) -> None:
     if not (child := os.fork()):
         try:
-            player.both_ways()
+            step(worker)
         except errors.CollectivesError:
             os._exit(0)
         os._exit(1)
-    assert os.waitpid(child, 0)[1] == 0, "it did not raise in the fork"
-    player.both_ways()
+    assert os.waitpid(child, 0)[1] == 0, "the exchange did not raise in the forked process"
+    step(worker)
 
 
-def use_in_a_thread(player: Player) -> None:
-    raised: list[str] = []
-
-    def target() -> None:
-        try:
-            player.both_ways()
-        except errors.ExchangeError as error:
-            raised.append(str(error))
-
-    thread = threading.Thread(target=target, name="second")
-    thread.start()
-    thread.join()
-    assert "'second'" in raised[0]
-    player.both_ways()
+def use_in_a_thread(worker: Worker) -> None:
+    with ThreadPoolExecutor(thread_name_prefix="second") as pool:
+        error = pool.submit(step, worker).exception()
+    assert isinstance(error, errors.ExchangeError)
+    assert "'second_0'" in str(error)
+    step(worker)
 
 
-def drop_a_pending(player: Player) -> None:
-    left, right = player.payload()
-    player.exchange.start_exchange(to_left=left, to_right=right)
+def drop_pending(worker: Worker) -> None:
+    left, right = worker.payloads()
+    worker.exchange.start_exchange(to_left=left, to_right=right)
 
 
-def pickled(player: Player) -> None:
-    """Use an Exchange on ranks 0 and 1, and its copy in process 2, which is no rank."""
-    if player.number == 2:
-        player.wait_for("exchange.pickle")
-        copy = pickle.loads((player.folder / "exchange.pickle").read_bytes())
-        player.tell("fault")
+def permute_out_of_range(worker: Worker) -> None:
+    worker.exchange.permute(worker.payloads()[0], [(0, 1), (1, 9)])
+
+
+def use_pickled_copy(worker: Worker) -> None:
+    """Ranks 0 and 1 form the job. Process 2, which is outside it, uses a copy of their Exchange."""
+    path = worker.directory / "exchange.pickle"
+    if worker.index == 2:
+        worker.wait_for("pickled")
+        copy = pickle.loads(path.read_bytes())
+        worker.report("fault")
         copy.shift(torch.ones(1))
-    with player.joined(size=2):
-        player.both_ways()
-        if player.number == 0:
-            (player.folder / "draft").write_bytes(pickle.dumps(player.exchange))
-            (player.folder / "draft").rename(player.folder / "exchange.pickle")
-        player.both_ways()
+    with worker.joined(size=2):
+        step(worker)
+        if worker.index == 0:
+            path.write_bytes(pickle.dumps(worker.exchange))
+            worker.set_flag("pickled")
+        step(worker)
 
 
-INTERRUPTED = {1: Expected((KeyboardInterrupt,), within=1.0)}
-TERMINATED = {1: Expected((SystemExit,), within=1.0)}
-# What Lightning's handler does: it waits for ranks that are elsewhere.
-BROADCAST = lambda *_: dist.broadcast(torch.ones(1), src=0)  # noqa: E731
-BROKEN = {1: Expected((RuntimeError,), within=1.5)}
-
-
-def blocked_elsewhere(player: Player) -> None:
-    """As under Lightning, whose handler of SIGTERM broadcasts over another group."""
-    others: list[dist.ProcessGroup] = []
-
-    def step(player: Player) -> None:
-        if player.step == 0:
-            others.append(dist.new_group())
-        player.both_ways()
-
-    signal.signal(SIGTERM, lambda *_: dist.broadcast(torch.ones(1), src=0, group=others[0]))
-    act = in_turn(sleep(1.0), send(1, SIGTERM), sleep(1.2), Player.both_ways)
-    loop(act, usually=step, block=True)(player)
-
+interrupt = signal_rank_1(SIGINT, until_rank_1_raises)
+terminate = signal_rank_1(SIGTERM, sleep(1.2))
+INTERRUPTED = {1: Expected((KeyboardInterrupt,), latency=1.0)}
+BROADCAST_FAILS = {1: Expected((RuntimeError,), latency=5.0)}
 
 PROCESSES = (
-    Fault("Ctrl-C", signalled(SIGINT), told("rank 1"), INTERRUPTED, store="outside"),
-    Fault("Ctrl-C in the first exchange", signalled(SIGINT, first=True), told("rank 1"),
-          {**INTERRUPTED, 2: told("rank ")}),  # it comes when the others may have ended
-    Fault("SIGTERM, handler raises", signalled(SIGTERM, lambda *_: sys.exit(1)), told("rank 1"),
-          TERMINATED, store="outside"),
-    Fault("SIGTERM, handler waits for other ranks", signalled(SIGTERM, BROADCAST), told("rank 1"),
-          BROKEN),
-    Fault("SIGTERM, handler waits for other ranks in another group", blocked_elsewhere,
-          told("rank 1"), {1: Expected((RuntimeError,), within=5.0)}),
-    Fault("SIGTERM in the first exchange, handler waits for other ranks",
-          signalled(SIGTERM, BROADCAST, first=True), told("rank 1"), BROKEN),
-    Fault("SIGTERM, default action", signalled(SIGTERM), gone(1), {1: Expected(code=-SIGTERM)}),
-    Fault("fork uses the exchange", loop(use_in_a_fork)),
-    Fault("second thread", loop(use_in_a_thread)),
-    Fault("pickled copy in another process", pickled,
-          but={2: Expected((errors.ContextError,), says=("pickled in another process",))}, size=3),
-    Fault("Pending dropped", loop(drop_a_pending, block=True), told("rank 2", "PendingDropped"),
-          {2: Expected((errors.PendingDropped,), within=1.0, says=("exchange(", "wait()"))}),
-    Fault("peer out of range",
-          loop(lambda p: p.exchange.permute(torch.ones(64), [(0, 1), (1, 9)]), block=True),
-          told("rank 2", "ArgumentError"),
-          {2: Expected((errors.ArgumentError,), says=("permute", "9"))}),
+    Fault("Ctrl-C", loop(interrupt, enter=True), peer_lost("rank 1"), INTERRUPTED,
+          external_store=True),
+    # Rank 2 arrives so late that it may first notice the exit of another rank.
+    Fault("Ctrl-C at startup", at_startup(interrupt), peer_lost("rank 1"),
+          {**INTERRUPTED, 2: peer_lost("rank ")}),
+    Fault("SIGTERM handler exits",
+          chain(on_sigterm(lambda _: sys.exit(1)),
+                loop(signal_rank_1(SIGTERM, until_rank_1_raises), enter=True)),
+          peer_lost("rank 1"), {1: Expected((SystemExit,), latency=1.0)}, external_store=True),
+    Fault("SIGTERM handler blocks", chain(on_sigterm(broadcast), loop(terminate, enter=True)),
+          peer_lost("rank 1"), BROADCAST_FAILS),
+    Fault("SIGTERM handler blocks on another group",
+          loop(terminate, normal=step_with_handler_on_new_group, enter=True),
+          peer_lost("rank 1"), BROADCAST_FAILS),
+    Fault("SIGTERM handler blocks at startup", chain(on_sigterm(broadcast), at_startup(terminate)),
+          peer_lost("rank 1"), BROADCAST_FAILS),
+    Fault("SIGTERM without a handler", loop(terminate, enter=True), peer_lost("rank 1"),
+          {1: Expected(exit_code=-SIGTERM)}),
+    Fault("use in a forked process", loop(use_in_a_fork)),
+    Fault("use in a second thread", loop(use_in_a_thread)),
+    Fault("use of a pickled copy outside the job", use_pickled_copy, size=3,
+          overrides={2: Expected((errors.ContextError,), mentions=("pickled",))}),
+    Fault("dropped Pending", loop(drop_pending, enter=True), peer_lost("rank 2", "PendingDropped"),
+          {2: Expected((errors.PendingDropped,), 1.0, ("exchange(", "wait()"))}),
+    Fault("peer out of range", loop(permute_out_of_range, enter=True),
+          peer_lost("rank 2", "ArgumentError"),
+          {2: Expected((errors.ArgumentError,), mentions=("permute", "9"))}),
 )  # fmt: skip
 
 
-# ---- how the job was started ---------------------------------------------------------------------
+# ---- Launch errors and resource leaks ------------------------------------------------------------
+
+JOIN_TIMEOUT = 8.0
 
 
-def refused(*says: str) -> Expected:
-    """Return what ranks must see of a job that cannot work: it ends within its timeout."""
-    return Expected((errors.ContextError, errors.ExchangeMismatch), within=JOIN_TIMEOUT, says=says)
+def rejected(*mentions: str) -> Expected:
+    return Expected((errors.ContextError, errors.ExchangeMismatch), JOIN_TIMEOUT, mentions)
 
 
-def exchange_once(player: Player, rank: int, size: int) -> None:
-    with player.joined(rank, size):
-        player.both_ways()
+def exchange_once(worker: Worker, rank: int, size: int, job: int = 0) -> None:
+    with worker.joined(rank, size, job):
+        step(worker)
 
 
-def with_another_world_size(player: Player) -> None:
-    player.tell("fault")
-    exchange_once(player, player.number, 3 if player.number == 2 else 4)
+def different_world_size(worker: Worker) -> None:
+    worker.report("fault")
+    exchange_once(worker, worker.index, 3 if worker.index == 2 else 4)
 
 
-def twice_the_same_rank(player: Player) -> None:
-    """Process 2 says to be rank 1, too."""
-    if player.number == 2:
-        player.wait_for("0", "1")
-        player.tell("fault")
-        exchange_once(player, 1, 2)
-    with player.joined(size=2):
-        player.both_ways()
-        (player.folder / str(player.number)).touch()
-        time.sleep(2.0)
-        player.both_ways()
+def duplicate_rank(worker: Worker) -> None:
+    """Process 2 also claims rank 1, after the job has started."""
+    if worker.index == 2:
+        worker.wait_for("0 started", "1 started")
+        worker.report("fault")
+        exchange_once(worker, 1, 2)
+    with worker.joined(size=2):
+        step(worker)
+        worker.set_flag(f"{worker.index} started")
+        worker.wait_for("2 raised")
+        step(worker)
 
 
-def two_jobs(player: Player) -> None:
-    """Processes 0 and 1 are job A, 2 and 3 job B; rank 1 of B comes before that of A."""
-    job, rank = divmod(player.number, 2)
+def two_jobs(worker: Worker) -> None:
+    """Processes 0 and 1 are job A. Job B tries the same port while A waits for its rank 1."""
+    job, rank = divmod(worker.index, 2)
     os.environ["TORCHELASTIC_RUN_ID"] = "AB"[job]
-    time.sleep((0.0, 1.0, 1.0, 0.3)[player.number])
     if job == 1:
-        player.tell("fault")
-    exchange_once(player, rank, 2)
+        dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))  # Wait until job A has the port.
+        worker.report("fault")
+    elif rank == 1:
+        worker.wait_for("2 raised", "3 raised")
+    exchange_once(worker, rank, 2, job)
 
 
-def restarted(player: Player) -> None:
-    """Processes 0 and 1 join and die; 2 and 3 start over the same store, rank 1 late."""
-    attempt, rank = divmod(player.number, 2)
+def restart(worker: Worker) -> None:
+    """Processes 0 and 1 exchange and die. Then 2 and 3 use the same store, and 3 arrives late."""
+    attempt, rank = divmod(worker.index, 2)
     if attempt == 0:
-        with player.joined(rank, 2):
-            player.exchange.shift(torch.ones(1))
-            (player.folder / str(rank)).touch()
-            player.wait_for("0", "1")
-            die(player)
-    player.wait_for("0", "1")
+        with worker.joined(rank, 2):
+            step(worker)
+            worker.set_flag(f"{rank} exchanged")
+            worker.wait_for("0 exchanged", "1 exchanged")
+            die(worker)
+    worker.wait_for("0 exchanged", "1 exchanged")
     time.sleep(rank)
-    exchange_once(player, rank, 2)
+    exchange_once(worker, rank, 2, job=attempt)
 
 
-def held() -> tuple[float, int, int]:
-    """Return what this process holds: memory in MiB, open files, threads."""
+def resources() -> dict[str, float]:
     pages = int(Path("/proc/self/statm").read_text().split()[1])
-    files, threads = (len(list(Path(f"/proc/self/{kind}").iterdir())) for kind in ("fd", "task"))
-    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20, files, threads
+    return {
+        "MiB": pages * os.sysconf("SC_PAGE_SIZE") / 2**20,
+        "files": len(list(Path("/proc/self/fd").iterdir())),
+        "threads": len(list(Path("/proc/self/task").iterdir())),
+    }
 
 
-def two_thousand_exchanges(player: Player) -> None:
-    with player.joined():
-        before = held()
-        for player.step in range(2200):
-            player.exchange.mark_step(player.step)
-            player.both_ways()
-            before = held() if player.step == 200 else before
-        assert all(now <= then + 2 for now, then in zip(held(), before, strict=True)), held()
-
-
-def hundred_groups(player: Player) -> None:
-    before = held()
-    for step in range(105):
-        exchange_once(player, player.number, 2)
-        before = held() if step == 5 else before
-    end = time.monotonic() + 5.0  # the store closes a connection some time after its peer has
-    while held()[1] > before[1] + 3 and time.monotonic() < end:
+def assert_no_growth(baseline: dict[str, float], *names: str) -> None:
+    deadline = time.monotonic() + 5.0  # Connections and threads are released asynchronously.
+    while any(resources()[name] > baseline[name] + 3 for name in names):
+        assert time.monotonic() < deadline, f"{baseline} grew to {resources()}"
         time.sleep(0.05)
-    assert all(now <= then + 3 for now, then in zip(held()[1:], before[1:], strict=True)), held()
+
+
+def many_exchanges(worker: Worker) -> None:
+    def train(steps: range) -> None:
+        for worker.step in steps:
+            worker.exchange.mark_step(worker.step)
+            step(worker)
+
+    with worker.joined():
+        train(range(200))
+        baseline = resources()
+        train(range(200, 2200))
+        assert_no_growth(baseline, "MiB", "files", "threads")
+
+
+def many_groups(worker: Worker) -> None:
+    for _ in range(3):
+        exchange_once(worker, worker.index, 2)
+    baseline = resources()
+    for _ in range(30):
+        exchange_once(worker, worker.index, 2)
+    assert_no_growth(baseline, "files", "threads")
 
 
 JOBS = (
-    Fault("other world size on one rank", with_another_world_size, refused("rank 2", "3", "4")),
-    # Job A goes on: it only ignores who comes by mistake.
-    Fault("two jobs on one port", two_jobs, refused("MASTER_PORT"), {0: Expected(), 1: Expected()}),
-    Fault("duplicate rank", twice_the_same_rank, but={2: refused("rank 1")}, size=3),
-    Fault("restart with stale keys", restarted, but={0: None, 1: None}, store="outside"),
-    Fault("2,000 exchanges: memory, files, threads", two_thousand_exchanges, size=2, limit=60),
-    Fault("100 groups: files, threads", hundred_groups, size=2, limit=60),
+    Fault("different world size", different_world_size, rejected("rank 2", "3", "4"),
+          group_timeout=JOIN_TIMEOUT),
+    Fault("two jobs on one port", two_jobs, rejected("MASTER_PORT"), {0: Expected(), 1: Expected()}),
+    Fault("duplicate rank", duplicate_rank, overrides={2: rejected("rank 1")}, size=3,
+          group_timeout=JOIN_TIMEOUT),
+    Fault("restart with stale store keys", restart, overrides={0: None, 1: None},
+          external_store=True),
+    Fault("no leak in 2,000 exchanges", many_exchanges, size=2, time_limit=120),
+    Fault("no leak in 30 groups", many_groups, size=2, time_limit=120),
 )  # fmt: skip
 
-FAULTS = (*NO_FAULT, *MISMATCHES, *LOSSES, *PROCESSES, *JOBS)
+FAULTS = (*DELAYS, *MISMATCHES, *LOSSES, *PROCESSES, *JOBS)

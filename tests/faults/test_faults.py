@@ -1,4 +1,4 @@
-"""Every fault ends as promised, over one of the two ways; `make faults` plays each over both."""
+"""Runs every fault on one transport, in rotation. ``make faults`` runs all combinations."""
 
 from __future__ import annotations
 
@@ -9,40 +9,46 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.fake_accelerator import build
+
+from .harness import ACCELERATOR
 from .table import FAULTS
 
-WAYS = ("same host", "gloo")
-ROWS = [  # in turns
-    (fault.name, fault.over[number % len(fault.over)]) for number, fault in enumerate(FAULTS)
-]
+
+def cases() -> list[tuple[str, str]]:
+    unavailable = ACCELERATOR if build.missing_requirement() else None
+    chosen = []
+    for position, fault in enumerate(FAULTS):
+        transports = [transport for transport in fault.transports if transport != unavailable]
+        chosen.append((fault.name, transports[position % len(transports)]))
+    return chosen
 
 
 @pytest.fixture(scope="module")
-def complaints(request: pytest.FixtureRequest) -> dict[tuple[str, str], list[str]]:
-    """Play the faults of the selected tests, and return what is not as expected."""
-    parameters = [getattr(item, "callspec", None) for item in request.session.items]
-    chosen = [spec.params for spec in parameters if spec and "over" in spec.params]
-    ended: dict[tuple[str, str], list[str]] = {}
-    for way in WAYS:
-        names = sorted({row["name"] for row in chosen if row["over"] == way})
-        if names:
-            command = [sys.executable, "-m", "tests.faults", "--json", "--over", way, *names]
-            root = Path(__file__).parents[2]
-            played = subprocess.run(
-                command, cwd=root, stdout=subprocess.PIPE, text=True, check=False
-            )
-            rows = [json.loads(line) for line in played.stdout.splitlines()]
-            ended |= {(name, over): found for name, over, found in rows}
-    return ended
+def problems(request: pytest.FixtureRequest) -> dict[str, list[str]]:
+    """Run the faults of all selected tests in one subprocess, and return their problems by name."""
+    selected = [
+        (item.callspec.params["name"], item.callspec.params["transport"])
+        for item in request.session.items
+        if isinstance(item, pytest.Function) and item.function is test_fault_has_expected_outcome
+    ]
+    if any(transport == ACCELERATOR for _, transport in selected):
+        build.build()
+    output = subprocess.check_output(
+        [sys.executable, "-m", "tests.faults", "--pytest"],
+        input=json.dumps(selected),
+        cwd=Path(__file__).parents[2],
+        text=True,
+    )
+    return dict(map(json.loads, output.splitlines()))
 
 
-@pytest.mark.xdist_group("faults")  # they are played together, once
-@pytest.mark.skipif(sys.platform != "linux", reason="it looks into /proc")
+@pytest.mark.xdist_group("faults")  # One worker runs the fixture for all of them.
+@pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "over"), ROWS)
-def test_every_fault_ends_as_promised(
-    name: str, over: str, complaints: dict[tuple[str, str], list[str]]
+@pytest.mark.parametrize(("name", "transport"), cases())
+def test_fault_has_expected_outcome(
+    name: str, transport: str, problems: dict[str, list[str]]
 ) -> None:
-    found = complaints[name, over]
-    if found:
-        pytest.fail("\n".join(found), pytrace=False)
+    if problems[name]:
+        pytest.fail("\n".join([f"{name} ({transport}):", *problems[name]]), pytrace=False)

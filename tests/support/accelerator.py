@@ -29,7 +29,7 @@ import torch
 import torch.distributed as dist
 
 from .fake_accelerator import backend as fake_backend
-from .fake_accelerator import build
+from .fake_accelerator import build, install
 from .fake_accelerator import device as fake_device
 
 _REQUESTED = os.environ.get("TEST_ACCELERATOR")
@@ -61,7 +61,8 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
         def run_rank(**arguments: Any) -> None:
             rank, size = str(arguments["rank"]), str(arguments["world_size"])
             os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
-            install()
+            if IS_FAKE:
+                install()
             if group:
                 init_process_group(timeout=timeout / 2)
             test(**{name: arguments[name] for name in names})
@@ -108,13 +109,6 @@ def accelerator_job(
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
         monkeypatch.setenv("MASTER_PORT", str(reservation.getsockname()[1]))
         yield
-
-
-def install() -> None:
-    """Add the fake accelerator to this rank, unless real GPUs are used."""
-    if IS_FAKE:
-        native = build.load()
-        fake_backend.register_backend(native, fake_device.register_device(native))
 
 
 def device() -> torch.device:
