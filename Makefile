@@ -7,7 +7,7 @@ PYTEST := -m pytest -n 3 --dist loadgroup
 # Without cached bytecode, every worker process would recompile torch.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help .venv demo examples test test-oldest test-newest matrix faults lint docs bench
+.PHONY: help .venv demo examples test test-gpu test-oldest test-newest matrix faults lint docs bench
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "make %-12s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -28,6 +28,11 @@ examples: .venv ## Run the five examples; each compares itself with one process 
 
 test: .venv ## Run the test suite (ARGS="-k ring" selects tests)
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)
+
+# The NVML check keeps CUDA uninitialized in the process from which the ranks are forked.
+test-gpu: .venv ## Run the accelerator tests over NCCL on the visible GPUs, and report the versions
+	TEST_ACCELERATOR=cuda PYTORCH_NVML_BASED_CUDA_CHECK=1 NVIDIA_TF32_OVERRIDE=0 OMP_NUM_THREADS=1 \
+		$(BIN)/python -m pytest -q -rfE -m accelerator $(ARGS)
 
 # The oldest versions are the minimums that pyproject.toml declares.
 .venv-oldest/installed: INTERPRETER = $(PYTHON_OLDEST)

@@ -16,17 +16,21 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import platform
 import socket
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
+from torch.cuda import nccl
 
 from .fake_accelerator import backend as fake_backend
 from .fake_accelerator import build, install
@@ -109,6 +113,23 @@ def accelerator_job(
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
         monkeypatch.setenv("MASTER_PORT", str(reservation.getsockname()[1]))
         yield
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """After a run on real GPUs, print the hardware and the versions that were tested."""
+    if IS_FAKE:
+        return
+    gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    report = {
+        "GPUs": ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items()),
+        "CUDA": torch.version.cuda,
+        "NCCL": dist.is_nccl_available() and ".".join(map(str, nccl.version())),
+        "Python": platform.python_version(),
+        **{name: version(name) for name in ("torch", "lightning", "torch-collectives")},
+    }
+    terminalreporter.section("GPU report")
+    for name, value in report.items():
+        terminalreporter.write_line(f"{name:<19}{value or 'none'}")
 
 
 def device() -> torch.device:
