@@ -237,6 +237,8 @@ class Rendezvous:
         info = self._read(self._rank)
         if info is None or self._differs(info, "job"):
             self._write()
+        elif info.process == self._info.process and info.error:
+            raise PeerLost(info.error)  # another thread has called announce_exit()
         elif info.nonce != self._info.nonce:
             raise ContextError(
                 f"two processes claim rank {self._rank}: {info.process} and this one {self._here};"

@@ -9,11 +9,12 @@ from __future__ import annotations
 import weakref
 from collections import Counter, defaultdict
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
 
+from ..utils.torch_internals import process_groups
 from . import Message, PayloadTransport, Work
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches
+_GROUP_DESCRIPTION = "torch-collectives"
 
 # torch 2.13 renamed these two functions and deprecated the old names.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -43,9 +45,9 @@ class DeviceTransport:
     tagged = False
 
     def __init__(self, group: ProcessGroup, device: torch.device, timeout: float) -> None:
-        self._rank, self._size = group.rank(), group.size()
+        self._rank, self._size, self._device = group.rank(), group.size(), device
         if group is dist.group.WORLD:
-            group = dist.new_group(timeout=timedelta(seconds=timeout))
+            group = _duplicate_default_group(timeout)
         self._group = weakref.ref(group)
         # The first operation on an NCCL group must involve all of its ranks.
         dist.all_reduce(torch.zeros(1, device=device), group=group)
@@ -65,7 +67,9 @@ class DeviceTransport:
                 )
                 for message in batch
             ]
-            works += map(_StreamWork, dist.batch_isend_irecv(operations))
+            # batch_isend_irecv may hang unless the tensors are on the current device.
+            with torch.accelerator.device_index(self._device.index):
+                works += map(_StreamWork, dist.batch_isend_irecv(operations))
         return works
 
     def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
@@ -89,6 +93,19 @@ class DeviceTransport:
         else:
             return _post_sum(name, source, output, root, options)
         return [_StreamWork(work)]
+
+
+def _duplicate_default_group(timeout: float) -> ProcessGroup:
+    """Create a new group of all ranks, and destroy the one that a failed communicator left behind.
+
+    An NCCL communicator holds device memory, and it can only be destroyed safely at a point that
+    all ranks reach, such as this one.
+    """
+    for group in list(process_groups()):
+        if group.group_desc == _GROUP_DESCRIPTION:
+            dist.destroy_process_group(group)
+    group = dist.new_group(timeout=timedelta(seconds=timeout), group_desc=_GROUP_DESCRIPTION)
+    return cast("ProcessGroup", group)
 
 
 def _post_sum(
