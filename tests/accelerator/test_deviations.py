@@ -136,6 +136,8 @@ def test_simulated_ranks_without_tags(seeds: range) -> None:
         with pytest.raises(ExchangeMismatch) as caught:
             Simulation(program.size, seed=seed, tags=False).run(program.run)
         assert program.wrong == [], seed
+        # Unlike NCCL, the simulator compares payload sizes. The headers must catch them first.
+        assert "does not match its receive" not in str(caught.value), seed
         assert program.completed_steps >= WARMUP_STEPS, (seed, caught.value)
 
 

@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.utils.torch_internals import process_groups
 from tests.support import accelerator
 
 
@@ -72,3 +73,13 @@ def test_exchanges_on_two_devices_share_a_group(cpu_first: bool) -> None:
         adapter = RawDDPAdapter(device=device)
         assert Exchange(Ring, adapter).device == device
         check_ring(adapter, [0, 1])
+
+
+@accelerator.ranks(2)
+def test_retries_do_not_accumulate_process_groups() -> None:
+    """The Lightning adapter releases the communicator after every failed ``fit``."""
+    for _ in range(3):
+        check_ring(RawDDPAdapter(), [0, 1])
+        dist.barrier()
+        Exchange(Ring, RawDDPAdapter()).communicator.release("was pruned")
+    assert len(process_groups()) == 2

@@ -17,11 +17,12 @@ from .table import FAULTS
 def serve_pytest() -> None:
     """Read (name, transport) pairs from stdin, and print the problems of each as a JSON line."""
     by_name = {fault.name: fault for fault in FAULTS}
-    for run in run_faults([(by_name[name], transport) for name, transport in json.load(sys.stdin)]):
-        print(json.dumps([run.fault.name, run.problems(busy=True)]), flush=True)
+    cases = [(by_name[name], transport) for name, transport in json.load(sys.stdin)]
+    for run in run_faults(cases, quick=True):
+        print(json.dumps([run.fault.name, run.problems()]), flush=True)
 
 
-def print_report(faults: list[Fault], transports: list[str], *, busy: bool) -> bool:
+def print_report(faults: list[Fault], transports: list[str], *, quick: bool) -> bool:
     """Run the faults, print one line for each, and return whether all passed."""
     if ACCELERATOR in transports:
         if reason := build.missing_requirement():
@@ -31,10 +32,12 @@ def print_report(faults: list[Fault], transports: list[str], *, busy: bool) -> b
             build.build()
     cases = [(fault, t) for t in transports for fault in faults if t in fault.transports]
     passed, start = 0, time.monotonic()
-    for run in run_faults(cases):
-        problems = run.problems(busy=busy)
+    for run in run_faults(cases, quick=quick):
+        problems = run.problems()
         passed += not problems
-        expected = " or ".join(error.__name__ for error in run.fault.expected.errors) or "no error"
+        outcomes = [run.fault.expected, *run.fault.expectations.values()]
+        errors = next((outcome.errors for outcome in outcomes if outcome.errors), ())
+        expected = " or ".join(error.__name__ for error in errors) or "no error"
         latency = "" if math.isnan(run.latency()) else f"{run.latency():.2f} s"
         verdict = "FAILED" if problems else "ok"
         line = f"{run.fault.name:<58}{run.transport:<18}{expected:<33}{latency:>7}  {verdict}"
@@ -49,15 +52,15 @@ def print_report(faults: list[Fault], transports: list[str], *, busy: bool) -> b
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
-    parser.add_argument("words", nargs="*", help="select the faults whose names contain any of these")
+    parser.add_argument("words", nargs="*", help="select faults by parts of their names")
     parser.add_argument("--transport", choices=TRANSPORTS, action="append", help="default: all")
-    parser.add_argument("--busy", action="store_true", help="accept errors up to timeout + 3 s")
+    parser.add_argument("--quick", action="store_true", help="check as `make test` does")
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
     if options.pytest:
         serve_pytest()
-    elif not print_report(faults, options.transport or list(TRANSPORTS), busy=options.busy):
+    elif not print_report(faults, options.transport or list(TRANSPORTS), quick=options.quick):
         sys.exit(1)
 
 

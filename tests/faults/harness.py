@@ -40,6 +40,7 @@ STORE = -1  # The index of the process that hosts an external store.
 _SLACK = 2.5  # Seconds added to every expected latency, to allow for scheduling delays.
 _GRACE = 3.0  # The library guarantees an error at most this many seconds after the timeout.
 _CONCURRENT_RUNS = 4
+_NOT_FINALIZED = 99  # The exit code of a worker that skips the finalization of the interpreter.
 
 Action = Callable[["Worker"], object]
 
@@ -112,8 +113,11 @@ class Worker:
     pipe: int
     step: int = 0
 
-    def main(self, program: Action) -> None:
-        atexit.register(self._report_threads)  # The first handler to be registered runs last.
+    def main(self, program: Action, *, finalize: bool) -> None:
+        """Run the program. Unless ``finalize`` is true, exit right after the atexit handlers."""
+        if not finalize:
+            atexit.register(os._exit, _NOT_FINALIZED)
+        atexit.register(self._report_threads)  # Handlers run in reverse order of registration.
         if self.transport == ACCELERATOR:
             install()
         try:
@@ -188,9 +192,14 @@ class Worker:
 
 
 class Run:
-    """The supervisor's record of one fault on one transport."""
+    """The supervisor's record of one fault on one transport.
 
-    def __init__(self, fault: Fault, transport: str, directory: Path) -> None:
+    A ``quick`` run is meant to share the machine with other tests. It accepts errors up to the
+    guaranteed latency, and only process 1 finalizes its interpreter, which is slow with torch.
+    """
+
+    def __init__(self, fault: Fault, transport: str, directory: Path, *, quick: bool) -> None:
+        self._quick = quick
         self.fault, self.transport, self._directory = fault, transport, directory
         self._deadline = time.monotonic() + fault.time_limit
         self._pids: dict[int, int] = {}
@@ -227,7 +236,8 @@ class Run:
             TORCHELASTIC_USE_AGENT_STORE=str(self.fault.external_store),
             COLLECTIVES_SAME_HOST="on" if self.transport == SAME_HOST else "off",
         )
-        Worker(self.fault, self.transport, index, self._directory, self._write_end).main(program)
+        worker = Worker(self.fault, self.transport, index, self._directory, self._write_end)
+        worker.main(program, finalize=index == 1 or not self._quick)
         sys.exit(0)  # Unlike os._exit(), this also tests the shutdown of the interpreter.
 
     def poll(self) -> bool:
@@ -278,23 +288,19 @@ class Run:
         )
         return error - fault
 
-    def problems(self, *, busy: bool) -> list[str]:
-        """Return the differences from the expected outcome.
-
-        Args:
-            busy: Whether to require only the guaranteed latency, the timeout plus 3 seconds.
-        """
+    def problems(self) -> list[str]:
+        """Return the differences from the expected outcome."""
         return [
             f"process {index} {problem}"
             for index, expected in self.fault.expectations.items()
-            for problem in self._problems_of(index, expected, busy)
+            for problem in self._problems_of(index, expected)
         ]
 
-    def _problems_of(self, index: int, expected: Expected, busy: bool) -> Iterator[str]:
+    def _problems_of(self, index: int, expected: Expected) -> Iterator[str]:
         if self._find("wrong data", index):
             yield "received wrong data"
         allowed = {error.__name__ for error in expected.errors}
-        limit = max(expected.latency + _SLACK, self.fault.timeout + _GRACE if busy else 0)
+        limit = max(expected.latency + _SLACK, self.fault.timeout + _GRACE if self._quick else 0)
         exit_codes = {0}
         if errors := self._find("error", index):
             classes, text = errors[0]["classes"], errors[0]["text"]
@@ -309,7 +315,7 @@ class Run:
             yield f"raised nothing, expected {allowed}"
         if expected.exit_code is not None:
             exit_codes = {expected.exit_code}
-        if (code := self._exit_codes.get(index)) not in exit_codes:
+        if (code := self._exit_codes.get(index)) not in {*exit_codes, _NOT_FINALIZED}:
             log = (self._directory / f"{index}.log").read_text(errors="replace")[-4000:]
             outcome = "did not exit" if code is None else f"exited with {code}, not {exit_codes}"
             yield f"{outcome}:\n{log}"
@@ -325,7 +331,7 @@ def _host_store(_: Worker) -> None:
     signal.pause()
 
 
-def run_faults(cases: Sequence[tuple[Fault, str]]) -> Iterator[Run]:
+def run_faults(cases: Sequence[tuple[Fault, str]], *, quick: bool) -> Iterator[Run]:
     """Run (fault, transport) pairs, a few at a time, and yield each run when it is over.
 
     Forked workers exit by raising through this function, so callers must not catch exceptions.
@@ -340,7 +346,7 @@ def run_faults(cases: Sequence[tuple[Fault, str]]) -> Iterator[Run]:
     root = tempfile.mkdtemp(prefix="faults-")
     while waiting or running:
         if waiting and len(running) < _CONCURRENT_RUNS:
-            running.append(Run(*waiting.pop(0), Path(tempfile.mkdtemp(dir=root))))
+            running.append(Run(*waiting.pop(0), Path(tempfile.mkdtemp(dir=root)), quick=quick))
             running[-1].start()
         for run in [run for run in running if run.poll()]:
             running.remove(run)

@@ -116,7 +116,8 @@ DELAYS = (
     Fault("no fault on two ranks", loop(), size=2),
     Fault("straggler", loop(chain(sleep(2.0), step))),
     Fault("straggler while finished ranks exit", straggle_in_last_step(step), EXITS),
-    Fault("straggler while the store's host exits", straggle_in_last_step(shift_along_chain), EXITS),
+    Fault("straggler while the store's host exits", straggle_in_last_step(shift_along_chain),
+          EXITS),
     Fault("straggler while the store is suspended",
           loop(chain(suspend(STORE, 2.0), sleep(2.5), step)), external_store=True),
     Fault("SIGSTOP for 2 s", loop(chain(suspend(2, 2.0), sleep(0.1), step))),
@@ -278,10 +279,12 @@ LOSSES = (
           peer_lost("rank 2", "the disk is full"), EXCEPT_2),
     Fault("early close", loop(chain(lambda worker: worker.exchange.close(), idle)),
           peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
-    Fault("SIGKILL at startup", at_startup(die), peer_lost("rank 2", latency=3), EXCEPT_2),
+    Fault("SIGKILL at startup", at_startup(die), peer_lost("rank 2", latency=3), EXCEPT_2,
+          not_applicable={ACCELERATOR: "No gloo connection exists yet, so the peers time out."}),
     Fault("SIGKILL of the store's host at startup", at_startup(die, rank=0),
           replace(peer_lost(latency=3), leaks_threads=True), {0: None}),
-    Fault("exit at startup", at_startup(exit_cleanly), peer_lost("rank 2", latency=3), RANK_2_EXITS),
+    Fault("exit at startup", at_startup(exit_cleanly), peer_lost("rank 2", latency=3),
+          RANK_2_EXITS),
     Fault("exception at startup", at_startup(raise_error),
           peer_lost("rank 2 raised ValueError: bad batch"), RANK_2_RAISES),
     Fault("adapter's block left at startup", at_startup(skip),
@@ -290,7 +293,9 @@ LOSSES = (
     Fault("idle rank", loop(idle), TIMES_OUT, EXCEPT_2, timeout=SHORT_TIMEOUT),
     Fault("idle rank at startup", at_startup(idle),
           replace(TIMES_OUT, mentions=("rank 2", "harness.py:")), EXCEPT_2, timeout=SHORT_TIMEOUT),
-    Fault("frozen store host", loop(freeze, rank=0), FAILS_WITHOUT_STORE, {0: None},
+    # On an accelerator, rank 2 begins its failing exchange only after its neighbors have timed out.
+    Fault("frozen store host", loop(freeze, rank=0), FAILS_WITHOUT_STORE,
+          {0: None, 2: replace(FAILS_WITHOUT_STORE, latency=2 * (SHORT_TIMEOUT + 3))},
           timeout=SHORT_TIMEOUT),
     Fault("skipped call with a killed store", loop(chain(send_signal(STORE, SIGKILL), sleep(0.2))),
           FAILS_WITHOUT_STORE, external_store=True, timeout=SHORT_TIMEOUT),
@@ -376,6 +381,7 @@ interrupt = signal_rank_1(SIGINT, until_rank_1_raises)
 terminate = signal_rank_1(SIGTERM, sleep(1.2))
 INTERRUPTED = {1: Expected((KeyboardInterrupt,), latency=1.0)}
 BROADCAST_FAILS = {1: Expected((RuntimeError,), latency=5.0)}
+BLOCKED_IN_NCCL = {ACCELERATOR: "Only NCCL's timeout ends the handler's own collective."}
 
 PROCESSES = (
     Fault("Ctrl-C", loop(interrupt, enter=True), peer_lost("rank 1"), INTERRUPTED,
@@ -388,14 +394,14 @@ PROCESSES = (
                 loop(signal_rank_1(SIGTERM, until_rank_1_raises), enter=True)),
           peer_lost("rank 1"), {1: Expected((SystemExit,), latency=1.0)}, external_store=True),
     Fault("SIGTERM handler blocks", chain(on_sigterm(broadcast), loop(terminate, enter=True)),
-          peer_lost("rank 1"), BROADCAST_FAILS),
+          peer_lost("rank 1"), BROADCAST_FAILS, not_applicable=BLOCKED_IN_NCCL),
     Fault("SIGTERM handler blocks on another group",
           loop(terminate, normal=step_with_handler_on_new_group, enter=True),
-          peer_lost("rank 1"), BROADCAST_FAILS),
+          peer_lost("rank 1"), BROADCAST_FAILS, not_applicable=BLOCKED_IN_NCCL),
     Fault("SIGTERM handler blocks at startup", chain(on_sigterm(broadcast), at_startup(terminate)),
-          peer_lost("rank 1"), BROADCAST_FAILS),
+          peer_lost("rank 1"), BROADCAST_FAILS, not_applicable=BLOCKED_IN_NCCL),
     Fault("SIGTERM without a handler", loop(terminate, enter=True), peer_lost("rank 1"),
-          {1: Expected(exit_code=-SIGTERM)}),
+          {1: Expected(exit_code=-SIGTERM)}, not_applicable=DEATH_AFTER_HEADER),
     Fault("use in a forked process", loop(use_in_a_fork)),
     Fault("use in a second thread", loop(use_in_a_thread)),
     Fault("use of a pickled copy outside the job", use_pickled_copy, size=3,
@@ -507,7 +513,8 @@ def many_groups(worker: Worker) -> None:
 JOBS = (
     Fault("different world size", different_world_size, rejected("rank 2", "3", "4"),
           group_timeout=JOIN_TIMEOUT),
-    Fault("two jobs on one port", two_jobs, rejected("MASTER_PORT"), {0: Expected(), 1: Expected()}),
+    Fault("two jobs on one port", two_jobs, rejected("MASTER_PORT"),
+          {0: Expected(), 1: Expected()}),
     Fault("duplicate rank", duplicate_rank, overrides={2: rejected("rank 1")}, size=3,
           group_timeout=JOIN_TIMEOUT),
     Fault("restart with stale store keys", restart, overrides={0: None, 1: None},
