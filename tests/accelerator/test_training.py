@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import lightning as L
+import lightning
 import pytest
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ Result = tuple[nn.Module, list[Tensor]]  # The trained model and this rank's los
 
 
 def fit(module: demo.Module, world_size: int) -> Result:
-    L.Trainer(
+    lightning.Trainer(
         accelerator=accelerator.for_lightning(),
         devices=world_size,
         strategy="ddp",
@@ -42,7 +42,9 @@ def train_lightning(world_size: int) -> Result:
 
 
 def train_fabric(world_size: int) -> Result:
-    fabric = L.Fabric(accelerator=accelerator.for_lightning(), devices=world_size, strategy="ddp")
+    fabric = lightning.Fabric(
+        accelerator=accelerator.for_lightning(), devices=world_size, strategy="ddp"
+    )
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric))
     model, optimizer = demo.new_model()
