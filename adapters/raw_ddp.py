@@ -226,10 +226,23 @@ def _rendezvous(launch: Launch, timeout: float) -> Store:
     PyTorch's ``env://`` rendezvous does not name missing ranks, and after a torchrun restart it
     lets gloo read the addresses of the previous attempt (pytorch/pytorch#135712).
     """
+
+    def attempt() -> Store:
+        store = PrefixStore("RawDDPAdapter", _connect_store(launch, timeout))
+        return PrefixStore(Rendezvous(store, launch.rank, launch.size).run(timeout).run, store)
+
+    try:
+        return attempt()
+    except dist.DistNetworkError:
+        # This rank may have reached the store of the previous group just before rank 0 closed it.
+        return attempt()
+
+
+def _connect_store(launch: Launch, timeout: float) -> Store:
     host, port = address_of(launch, os.environ)
     is_master = launch.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
     try:
-        tcp_store = TCPStore(
+        return TCPStore(
             "localhost" if is_master else host,
             port,
             is_master=is_master,
@@ -243,9 +256,6 @@ def _rendezvous(launch: Launch, timeout: float) -> Store:
             f"expected {expected} at {host}:{port} (MASTER_ADDR, MASTER_PORT), got: {error}. Unset"
             " or change --master-port and MASTER_PORT, and check the logs of rank 0"
         ) from error
-    store = PrefixStore("RawDDPAdapter", tcp_store)
-    result = Rendezvous(store, launch.rank, launch.size).run(timeout)
-    return PrefixStore(result.run, store)
 
 
 def _set_device(device: torch.device) -> None:
