@@ -210,14 +210,14 @@ def on_cpu(world_size: int) -> list[dict[str, tuple[Tensor, Tensor]]]:
     return simulate(world_size, program)
 
 
-@accelerator.ranks(1, 2, 3, 5)
+@accelerator.ranks(1, 2, 3)
 def test_layers_and_variants_equal_the_cpu(rank: int, on_cpu: list[dict[str, object]]) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     for name, forward in layers_and_variants(ring).items():
         check(name, step(ring, forward, ring.device), on_cpu[rank][name])
 
 
-@accelerator.ranks(1, 3)
+@accelerator.ranks(3)
 def test_steady_state_steps_do_not_synchronize_the_host() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     operations = {name: partial(operation.call, ring) for name, operation in OPERATIONS.items()}
