@@ -1,59 +1,150 @@
-"""Which character comes next? A model looks it up in 2,048, of which each rank holds a quarter."""
+"""Fine-tune SmolLM2 with each sequence sharded across devices (context parallelism).
 
-from pydoc_data.topics import topics  # Python's language reference, as text
+    python examples/long_context.py --devices 2
+    python examples/long_context.py --devices 4 --replicas 2
+    python examples/long_context.py --devices 8 --accelerator cuda --seq-len 8192 --no-compare
 
+The text is Python's language reference, and the model (270 MB) is downloaded on first use. The
+defaults are small enough for a CPU. After training, rank 0 repeats the run with the unconverted
+model, compares losses and gradients, and saves the plot long_context.png.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pydoc_data.topics import topics
+from typing import Any
+
+import lightning.pytorch as pl
 import torch
 from matplotlib import pyplot
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, normalize
+from torch.utils.data import DataLoader, DistributedSampler
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from collectives import Adapter, Exchange, Ring
-from collectives.nn import ring_attention
-from collectives.testing import simulate
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh
+from collectives.parallel import context_parallel, distributed_sampler
 
-TEXT = torch.tensor(list("".join(topics.values()).encode("ascii", "ignore")))
+LEARNING_RATE = 2e-5
 
 
-class Reader(nn.Module):
-    def __init__(self, exchange: Exchange) -> None:
+class FineTune(pl.LightningModule):
+    """Only the three numbered statements are specific to context parallelism."""
+
+    def __init__(self, model: nn.Module, dataset: Any, mesh: Mesh) -> None:
         super().__init__()
-        self.exchange, self.character = exchange, nn.Embedding(128, 32)
-        self.last_eight, self.guess = nn.Conv1d(32, 32, 8), nn.Linear(32, 128)
+        self.exchange = Exchange(mesh, LightningAdapter(self))  # 1
+        self.model = context_parallel(model, self.exchange, axis="context")  # 2
+        self.dataset = dataset
 
-    def forward(self, text: Tensor) -> Tensor:
-        character = self.character(text[None, None, :-1])
-        recent = normalize(self.last_eight(character[0].mT), dim=1).mT[None]
-        now, before, value = recent[:, :, 1:], recent[:, :, :-1], character[:, :, 8:]
-        # Where did the last eight characters stand before, and what followed them there?
-        followed = ring_attention(100 * now, before, value, self.exchange, is_causal=True)
-        return cross_entropy(self.guess(now + followed)[0, 0], text[9:], reduction="none") / 0.6931
+    def train_dataloader(self) -> DataLoader[Any]:
+        sampler = distributed_sampler(self.dataset, self.exchange, replicate="context")  # 3
+        return DataLoader(self.dataset, sampler=sampler)
+
+    def training_step(self, batch: dict[str, Tensor]) -> Tensor:
+        loss = self.model(**batch).loss
+        self.log("loss", loss, prog_bar=True)
+        return loss
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), lr=LEARNING_RATE)
 
 
-def train(adapter: Adapter) -> Reader:
-    exchange = Exchange(Ring, adapter)
-    torch.manual_seed(0)  # the same model on every rank
-    model, length = Reader(exchange).double(), 2048 // exchange.size
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    for step in range(1, 61):
-        start = 6007 * step % 400_000 + exchange.rank * length
-        loss = model(TEXT[start : start + length + 9]).mean()
-        optimizer.zero_grad()
-        exchange.join(loss).backward()
-        for p in model.parameters():  # as DistributedDataParallel does
-            p.grad = exchange.all_reduce(p.grad, "mean")
+class History(pl.Callback):
+    """Records the loss of every step and the gradients of the first one."""
+
+    def __init__(self) -> None:
+        self.losses: list[float] = []
+        self.gradients: list[Tensor] = []
+
+    def record(self, model: nn.Module, loss: Tensor) -> None:
+        if not self.losses:
+            grads = [p.grad for p in model.parameters() if p.grad is not None]
+            self.gradients = [grad.to("cpu", copy=True) for grad in grads]
+        self.losses.append(loss.item())
+
+    def on_after_backward(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        if trainer.is_global_zero:
+            self.record(pl_module, trainer.callback_metrics["loss"])
+
+
+def load_model(name: str) -> nn.Module:
+    model: nn.Module = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    return model.train()
+
+
+def load_dataset(name: str, num_samples: int, seq_len: int) -> list[dict[str, Tensor]]:
+    """Tokenize the text and cut it into samples, repeating it if it is too short."""
+    tokenizer = AutoTokenizer.from_pretrained(name)
+    tokens = torch.tensor(tokenizer("".join(topics.values()), verbose=False)["input_ids"])
+    samples = tokens[torch.arange(num_samples * seq_len) % len(tokens)].view(num_samples, seq_len)
+    return [{"input_ids": sample, "labels": sample} for sample in samples]
+
+
+def train_single_process(name: str, dataset: Any, batch_size: int, device: torch.device) -> History:
+    """Train the unconverted model on the same batches."""
+    model, history = load_model(name).to(device), History()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
+    for batch in DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset, 1, 0)):
+        loss = model(**{key: x.to(device) for key, x in batch.items()}).loss
+        loss.backward()
+        history.record(model, loss)
         optimizer.step()
-        if step % 10 == 0 and exchange.rank == 0:
-            print(f"{exchange.size} rank(s), step {step}: {loss:.1f} bits a character on rank 0")
-    return model
+        optimizer.zero_grad()
+        print(f"Single process, step {len(history.losses)}: loss {history.losses[-1]:.4f}")
+    return history
 
 
-(alone,), (model, *_) = simulate(1, train), simulate(4, train)
-torch.testing.assert_close(model.state_dict(), alone.state_dict(), rtol=0, atol=1e-9)
-for length, label in (2048, "ring attention"), (512, "each rank by itself"):
-    texts = TEXT[-24 * 2048 - 9 :].unfold(0, length + 9, length)  # no training here
-    bits = torch.cat([alone(text).detach() for text in texts]).view(24, 16, 128).mean((0, 2))
-    pyplot.plot(range(64, 2048, 128), bits, label=label)
-pyplot.gca().set(xlabel="position", ylabel="bits a character", xticks=range(0, 2049, 512))
-pyplot.figlegend(title="Unseen text, 512 characters on each rank", loc="upper center", ncols=2)
-pyplot.savefig("long_context.png", dpi=120)
-print("Four ranks trained the same weights as one process, to 1e-9. Picture: long_context.png")
+def compare(sharded: History, single: History) -> None:
+    loss_error = max(abs(x / y - 1) for x, y in zip(sharded.losses, single.losses, strict=True))
+    differences = [x - y for x, y in zip(sharded.gradients, single.gradients, strict=True)]
+    error = nn.utils.get_total_norm(differences) / nn.utils.get_total_norm(single.gradients)
+    print(f"Relative difference: losses {loss_error:.1e}, gradients of the first step {error:.1e}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--devices", type=int, default=2)
+    parser.add_argument("--accelerator", default="cpu")
+    parser.add_argument("--replicas", type=int, default=1, help="size of the data-parallel axis")
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--seq-len", type=int, default=512)
+    parser.add_argument("--steps", type=int, default=4)
+    parser.add_argument("--no-compare", action="store_true", help="skip the single-process run")
+    args = parser.parse_args()
+    if args.devices % args.replicas:
+        parser.error("--replicas must divide --devices")
+
+    shape = (args.replicas, args.devices // args.replicas)
+    mesh = Mesh(shape, axes=("data", "context"), periodic=True)
+    dataset = load_dataset(args.model, args.steps * args.replicas, args.seq_len)
+    history = History()
+    trainer = pl.Trainer(
+        accelerator=args.accelerator,
+        devices=args.devices,
+        max_epochs=1,
+        callbacks=[history],
+        logger=False,
+        enable_checkpointing=False,
+    )
+    trainer.fit(FineTune(load_model(args.model), dataset, mesh))
+    if not trainer.is_global_zero:
+        return
+
+    steps = range(1, args.steps + 1)
+    pyplot.plot(steps, history.losses, "o", label=f"{args.devices} ranks")
+    if not args.no_compare:
+        device = trainer.strategy.root_device
+        single = train_single_process(args.model, dataset, args.replicas, device)
+        compare(history, single)
+        pyplot.plot(steps, single.losses, label="single process")
+    pyplot.gca().set(xlabel="step", ylabel="loss", title=f"{args.model}, {args.seq_len} tokens")
+    pyplot.locator_params(axis="x", integer=True)
+    pyplot.legend()
+    pyplot.savefig("long_context.png", dpi=120)
+    print("Saved long_context.png")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,196 @@
+"""Tests that train with context_parallel on real processes, in each supported runtime."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import pytest
+import torch
+import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inherit the import.
+from lightning.fabric import Fabric
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Mesh
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.parallel import context_parallel, distributed_sampler
+from tests.support import accelerator
+from tests.support.language_models import Batch, make_batch, relative_error, small_model
+from tests.support.lightnings import GroupEnvironment
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"
+)
+
+BATCH = make_batch("padded", batch_size=4)
+DATASET: Any = [{name: x[i] for name, x in BATCH.items()} for i in range(4)]
+
+
+def topology(world_size: int) -> Mesh:
+    shape = (2, 2) if world_size == 4 else (1, world_size)
+    return Mesh(shape, axes=("data", "context"), periodic=True)
+
+
+def make_loader(exchange: Exchange) -> DataLoader[Batch]:
+    sampler = distributed_sampler(DATASET, exchange, replicate="context")
+    return DataLoader(DATASET, batch_size=2 // sampler.num_replicas, sampler=sampler)
+
+
+def train(model: Any, loader: Any, accumulate: int = 1) -> None:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for epoch in range(2):
+        loader.sampler.set_epoch(epoch)
+        for step, batch in enumerate(loader, 1):
+            (model(**batch).loss / accumulate).backward()
+            if step % accumulate == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def check_trained(model: Any, accumulate: int = 1) -> Any:
+    """Compare the weight updates with those of a single process, and return its model."""
+
+    def weights(model: Any) -> torch.Tensor:
+        full = [p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters()]
+        return torch.cat([p.detach().cpu().flatten() for p in full])
+
+    reference = small_model()
+    initial = weights(reference)
+    train(reference, DataLoader(DATASET, 2, sampler=DistributedSampler(DATASET, 1, 0)), accumulate)
+    assert relative_error(weights(model) - initial, weights(reference) - initial) < 1e-5
+    return reference
+
+
+class FineTune(pl.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.exchange = Exchange(topology, LightningAdapter(self))
+        self.model = context_parallel(small_model(), self.exchange, axis="context")
+        self.model.gradient_checkpointing_enable()
+
+    def train_dataloader(self) -> DataLoader[Batch]:
+        return make_loader(self.exchange)
+
+    def val_dataloader(self) -> DataLoader[Batch]:
+        sampler = distributed_sampler(DATASET, self.exchange, replicate="context", shuffle=False)
+        return DataLoader(DATASET, batch_size=4, sampler=sampler)
+
+    def training_step(self, batch: Batch) -> Any:
+        return self.model(**batch).loss
+
+    def validation_step(self, batch: Batch) -> None:
+        self.validation_loss = self.model(**batch).loss
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), lr=0.5)
+
+
+def make_trainer(world_size: int, **options: Any) -> pl.Trainer:
+    if "accelerator" not in options:
+        options |= {"accelerator": "cpu", "plugins": [GroupEnvironment()]}
+    return pl.Trainer(
+        devices=world_size,
+        strategy="ddp",
+        max_epochs=2,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **options,
+    )
+
+
+@pytest.mark.ranks(3, 4, timeout=120)
+def test_trainer_with_accumulation_checkpointing_and_validation(world_size: int) -> None:
+    module = FineTune()
+    make_trainer(world_size, accumulate_grad_batches=2).fit(module)
+    reference = check_trained(module.model, accumulate=2)
+    torch.testing.assert_close(module.validation_loss, reference(**BATCH).loss)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_fabric(world_size: int) -> None:
+    fabric = Fabric(
+        accelerator="cpu", devices=world_size, strategy="ddp", plugins=[GroupEnvironment()]
+    )
+    fabric.launch()
+    exchange = Exchange(topology, FabricAdapter(fabric))
+    model = fabric.setup(context_parallel(small_model(), exchange, axis="context"))
+    train(model, fabric.setup_dataloaders(make_loader(exchange)))
+    check_trained(model)
+    with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+        train(model, fabric.setup_dataloaders(DataLoader(DATASET)))
+
+
+@pytest.mark.ranks(4, timeout=120)
+def test_fsdp2_must_reduce_over_the_context_axis() -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    grid = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "context"))
+
+    def train_sharded(mesh: Any, *, layers: bool = True) -> Any:
+        model = context_parallel(small_model(), exchange, axis="context")
+        model.gradient_checkpointing_enable()
+        for module in (*model.model.layers, model) if layers else (model,):
+            fully_shard(module, mesh=mesh)
+        train(model, make_loader(exchange))
+        return model
+
+    check_trained(train_sharded(init_device_mesh("cpu", (4,))))
+    check_trained(train_sharded(grid))
+    with pytest.raises(ArgumentError, match="mesh that includes the context-parallel axis"):
+        train_sharded(grid["data"])
+    with pytest.raises(ExchangeMismatch, match="different weights"):
+        train_sharded(grid["data"], layers=False)
+
+
+@accelerator.ranks(2, group=False)
+def test_trainer_on_an_accelerator(world_size: int) -> None:
+    module = FineTune()
+    make_trainer(world_size, accelerator=accelerator.for_lightning()).fit(module)
+    check_trained(module.model)
+
+
+@accelerator.ranks(3)
+def test_a_step_synchronizes_with_the_host_once() -> None:
+    exchange, device = Exchange(topology, RawDDPAdapter()), accelerator.device()
+    model = context_parallel(small_model("mistral").to(device), exchange, axis="context")
+    for kind in ("padded", "packed"):
+        batch = {name: x.to(device) for name, x in make_batch(kind).items()}
+        model(**batch).loss.backward()
+        with accelerator.host_syncs() as syncs:
+            model(**batch).loss.backward()
+        assert len(syncs) == 1, syncs
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(2, timeout=240)
+def test_compiled_model() -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    model = context_parallel(small_model(), exchange, axis="context")
+    train(DistributedDataParallel(torch.compile(model, backend="aot_eager")), make_loader(exchange))
+    check_trained(model)
+
+
+@pytest.mark.matrix
+def test_torchrun() -> None:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command = [*torchrun, "-m", "tests.parallel.test_context_training"]
+    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=240, check=True)
+
+
+if __name__ == "__main__":
+    with RawDDPAdapter(device="cpu") as adapter:
+        ring = Exchange(topology, adapter)
+        converted = context_parallel(small_model(), ring, axis="context")
+        train(DistributedDataParallel(converted), make_loader(ring))
+        check_trained(converted)

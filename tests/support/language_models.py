@@ -1,0 +1,109 @@
+"""Small random language models, batches, and a comparison of sharded and unsharded results."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from collectives import Adapter, Exchange, Ring
+from collectives.parallel import context_parallel
+from collectives.testing import simulate
+
+Batch = dict[str, Tensor]
+
+# Each value, with the names that different configuration classes use for such an option.
+_SMALL_CONFIG = [
+    (128, "vocab_size vocab_size_per_layer_input"),
+    (32, "hidden_size n_embd d_model word_embed_proj_dim lru_width"),
+    (48, "intermediate_size ffn_dim decoder_ffn_dim ffn_hidden_size intermediate_size_mlp"),
+    (16, "moe_intermediate_size shared_expert_intermediate_size kv_lora_rank q_lora_rank"),
+    (2, "num_hidden_layers n_layer n_layers num_layers decoder_layers"),
+    (4, "num_attention_heads n_head n_heads num_heads decoder_attention_heads"),
+    (2, "num_key_value_heads num_experts_per_tok"),
+    (8, "head_dim v_head_dim qk_rope_head_dim qk_nope_head_dim rotary_dim"),
+    (4, "num_experts num_local_experts n_routed_experts"),
+    (1, "n_group topk_group first_k_dense_replace pad_token_id bos_token_id eos_token_id"),
+    (17, "sliding_window"),
+    (0.1, "initializer_range"),
+    (True, "is_decoder use_sliding_window"),
+    (False, "use_cache"),
+]
+
+
+def small_config(model_type: str, **overrides: Any) -> Any:
+    from transformers import CONFIG_MAPPING
+
+    config_class = CONFIG_MAPPING[model_type]
+    accepted = inspect.signature(config_class).parameters
+    options: dict[str, object] = {
+        name: value for value, names in _SMALL_CONFIG for name in names.split() if name in accepted
+    }
+    options |= {name: 0.0 for name in accepted if "dropout" in name or name.endswith("drop")}
+    if "kv_lora_rank" in accepted:  # Latent attention has no grouped queries.
+        options["num_key_value_heads"] = 4
+    return config_class(**options | overrides)
+
+
+def small_model(model_type: str = "llama", **overrides: Any) -> Any:
+    from transformers import AutoModelForCausalLM
+
+    config = small_config(model_type, **overrides)
+    torch.manual_seed(0)
+    return AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
+
+
+def make_batch(kind: str, seq_len: int = 41, batch_size: int = 2) -> Batch:
+    """Return a "plain", "padded", "packed" or "prompt" batch; the last has only a few labels."""
+    generator = torch.Generator().manual_seed(seq_len)
+    tokens = torch.randint(3, 128, (batch_size, seq_len), generator=generator)
+    batch, index = {"input_ids": tokens, "labels": tokens.clone()}, torch.arange(seq_len)
+    rows = range(batch_size)
+    if kind == "padded":
+        mask = torch.stack([index < seq_len - 2 * i if i % 2 else index > 8 + i for i in rows])
+        batch["attention_mask"] = mask.long()
+        batch["labels"][~mask] = -100
+    elif kind == "packed":
+        batch["position_ids"] = torch.stack([index % (9 + 14 * i) for i in rows])
+        batch["labels"][batch["position_ids"] == 0] = -100
+    elif kind == "prompt":
+        batch["labels"][:, :-2] = -100
+    return batch
+
+
+def loss_and_gradient(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+    model.zero_grad()
+    loss = model(**batch).loss
+    loss.backward()
+    trainable = [p for p in model.parameters() if p.requires_grad]
+    grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in trainable]
+    return loss.detach(), torch.cat([grad.flatten() for grad in grads])
+
+
+def relative_error(actual: Tensor, expected: Tensor) -> float:
+    return float((actual - expected).norm() / expected.norm())
+
+
+def sharding_error(
+    model: Any,
+    batches: list[Batch],
+    size: int = 2,
+    step: Callable[[Any, Batch], tuple[Tensor, Tensor]] = loss_and_gradient,
+) -> float:
+    """Return the largest relative error of loss and gradient on ``size`` simulated ranks."""
+
+    def program(adapter: Adapter) -> list[tuple[Tensor, Tensor]]:
+        sharded = context_parallel(deepcopy(model), Exchange(Ring, adapter))
+        return [step(sharded, batch) for batch in batches]
+
+    errors = []
+    for batch, *results in zip(batches, *simulate(size, program), strict=True):
+        loss, gradient = step(model, batch)
+        losses, gradients = (torch.stack(x) for x in zip(*results, strict=True))
+        errors += [relative_error(x, loss) for x in losses]
+        errors.append(relative_error(gradients.mean(0), gradient))
+    return float(torch.tensor(errors).max())
