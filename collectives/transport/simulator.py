@@ -93,7 +93,7 @@ class World:
         self._buffered = buffered
         self._posted: dict[tuple[int, int, int], deque[_PostedMessage]] = {}
         # The number of exchanges that each rank has posted, and the latest one.
-        self._progress: list[tuple[int, object]] = [(0, "no exchange")] * size
+        self._progress: list[tuple[int, object]] = [(0, "none")] * size
         # A rank blocks on its queue in `_turns`, and the scheduler blocks on `_paused`.
         self._turns: list[SimpleQueue[None]] = [SimpleQueue() for _ in range(size)]
         self._paused: SimpleQueue[None] = SimpleQueue()
@@ -211,7 +211,7 @@ class World:
         ranks = sorted(self._waiting, key=lambda rank: (self._progress[rank][0], rank))
         waiting = [next(end for end in self._waiting[rank] if not end.done) for rank in ranks]
         ended = [
-            f"rank {rank} has finished; its last exchange was {self._progress[rank][1]}"
+            f"rank {rank} has finished; last exchange: {self._progress[rank][1]}"
             for rank in sorted({end.message.peer for end in waiting} - self._waiting.keys())
         ]
         what = f"deadlock: {len(waiting)} of {self.size} ranks wait for a message"
