@@ -1,30 +1,62 @@
-"""Contrastive losses of images and texts over the batches of all ranks, as in open_clip."""
+"""Contrastive losses over the global batch of all ranks.
+
+Each rank keeps its image features while the text features travel around the ring, so it sees its
+rows of the global logits one block at a time. The forward pass reduces each block to a few
+statistics. The backward pass recomputes the blocks and returns the text gradients to their owners.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
-from ..operations.ring import check_periodic
+from ..autograd.token import apply_ordered
+from ..engine.plan import find_axis
+from ..errors import ArgumentError
+from ..operations.ring import check_periodic, refuse_create_graph
+from ..utils.compiler import disable_compile
+from ..utils.precision import upcast
+from ..utils.torch_internals import forward_ad_active, transforms_active
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from ..autograd.token import Link
+    from ..engine.plan import Axis
     from ..exchange import Exchange
-
-# Of each image and each text: the logarithm of the sum over what it was compared with, and the
-# logit of the pair that they are.
-Rows = tuple[Tensor, Tensor, Tensor]
+    from ..operations.p2p import Shapes
 
 
-class _ContrastiveLoss(nn.Module):
-    """What both losses have in common: the arguments of open_clip's."""
+class _GlobalBatch(NamedTuple):
+    """The layout of the global batch. The lists are indexed by position along the axis."""
 
-    def __init__(self, exchange: Exchange) -> None:
+    ranks: Sequence[int]
+    position: int
+    num_pairs: list[int]
+    num_texts: list[int]  # Includes the hard negatives.
+
+
+class _Block(NamedTuple):
+    """The texts of the rank at ``position``, and their logits with this rank's images."""
+
+    position: int
+    text: Tensor
+    logits: Tensor
+
+
+class _ContrastiveLoss(nn.Module, ABC):
+    """The base class of losses that can be computed from one block of logits at a time."""
+
+    def __init__(self, exchange: Exchange, *, axis: Axis = None) -> None:
         super().__init__()
         self.exchange = exchange
+        self.axis = axis
 
+    @disable_compile
     def forward(
         self,
         image_features: Tensor,
@@ -32,49 +64,130 @@ class _ContrastiveLoss(nn.Module):
         logit_scale: Tensor | float,
         logit_bias: Tensor | float | None = None,
         output_dict: bool = False,  # noqa: FBT001, FBT002 - open_clip's signature
+        *,
+        hard_negatives: Tensor | None = None,
     ) -> Tensor | dict[str, Tensor]:
-        """Return the loss of this rank's rows; every rank must call it.
+        """Return this rank's share of the loss. Every rank must call this.
+
+        The share is the sum over this rank's pairs divided by the average batch size, so its mean
+        over the ranks is the loss of the global batch. DDP and FSDP average gradients in the same
+        way, so no further scaling is needed. Double backward is not supported.
 
         Args:
-            image_features: (rows, width), of length 1; as many rows on every rank.
-            text_features: Of the same shape; row i belongs to image i.
-            logit_scale: Factor on the cosines, not its logarithm.
-            logit_bias: Added to the scaled cosines.
-            output_dict: Return ``{"contrastive_loss": loss}``.
+            image_features: L2-normalized image or query embeddings of shape ``(batch_size, dim)``.
+                The batch size may differ between ranks and may be zero.
+            text_features: The matching text or document embeddings, of the same shape.
+            logit_scale: The inverse temperature (not its logarithm), equal on all ranks.
+            logit_bias: A scalar that is added to the logits, equal on all ranks.
+            output_dict: Whether to return ``{"contrastive_loss": loss}``.
+            hard_negatives: Additional text embeddings of shape ``(num_negatives, dim)``, which are
+                negatives for the images of all ranks. Their number may differ between ranks.
+
+        Returns:
+            A scalar in at least float32, which is zero for an empty batch.
 
         Raises:
-            ArgumentError: The axis of the exchange is not periodic.
-            ExchangeError: An exchange failed; the text says why.
+            ArgumentError: If the shapes or dtypes are inconsistent, or the axis is not periodic.
+            ExchangeError: If communication fails or the calls of two ranks do not match.
         """
-        check_periodic(self.exchange, None, type(self).__name__)
-        bias = 0.0 if logit_bias is None else logit_bias
-        loss = self._loss(image_features, text_features, logit_scale, bias)
+        check_periodic(self.exchange, self.axis, type(self).__name__)
+        image, text = self._prepare_features(image_features, text_features, hard_negatives)
+        scale = self._prepare_scalar("logit_scale", logit_scale, image)
+        bias = self._prepare_scalar("logit_bias", 0.0 if logit_bias is None else logit_bias, image)
+        batch, inputs = self._gather_layout(image, text), (image, text, scale, bias)
+        if transforms_active() or forward_ad_active():  # These differentiate the plain loop.
+            stats = self._reduce(batch, _logits(*inputs), self._remote_blocks(batch, *inputs))
+        else:
+            stats = apply_ordered(_ReduceBlocks, self.exchange.communicator, self, batch, *inputs)
+        loss = self._sum_over_pairs(batch, stats) * len(batch.ranks) / max(sum(batch.num_pairs), 1)
         return {"contrastive_loss": loss} if output_dict else loss
 
-    def _loss(
-        self, image: Tensor, text: Tensor, scale: Tensor | float, bias: Tensor | float
+    @abstractmethod
+    def _reduce(self, batch: _GlobalBatch, local: Tensor, remote: Iterator[_Block]) -> list[Tensor]:
+        """Reduce the local logits and the remote blocks to the statistics that the loss needs."""
+
+    @abstractmethod
+    def _reduce_backward(
+        self, batch: _GlobalBatch, block: _Block, stats: Sequence[Tensor], grads: Sequence[Tensor]
     ) -> Tensor:
-        raise NotImplementedError
+        """Return the gradient of a block of logits, given the gradients of the statistics."""
+
+    @abstractmethod
+    def _sum_over_pairs(self, batch: _GlobalBatch, stats: Sequence[Tensor]) -> Tensor:
+        """Return the summed loss of this rank's pairs."""
+
+    def _prepare_features(
+        self, image: Tensor, text: Tensor, negatives: Tensor | None
+    ) -> tuple[Tensor, Tensor]:
+        """Apply autocast, validate the features, and append the hard negatives to the texts."""
+        features = [image, text] if negatives is None else [image, text, negatives]
+        if torch.is_autocast_enabled(image.device.type) and image.dtype != torch.float64:
+            features = [x.to(torch.get_autocast_dtype(image.device.type)) for x in features]
+        image, *texts = features
+        consistent = len({(x.shape[1:], x.dtype, x.device) for x in features}) == 1
+        paired = image.dim() == 2 and image.shape == text.shape
+        if not (consistent and paired and image.is_floating_point()):
+            actual = ", ".join(f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in features)
+            raise ArgumentError(
+                f"{type(self).__name__}: expected image and text features of the same shape"
+                f" (batch_size, dim), floating-point dtype and device, got {actual}"
+                f" {self.exchange.communicator.here}; pass unpaired texts as hard_negatives= with"
+                " shape (num_negatives, dim)"
+            )
+        return image, torch.cat(texts)
+
+    def _prepare_scalar(self, name: str, value: Tensor | float, image: Tensor) -> Tensor:
+        dtype = torch.promote_types(image.dtype, torch.float32)
+        if not isinstance(value, Tensor):
+            return image.new_full((), value, dtype=dtype)
+        if value.numel() != 1:
+            raise ArgumentError(
+                f"{type(self).__name__}: {name} must be a number or a tensor with one element, got"
+                f" shape {tuple(value.shape)} {self.exchange.communicator.here}"
+            )
+        return value.reshape(()).to(image.device, dtype)
+
+    def _gather_layout(self, image: Tensor, text: Tensor) -> _GlobalBatch:
+        mesh, index = find_axis(self.exchange.topology, self.axis, type(self).__name__)
+        ranks = mesh.along(index, self.exchange.rank)
+        label = f"dim={image.size(1)}, {image.dtype}"
+        num_pairs, num_texts = self._gather_ints(label, len(image), len(text))
+        return _GlobalBatch(ranks, ranks.index(self.exchange.rank), num_pairs, num_texts)
+
+    def _gather_ints(self, label: str, *values: int) -> list[list[int]]:
+        """Gather each value from all ranks on the host, without synchronizing the device."""
+        key = f"{self!r}: {label}"  # Ranks with different dictionary keys raise a mismatch.
+        local = {key: torch.tensor([values], dtype=torch.int64, device="cpu")}
+        return self.exchange.all_gather(local, axis=self.axis, shapes="same")[key].T.tolist()
+
+    def _remote_blocks(
+        self, batch: _GlobalBatch, image: Tensor, text: Tensor, scale: Tensor, bias: Tensor
+    ) -> Iterator[_Block]:
+        """Start passing the texts around the ring, and iterate over the other ranks' blocks."""
+        shapes: Shapes = "same" if len(set(batch.num_texts)) == 1 else "discover"
+        ring = self.exchange.ring_pass(text, axis=self.axis, shapes=shapes)
+        next(ring)  # This skips the local texts and starts the first transfer.
+        return (
+            _Block(batch.ranks.index(source), received, _logits(image, received, scale, bias))
+            for source, received in ring
+        )
 
 
 class SigLipLoss(_ContrastiveLoss):
-    """The sigmoid loss of all pairs of an image and a text, as open_clip's ``SigLipLoss``.
+    """The pairwise sigmoid loss between the images and texts of all ranks.
 
-    On each rank it has the value and the gradients of open_clip's, whatever its ``dist_impl``: the
-    sum over this rank's images and the texts of all ranks, divided by the number of these images.
-    Under DDP, which takes the mean over the ranks, the gradient is that of the global batch in one
-    process, with no factor.
-
-    The texts travel round the ring. Memory is that of one rank's logits, for any number of ranks;
-    backward computes them again.
+    It takes the same inputs as open_clip's ``SigLipLoss`` and returns the same loss and gradients.
+    It also supports unequal batch sizes and hard negatives. A rank holds only a few
+    ``(batch_size, batch_size)`` blocks of logits at a time, regardless of the number of ranks.
 
     Args:
-        exchange: Over a ring of the ranks that share the batch.
+        exchange: The Exchange over the ranks that share the global batch.
+        axis: The periodic mesh axis that the batch is sharded along. Optional if there is only one.
 
     Example:
         >>> def program(adapter):
         ...     loss = SigLipLoss(Exchange(Ring, adapter))
-        ...     features = torch.eye(4)[2 * adapter.rank :][:2]  # this rank's rows
+        ...     features = torch.eye(4).chunk(2)[adapter.rank]
         ...     return round(loss(features, features, logit_scale=10.0, logit_bias=-5.0).item(), 4)
         >>> simulate(2, program)
         [0.0269, 0.0269]
@@ -82,36 +195,45 @@ class SigLipLoss(_ContrastiveLoss):
     Source: Zhai et al. 2023, "Sigmoid loss for language image pre-training".
     """
 
-    def _loss(
-        self, image: Tensor, text: Tensor, scale: Tensor | float, bias: Tensor | float
-    ) -> Tensor:
-        def visit(source: int, text: Tensor) -> Tensor:
-            signed = -_logits(image, text, scale, bias)  # of pairs that do not belong together
-            if source == self.exchange.rank:
-                signed.diagonal().neg_()
-            return -logsigmoid(signed).sum() / len(image)
+    def _reduce(self, batch: _GlobalBatch, local: Tensor, remote: Iterator[_Block]) -> list[Tensor]:
+        signed = -local
+        signed.diagonal().neg_()  # The positive pairs.
+        loss = -logsigmoid(signed).sum()
+        for block in remote:
+            loss = loss - logsigmoid(-block.logits).sum()
+        return [loss]
 
-        return self.exchange.ring_fold(visit, text)
+    def _reduce_backward(
+        self, batch: _GlobalBatch, block: _Block, stats: Sequence[Tensor], grads: Sequence[Tensor]
+    ) -> Tensor:
+        grad = block.logits.sigmoid()
+        if block.position == batch.position:
+            grad.diagonal().copy_(-torch.sigmoid(-block.logits.diagonal()))
+        return grad.mul_(grads[0])
+
+    def _sum_over_pairs(self, batch: _GlobalBatch, stats: Sequence[Tensor]) -> Tensor:
+        return stats[0]
 
 
 class ClipLoss(_ContrastiveLoss):
-    """The cross-entropy of finding each image's text and each text's image, as open_clip's.
+    """The softmax contrastive loss (InfoNCE) between the images and texts of all ranks.
 
-    On each rank it has the value and the gradients of open_clip's ``ClipLoss`` with
-    ``local_loss=True, gather_with_grad=True``: the mean over this rank's rows, which are compared
-    with those of all ranks. Under DDP, which takes the mean over the ranks, the gradient is that of
-    the global batch in one process, with no factor.
-
-    Images and texts travel round the ring. Memory is that of one rank's logits and, for each other
-    rank, three numbers a row; backward computes the logits again.
+    It takes the same inputs as open_clip's ``ClipLoss(local_loss=True, gather_with_grad=True)`` and
+    returns the same loss and feature gradients. The gradients of the scale and bias are the same
+    once averaged over the ranks. It also supports unequal batch sizes and hard negatives. A rank
+    holds a few ``(batch_size, batch_size)`` blocks of logits at a time and, for the symmetric loss,
+    a few floats per pair of the global batch.
 
     Args:
-        exchange: Over a ring of the ranks that share the batch.
+        exchange: The Exchange over the ranks that share the global batch.
+        axis: The periodic mesh axis that the batch is sharded along. Optional if there is only one.
+        symmetric: If ``True``, average the image-to-text and text-to-image cross-entropies. If
+            ``False``, use only image-to-text (query-to-document), as is usual for text embeddings.
 
     Example:
         >>> def program(adapter):
         ...     loss = ClipLoss(Exchange(Ring, adapter))
-        ...     features = torch.eye(4)[2 * adapter.rank :][:2]  # this rank's rows
+        ...     features = torch.eye(4).chunk(2)[adapter.rank]
         ...     return round(loss(features, features, logit_scale=2.0).item(), 4)
         >>> simulate(2, program)
         [0.3408, 0.3408]
@@ -120,28 +242,118 @@ class ClipLoss(_ContrastiveLoss):
     supervision".
     """
 
-    def _loss(
-        self, image: Tensor, text: Tensor, scale: Tensor | float, bias: Tensor | float
+    def __init__(self, exchange: Exchange, *, axis: Axis = None, symmetric: bool = True) -> None:
+        super().__init__(exchange, axis=axis)
+        self.symmetric = symmetric
+
+    def extra_repr(self) -> str:
+        """Return the options to show in ``repr``."""
+        return f"symmetric={self.symmetric}"
+
+    def _reduce(self, batch: _GlobalBatch, local: Tensor, remote: Iterator[_Block]) -> list[Tensor]:
+        """Return the positive logits, the row log-sum-exp, and each block's column log-sum-exp."""
+        row_lse, column_lse = local.logsumexp(1), {}
+        if self.symmetric:
+            column_lse[batch.position] = local[:, : len(local)].logsumexp(0)
+        for position, _, logits in remote:
+            row_lse = row_lse.logaddexp(logits.logsumexp(1))
+            if self.symmetric:
+                column_lse[position] = logits[:, : batch.num_pairs[position]].logsumexp(0)
+        return [local.diagonal().clone(), row_lse, *[column_lse[i] for i in sorted(column_lse)]]
+
+    def _reduce_backward(
+        self, batch: _GlobalBatch, block: _Block, stats: Sequence[Tensor], grads: Sequence[Tensor]
     ) -> Tensor:
-        def visit(source: int, carry: Rows, block: tuple[Tensor, Tensor]) -> Rows:
-            images, texts = block
-            by_image = _logits(image, texts, scale, bias)
-            by_text = _logits(text, images, scale, bias)
-            image_total, text_total, match = carry
-            return (
-                image_total.logaddexp(by_image.logsumexp(1)),
-                text_total.logaddexp(by_text.logsumexp(1)),
-                by_image.diagonal().clone() if source == self.exchange.rank else match,
-            )
+        _, row_lse, *column_lse = stats
+        grad_positives, grad_row_lse, *grad_column_lse = grads
+        position, _, logits = block
+        grad = (logits - row_lse[:, None]).exp_().mul_(grad_row_lse[:, None])
+        if self.symmetric:
+            paired = slice(batch.num_pairs[position])
+            softmax = (logits[:, paired] - column_lse[position]).exp_()
+            grad[:, paired].addcmul_(softmax, grad_column_lse[position])
+        if position == batch.position:
+            grad.diagonal().add_(grad_positives)
+        return grad
 
-        dtype = torch.promote_types(image.dtype, torch.float32)
-        nothing = image.new_full((len(image),), -torch.inf, dtype=dtype)
-        carry = (nothing, nothing, nothing)
-        image_total, text_total, match = self.exchange.ring_scan(visit, carry, (image, text))
-        return ((image_total + text_total) / 2 - match).mean()
+    def _sum_over_pairs(self, batch: _GlobalBatch, stats: Sequence[Tensor]) -> Tensor:
+        positives, row_lse, *column_lse = stats
+        image_to_text = (row_lse - positives).sum()
+        if not self.symmetric:
+            return image_to_text
+        # Each rank has reduced the columns over its own images. A text's owner combines the parts.
+        parts = self.exchange.all_to_all(
+            torch.cat(column_lse), axis=self.axis, sizes=batch.num_pairs, shapes="same"
+        )
+        text_to_image = (parts.view(len(batch.ranks), -1).logsumexp(0) - positives).sum()
+        return (image_to_text + text_to_image) / 2
 
 
-def _logits(image: Tensor, text: Tensor, scale: Tensor | float, bias: Tensor | float) -> Tensor:
-    """Return the scaled cosines of all pairs, in float32 at least: sums of half floats overflow."""
-    cosines = image @ text.T
-    return scale * cosines.to(torch.promote_types(cosines.dtype, torch.float32)) + bias
+class _ReduceBlocks(torch.autograd.Function):
+    """Computes the statistics of a loss, and saves only the local block of logits for backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        link: Link,
+        _: Tensor,
+        loss: _ContrastiveLoss,
+        batch: _GlobalBatch,
+        *inputs: Tensor,
+    ) -> tuple[Tensor | None, ...]:
+        ctx.loss, ctx.batch = loss, batch
+        remote = loss._remote_blocks(batch, *inputs)
+        local = _logits(*inputs)
+        stats = loss._reduce(batch, local, remote)
+        return link.finish_forward(ctx, stats, save=[*inputs, local, *stats])
+
+    @staticmethod
+    @disable_compile
+    def backward(ctx: Any, _: Tensor | None, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        loss: _ContrastiveLoss = ctx.loss
+        batch: _GlobalBatch = ctx.batch
+        refuse_create_graph(type(loss).__name__, loss.exchange)
+        image, text, scale, bias, local, *stats = ctx.link.begin_backward(ctx)
+        has_grad = any(grad is not None for grad in grads)
+        needs_text_grad = ctx.needs_input_grad[-3]
+        flags = loss._gather_ints("backward", has_grad, needs_text_grad)
+        any_has_grad, any_needs_text_grad = map(any, flags)
+        if not any_has_grad:
+            return (None,) * len(ctx.needs_input_grad)
+        dense = [torch.zeros_like(x) if g is None else g for x, g in zip(stats, grads, strict=True)]
+        # The feature gradients are accumulated in at least float32, and scaled at the end.
+        grad_image, grad_bias = scale.new_zeros(image.shape), torch.zeros_like(bias)
+
+        def backward_block(block: _Block) -> Tensor:
+            """Accumulate the image and bias gradients of a block, and return its text gradient."""
+            if has_grad:
+                grad_logits = loss._reduce_backward(batch, block, stats, dense)
+                grad_bias.add_(grad_logits.sum())
+                grad_logits = grad_logits.to(image.dtype)
+                grad_image.add_(grad_logits @ block.text)
+                if any_needs_text_grad:
+                    return upcast(grad_logits.T @ image)
+            return torch.zeros_like(block.text, dtype=scale.dtype)
+
+        remote = loss._remote_blocks(batch, image, text, scale, bias)
+        grad_text = backward_block(_Block(batch.position, text, local))
+        # A block's gradient follows it around the ring, and the last hop delivers it to the owner.
+        pending = None
+        for block in remote:
+            grad_block = backward_block(block)
+            if pending is not None:
+                grad_block += pending.wait()
+            if any_needs_text_grad:
+                like = grad_block.new_empty(batch.num_texts[block.position - 1], text.size(1))
+                pending = loss.exchange.start_shift(grad_block, axis=loss.axis, like=like)
+        if pending is not None:
+            grad_text += pending.wait()
+        if not has_grad:  # The losses of the other ranks depend only on this rank's texts.
+            return None, None, None, None, None, scale * grad_text, None, None
+        grad_scale = (grad_image * image).sum()
+        return None, None, None, None, scale * grad_image, scale * grad_text, grad_scale, grad_bias
+
+
+def _logits(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) -> Tensor:
+    """Return the logits of all pairs of an image and a text, in at least float32."""
+    return torch.addcmul(bias, upcast(image @ text.T), scale)
