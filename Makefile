@@ -22,7 +22,7 @@ help: ## List the targets
 demo: .venv ## Train the same model in Lightning, Fabric and torchrun (RANKS=2, PRECISION=64)
 	$(BIN)/python -m examples.demo
 
-EXAMPLES := siglip long_context fields sequence gossip
+EXAMPLES := embeddings long_context fields sequence gossip
 examples: .venv ## Run the five examples; each compares itself with one process and leaves a picture
 	export OMP_NUM_THREADS=1 && for name in $(EXAMPLES); do $(BIN)/python examples/$$name.py || exit 1; done
 
@@ -81,5 +81,5 @@ lint: .venv ## Check style, types, import layers and the use of private torch AP
 docs: .venv ## Build the documentation: docs/_build/index.html
 	$(BIN)/python -m sphinx -W --keep-going -q docs docs/_build
 
-bench: .venv ## Benchmark against plain torch.distributed, and against MPI if `make matrix` has installed it
-	$(firstword $(wildcard .venv-mpi/bin/python) $(BIN)/python) -m benchmarks
+bench: .venv ## Run the benchmarks and update docs/performance.md (ARGS=losses selects parts)
+	$(firstword $(wildcard .venv-mpi/bin/python) $(BIN)/python) -m benchmarks $(ARGS)

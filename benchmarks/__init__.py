@@ -1,1 +1,1 @@
-"""What exchanges cost, against the code that people write without this library: ``make bench``."""
+"""Benchmarks against plain torch.distributed code. Run them with ``make bench``."""

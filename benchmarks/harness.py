@@ -1,4 +1,4 @@
-"""Helpers shared by the benchmarks: launching ranks and formatting tables."""
+"""Helpers shared by the benchmarks: launching ranks, formatting tables and saving plots."""
 
 from __future__ import annotations
 
@@ -9,13 +9,19 @@ from datetime import timedelta
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch.multiprocessing.spawn import spawn
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 T = TypeVar("T")
+Times = dict[str, list[float]]  # Seconds per call, by implementation and round.
+DOCS = Path(__file__).parents[1] / "docs"
+BLUE, ORANGE = "#1c6fd1", "#d9560b"
 
 
 def run_ranks(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
@@ -56,3 +62,14 @@ def format_ratio(times: Sequence[float], baseline: Sequence[float]) -> str:
     """Return the median and range of ``times / baseline``, paired by round."""
     ratios = [time / base for time, base in zip(times, baseline, strict=True)]
     return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def save_plot(figure: Figure, name: str) -> None:
+    """Save a figure in docs/images. The same data always gives the same file."""
+    from matplotlib import rc_context  # Imported here because the ranks do not need it.
+
+    for axes in figure.axes:
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.grid(alpha=0.3)
+    with rc_context({"svg.hashsalt": ""}):
+        figure.savefig(DOCS / "images" / name, metadata={"Date": None})

@@ -1,22 +1,24 @@
-"""What a rank sends in one call, on 2 to 1,024 ranks, counted in the simulator."""
+"""Counts the messages and bytes that a rank sends per call, on 2 to 1,024 simulated ranks."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
+from textwrap import fill
 
 import torch
+from matplotlib.figure import Figure
 from torch import Tensor
 
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.testing import Simulation, Traffic
 
-__all__ = ["FLAT", "GROWING", "traffic"]
+from .harness import BLUE, ORANGE, save_plot
 
 Call = Callable[[Exchange, Tensor], object]
 
-# The same on any number of ranks.
+# Operations whose traffic does not depend on the number of ranks.
 FLAT: dict[str, Call] = {
     "shift": lambda e, x: e.shift(x),
     "exchange": lambda e, x: e.exchange(to_left=x, to_right=x),
@@ -24,7 +26,7 @@ FLAT: dict[str, Call] = {
     "halo_exchange": lambda e, x: e.halo_exchange(x, {0: "ring"}),
     "halo_exchange, 2-D": lambda e, x: e.halo_exchange(x, {0: "y", 1: "x"}),
 }
-# Every rank needs something of every other.
+# Operations that connect every rank to all others, so their traffic grows.
 GROWING: dict[str, Call] = {
     "ring_pass": lambda e, x: list(e.ring_pass(x)),
     "ring_fold": lambda e, x: e.ring_fold(lambda _, block: block, x),
@@ -37,7 +39,7 @@ GROWING: dict[str, Call] = {
 
 
 def traffic(operation: str, size: int, rows: int = 32) -> Traffic:
-    """Return what the rank that sends most sends in one call, with (rows, 32) float32 on each."""
+    """Return the maximum traffic of any rank, for a float32 input of shape ``(rows, 32)``."""
     topology = partial(Mesh.balanced, ndim=2, axes=("y", "x"), periodic=True)
 
     def program(adapter: Adapter) -> None:
@@ -51,3 +53,28 @@ def traffic(operation: str, size: int, rows: int = 32) -> Traffic:
         messages[source] += count
         sent[source] += total
     return Traffic(max(messages.values()), max(sent.values()))
+
+
+def report() -> str:
+    """Plot the traffic against the number of ranks, and return a link to the plot."""
+    counts = {name: {2**n: traffic(name, 2**n) for n in range(1, 11)} for name in FLAT}
+    counts |= {name: {2**n: traffic(name, 2**n) for n in range(1, 7)} for name in GROWING}
+    figure = Figure(figsize=(9, 4), layout="constrained")
+    axes = figure.subplots(1, 2)
+    for column, (ax, unit) in enumerate(zip(axes, (1, 1024), strict=True)):
+        names = defaultdict(list)  # Operations with the same curve share a label.
+        for name, curve in counts.items():
+            names[tuple(traffic[column] / unit for traffic in curve.values())].append(name)
+        for values, operations in names.items():
+            sizes, flat = list(counts[operations[0]]), operations[0] in FLAT
+            ax.plot(sizes, values, "o-", color=BLUE if flat else ORANGE, markersize=3)
+            text, end = fill(", ".join(operations), 50 if flat else 25), (sizes[-1], values[-1])
+            label = ax.annotate(text, end, (0, 3 if flat else -3), textcoords="offset points")
+            label.set(ha="right" if flat else "left", va="bottom" if flat else "top", size=9)
+        ax.set_xscale("log", base=2)
+        ax.set_yscale("log", base=2)
+        ax.xaxis.set_major_formatter("{x:g}")
+        ax.yaxis.set_major_formatter("{x:g}")
+        ax.set(xlabel="ranks", ylabel=("messages", "KiB")[column] + " sent per rank")
+    save_plot(figure, "scale.svg")
+    return "![Messages and KiB sent per rank and call, on 2 to 1,024 ranks](images/scale.svg)"

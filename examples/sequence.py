@@ -1,59 +1,112 @@
-"""A state-space model reads digits pixel by pixel; each rank holds a quarter of every sequence."""
+"""Train a state-space model with sequence parallelism: each rank holds a shard of every sequence.
 
+The model reads handwritten digits pixel by pixel and predicts the class after each pixel. The
+script checks the trained weights against a single process, and plots the accuracy with and without
+the state from the preceding ranks.
+
+    python examples/sequence.py --devices 2 --accelerator cpu
+"""
+
+import argparse
+
+import lightning as L
 import torch
-from matplotlib import pyplot
+from matplotlib.figure import Figure
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from collectives import Adapter, Exchange, Ring
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
 from collectives.nn import scan_states
-from collectives.testing import simulate
 
-PIXELS, DIGIT = (torch.from_numpy(x) for x in load_digits(return_X_y=True))  # 1500 to train on
-DIGIT = DIGIT[:, None].expand(-1, 64)  # to be guessed after each pixel
+PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
+NUM_TRAIN, BATCH_SIZE, SEQ_LEN, STATE_DIM = 1500, 100, 64, 64
 
 
-class Reader(nn.Module):
-    def __init__(self, exchange: Exchange) -> None:
+class StateSpaceModel(nn.Module):
+    """The recurrence ``state = decay * state + update``, with input-dependent coefficients."""
+
+    def __init__(self, exchange: Exchange | None) -> None:
         super().__init__()
-        self.exchange, self.guess = exchange, nn.Linear(64, 10)
-        self.weight, self.bias = (nn.Parameter(torch.randn(64, 128) / 4) for _ in range(2))
+        self.exchange = exchange
+        self.weight = nn.Parameter(torch.randn(SEQ_LEN, 2 * STATE_DIM) / 4)
+        self.bias = nn.Parameter(torch.randn(SEQ_LEN, 2 * STATE_DIM) / 4)
+        self.head = nn.Linear(STATE_DIM, 10)
 
-    def forward(self, pixels: Tensor, place: Tensor) -> Tensor:
-        """Return a guess at the digit after each pixel of this rank's part."""
-        new, keep = (pixels[..., None] / 16 * self.weight[place] + self.bias[place]).chunk(2, 2)
-        keep = torch.sigmoid(keep + 4).cumprod(1)
-        state = keep * (new.tanh() / keep).cumsum(1)  # state = keep * state + new, from 0
-        start = scan_states(keep[:, -1], state[:, -1], self.exchange)  # what earlier ranks read
-        return self.guess(state + keep * start[:, None])
+    def forward(self, pixels: Tensor, positions: Tensor) -> Tensor:
+        """Return logits of shape ``(batch_size, len(positions), 10)`` for one shard."""
+        features = pixels[..., None] / 16 * self.weight[positions] + self.bias[positions]
+        update, gate = features.chunk(2, dim=2)
+        decay = torch.sigmoid(gate + 4).cumprod(1)
+        states = decay * (update.tanh() / decay).cumsum(1)  # The closed form for a zero start.
+        if self.exchange is not None:
+            initial = scan_states(decay[:, -1], states[:, -1], self.exchange)
+            states = states + decay * initial[:, None]
+        return self.head(states)
 
 
-def train(adapter: Adapter) -> Reader:
-    exchange = Exchange(Ring, adapter)
-    torch.manual_seed(0)  # the same model on every rank
-    model, place = Reader(exchange).double(), torch.arange(64).chunk(exchange.size)[exchange.rank]
+def train(fabric: L.Fabric, exchange: Exchange | None, steps: int) -> StateSpaceModel:
+    """Train on this rank's shard of the sequences, or on whole sequences without an Exchange."""
+    rank, world_size = (0, 1) if exchange is None else (exchange.rank, exchange.size)
+    torch.manual_seed(0)
+    module = StateSpaceModel(exchange).to(fabric.device, torch.float64)
+    model = module if exchange is None else fabric.setup_module(module)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    for step in range(1, 201):
-        batch = torch.arange(100 * step, 100 * step + 100) % 1500
-        loss = cross_entropy(model(PIXELS[batch][:, place], place).mT, DIGIT[batch][:, place])
+    positions = torch.arange(SEQ_LEN, device=fabric.device).tensor_split(world_size)[rank]
+    for step in range(1, steps + 1):
+        batch = (torch.arange(BATCH_SIZE) + BATCH_SIZE * step) % NUM_TRAIN  # Same on every rank.
+        pixels, labels = fabric.to_device((PIXELS[batch], LABELS[batch]))
+        logits = model(pixels[:, positions], positions)
+        loss = cross_entropy(logits.mT, labels[:, None].expand(-1, len(positions)))
+        # DDP averages over the ranks, so each shard is weighted by its relative length.
+        loss = loss * len(positions) * world_size / SEQ_LEN
         optimizer.zero_grad()
-        exchange.join(loss).backward()
-        for p in model.parameters():  # as DistributedDataParallel does
-            p.grad = exchange.all_reduce(p.grad, "mean")
+        if exchange is None:
+            loss.backward()
+        else:
+            fabric.backward(exchange.join(loss))
         optimizer.step()
-        if step % 50 == 0 and exchange.rank == exchange.size - 1:
-            print(f"{exchange.size} rank(s), step {step}: loss {loss:.2f} on the last rank")
-    return model
+        if step % 50 == 0:
+            mean = loss if exchange is None else fabric.all_reduce(loss.detach())
+            fabric.print(f"world size {world_size}, step {step}: loss {mean:.4f}")
+    return module.cpu()
 
 
-(alone,), (model, *_) = simulate(1, train), simulate(4, train)
-torch.testing.assert_close(model.state_dict(), alone.state_dict(), rtol=0, atol=1e-9)
-for parts, label in (1, "scan_states"), (4, "without the states of earlier ranks"):
-    guess = torch.cat([alone(PIXELS[1500:, p], p) for p in torch.arange(64).chunk(parts)], 1)
-    right = (guess.argmax(2) == DIGIT[1500:]).double().mean(0)
-    pyplot.plot(range(1, 65), 100 * right, label=label)
-pyplot.gca().set(xlabel="pixels read", ylabel="recognised (%)", xticks=range(0, 65, 16))
-pyplot.figlegend(title="Unseen digits, 16 pixels on each rank", loc="upper center", ncols=2)
-pyplot.savefig("sequence.png", dpi=120)
-print("Four ranks trained the same weights as one process, to 1e-9. Picture: sequence.png")
+@torch.no_grad()
+def plot(model: StateSpaceModel, world_size: int) -> None:
+    figure = Figure(layout="constrained")
+    axes = figure.subplots()
+    for num_shards, label in [(1, "state carried across shards"), (world_size, "state reset")]:
+        shards = torch.arange(SEQ_LEN).tensor_split(num_shards)
+        logits = torch.cat([model(PIXELS[NUM_TRAIN:, shard], shard) for shard in shards], dim=1)
+        accuracy = (logits.argmax(2) == LABELS[NUM_TRAIN:, None]).double().mean(0)
+        axes.plot(range(1, SEQ_LEN + 1), 100 * accuracy, label=label)
+    axes.set(xlabel="pixels read", ylabel="test accuracy (%)")
+    axes.legend()
+    figure.savefig("sequence.png", dpi=120)
+    print("saved sequence.png")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--devices", type=int, default=2)
+    parser.add_argument("--accelerator", default="cpu", help="cpu or cuda")
+    parser.add_argument("--steps", type=int, default=150)
+    args = parser.parse_args()
+
+    fabric = L.Fabric(
+        accelerator=args.accelerator, strategy="ddp", devices=args.devices, precision="64-true"
+    )
+    torch.set_default_dtype(torch.float64)  # Fabric casts the model's output to the default dtype.
+    fabric.launch()
+    model = train(fabric, Exchange(Ring, FabricAdapter(fabric)), args.steps)
+    if fabric.is_global_zero:
+        reference = train(fabric, None, args.steps)
+        torch.testing.assert_close(model.state_dict(), reference.state_dict(), rtol=0, atol=1e-9)
+        print("the weights match those of one process to 1e-9")
+        plot(reference, fabric.world_size)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,4 @@
-"""The laws of the library, for every operation of the table, on 1, 2, 3 and 5 ranks."""
+"""Tests the invariants of the library for every operation, on 1, 2, 3 and 5 ranks."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ import torch
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from benchmarks.scale import FLAT, traffic
 from collectives import Adapter, Exchange, Ring
-from collectives.testing import Simulation
+from collectives.testing import Simulation, Traffic
 from tests.support.operations import OPERATIONS, Operation, example, reference, weights
 
 SIZES = (1, 2, 3, 5)
 
 
 def check(adapter: Adapter, name: str) -> None:
-    """Compare one operation with the same computed by one process: values and gradients."""
+    """Compare the values and gradients of an operation with those of one process."""
     ring, operation = Exchange(Ring, adapter), OPERATIONS[name]
     _, results, gradients = reference(operation, ring.size)
     x = example(ring.rank, ring.size).requires_grad_()
@@ -58,13 +57,33 @@ def results_are_new(adapter: Adapter, operation: Operation) -> None:
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_results_never_share_memory_with_the_input(name: str, size: int) -> None:
-    """Also on one rank, where nothing is sent."""
+    """This must also hold on a single rank, where nothing is sent."""
     Simulation(size).run(results_are_new, OPERATIONS[name])
 
 
-@pytest.mark.parametrize("name", FLAT)
-def test_what_a_rank_sends_does_not_depend_on_the_number_of_ranks(name: str) -> None:
-    assert traffic(name, 4) == traffic(name, 16) == traffic(name, 128)
+@pytest.mark.parametrize("name", ["shift", "exchange", "neighbor_allreduce", "halo_exchange"])
+def test_traffic_per_rank_is_independent_of_the_world_size(name: str) -> None:
+    def traffic_of_rank_0(size: int) -> list[Traffic]:
+        simulation = Simulation(size)
+        simulation.run(
+            lambda adapter: OPERATIONS[name].call(Exchange(Ring, adapter), example(0, 1))
+        )
+        return [traffic for (source, _), traffic in simulation.traffic.items() if source == 0]
+
+    assert traffic_of_rank_0(4) == traffic_of_rank_0(64) != []
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_unused_result_leaves_the_gradient_none(name: str, size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        x = example(ring.rank, size).requires_grad_()
+        OPERATIONS[name].call(ring, x * torch.nan)
+        ring.join(torch.ones((), requires_grad=True)).backward()
+        assert x.grad is None
+
+    Simulation(size).run(program)
 
 
 def ignored_by_rank_0(adapter: Adapter, operation: Operation) -> Tensor | None:
@@ -73,7 +92,7 @@ def ignored_by_rank_0(adapter: Adapter, operation: Operation) -> Tensor | None:
     y = operation.call(ring, x)
     loss = x.sum() if ring.rank == 0 else (weights(y) * y).sum()
     ring.join(loss).backward()
-    ring.shift(x)  # and all ranks are in the same exchange afterwards
+    ring.shift(x)  # The ranks must still be in step.
     return x.grad
 
 
@@ -98,7 +117,7 @@ def compiled(adapter: Adapter, name: str, backend: str) -> None:
     ring, operation = Exchange(Ring, adapter), OPERATIONS[name]
 
     def step(x: Tensor) -> Tensor:
-        ring.shift(x)  # nobody uses it, and it is sent all the same
+        ring.shift(x)  # The compiler must not eliminate this unused exchange.
         y = operation.call(ring, x)
         return ring.join((weights(y) * y).sum())
 
@@ -116,11 +135,11 @@ COMPILED = [(name, "aot_eager") for name, row in OPERATIONS.items() if row.compi
 
 
 @pytest.mark.parametrize(("name", "backend"), [*COMPILED, ("exchange", "inductor")])
-def test_it_stands_in_a_compiled_graph(name: str, backend: str) -> None:
+def test_compiles_without_graph_breaks(name: str, backend: str) -> None:
     Simulation(1).run(compiled, name, backend)
 
 
 @pytest.mark.ranks(2, 3, timeout=100)
-def test_compiled_ranks_exchange_what_eager_ranks_do() -> None:
+def test_compiled_operations_on_real_ranks() -> None:
     for name in ("exchange", "all_reduce"):
         compiled(RawDDPAdapter(), name, "aot_eager")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import threading
 from collections.abc import Callable
@@ -271,7 +270,6 @@ def dropped_handle_raises(exchange: Exchange) -> None:
     ):
         with torch.set_grad_enabled(grad):
             exchange.start_shift(torch.ones(2))
-        gc.collect()
         with pytest.raises(PendingDropped, match=r"test_p2p\.py:\d+: the Pending was thrown away"):
             call()
     with pytest.raises(ExchangeClosed):

@@ -1,6 +1,6 @@
-"""Every operation, an input for each rank, and what one process computes from all inputs.
+"""A table of every operation with its single-process reference.
 
-The laws in ``test_laws.py`` are tested for each row: to test a new operation, add a row here.
+``test_laws.py`` tests each row. To test a new operation, add a row here.
 """
 
 from __future__ import annotations
@@ -15,17 +15,16 @@ from torch.nn.functional import scaled_dot_product_attention
 from collectives import Exchange, Received
 from collectives.nn import ring_attention, scan_states
 
-__all__ = ["OPERATIONS", "Operation", "example", "reference"]
 
 
 class Operation(NamedTuple):
-    """One row of the table.
+    """An operation and its reference.
 
     Args:
-        call: What every rank runs, on a ring, with its own input.
-        reference: The result of rank r out of the inputs of all ranks.
-        exact: Whether results are the same bit by bit.
-        compiles: Whether it can stand in a graph of ``torch.compile(fullgraph=True)``.
+        call: Runs the operation on one rank of a ring, given the input of that rank.
+        reference: Computes the result of one rank from the inputs of all ranks.
+        exact: Whether the result must be bitwise identical to the reference.
+        compiles: Whether the operation supports ``torch.compile(fullgraph=True)``.
     """
 
     call: Callable[[Exchange, Tensor], Tensor]
@@ -35,7 +34,7 @@ class Operation(NamedTuple):
 
 
 def example(rank: int, size: int) -> Tensor:
-    """Return the input of a rank: four rows for each rank, float64."""
+    """Return the input of a rank, a float64 tensor of shape ``(4 * size, 3)``."""
     generator = torch.Generator().manual_seed(rank)
     return torch.randn(4 * size, 3, dtype=torch.float64, generator=generator)
 
@@ -43,7 +42,7 @@ def example(rank: int, size: int) -> Tensor:
 def reference(operation: Operation, size: int) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
     """Return inputs, results and gradients of all ranks, computed by one process.
 
-    The loss of each rank is a weighted sum of its result; the gradient is that of all losses.
+    The loss of each rank is a weighted sum of its result. The gradients are of the total loss.
     """
     inputs = [example(rank, size).requires_grad_() for rank in range(size)]
     results = [operation.reference(inputs, rank) for rank in range(size)]
@@ -53,11 +52,11 @@ def reference(operation: Operation, size: int) -> tuple[list[Tensor], list[Tenso
 
 
 def weights(result: Tensor) -> Tensor:
-    """Return other weights for each element of a result."""
+    """Return a distinct loss weight for each element of a result."""
     return torch.linspace(1, 2, result.numel(), dtype=result.dtype).view(result.shape)
 
 
-def both_sides(received: Received[Tensor, Tensor]) -> Tensor:
+def stack_sides(received: Received[Tensor, Tensor]) -> Tensor:
     return torch.stack([received.from_left, received.from_right])
 
 
@@ -72,7 +71,7 @@ def scanned(xs: list[Tensor], rank: int) -> Tensor:
     return carry
 
 
-def started(xs: list[Tensor], rank: int) -> Tensor:
+def initial_state(xs: list[Tensor], rank: int) -> Tensor:
     state = torch.zeros_like(xs[0]) * xs[0]
     for x in xs[:rank]:
         state = x.sin() * state + x
@@ -89,10 +88,10 @@ def with_halo(xs: list[Tensor], rank: int) -> Tensor:
     return torch.cat([left[-1:], xs[rank], right[:1]])
 
 
-def without_halo(xs: list[Tensor], rank: int) -> Tensor:
+def reduced_halo(xs: list[Tensor], rank: int) -> Tensor:
     left, right = xs[rank - 1], xs[(rank + 1) % len(xs)]
     inner = xs[rank][1:-1]
-    first, last = left[-1:], right[:1]  # halos that hold copies of my outermost rows
+    first, last = left[-1:], right[:1]  # These halos overlap this rank's outermost rows.
     middle = torch.zeros_like(inner)
     return inner + torch.cat([first, middle[1:]]) + torch.cat([middle[:-1], last])
 
@@ -111,7 +110,7 @@ OPERATIONS: dict[str, Operation] = {
     "shift": Operation(lambda e, x: e.shift(x), lambda xs, r: xs[r - 1]),
     "shift by -2": Operation(lambda e, x: e.shift(x, -2), lambda xs, r: xs[(r + 2) % len(xs)]),
     "exchange": Operation(
-        lambda e, x: both_sides(e.exchange(to_left=x, to_right=2 * x)),
+        lambda e, x: stack_sides(e.exchange(to_left=x, to_right=2 * x)),
         lambda xs, r: torch.stack([2 * xs[r - 1], xs[(r + 1) % len(xs)]]),
     ),
     "permute": Operation(
@@ -134,13 +133,13 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: e.ring_scan(scan_step, torch.zeros_like(x), x), scanned,
         exact=False, compiles=False,
     ),
-    "scan_states": Operation(lambda e, x: 0 * x + scan_states(x.sin(), x, e), started, exact=False),
+    "scan_states": Operation(lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False),
     "ring_attention": Operation(
         lambda e, x: ring_attention(x[None, None], x[None, None], x.sin()[None, None], e)[0, 0],
         attended, exact=False, compiles=False,
     ),
     "halo_exchange": Operation(lambda e, x: e.halo_exchange(x, {0: "ring"}), with_halo),
-    "halo_reduce": Operation(lambda e, x: e.halo_reduce(x, {0: "ring"}), without_halo, exact=False),
+    "halo_reduce": Operation(lambda e, x: e.halo_reduce(x, {0: "ring"}), reduced_halo, exact=False),
     "neighbor_allgather": Operation(
         lambda e, x: torch.stack(e.neighbor_allgather(x)),
         lambda xs, r: torch.stack([xs[r - 1], xs[(r + 1) % len(xs)]]),

@@ -1,0 +1,215 @@
+"""Fine-tune a pretrained text embedding model with in-batch negatives from all ranks.
+
+The task is code search: given the first line of a docstring, find the function. The data comes from
+Python's standard library. The script checks its first step against a single process, and plots the
+loss and the retrieval accuracy on held-out functions.
+
+    python examples/embeddings.py --devices 2 --accelerator cpu
+"""
+
+import argparse
+import ast
+import copy
+import random
+import sysconfig
+from pathlib import Path
+from typing import Any
+
+import lightning as L
+import torch
+import torch.distributed as dist
+from lightning.fabric.utilities import move_data_to_device
+from matplotlib.figure import Figure
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, normalize
+from torch.utils.data import DataLoader
+from transformers import AutoModel, AutoTokenizer
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh
+from collectives.nn import ClipLoss
+
+LOGIT_SCALE = 20.0
+Triplet = tuple[str, str, str]  # A query, its function, and a hard negative.
+Batch = list[dict[str, Tensor]]  # The tokenized queries, functions and hard negatives.
+
+
+class Retriever(L.LightningModule):
+    """The single-device model, which does not use this library."""
+
+    def __init__(self, encoder: nn.Module) -> None:
+        super().__init__()
+        self.encoder = encoder
+
+    def forward(self, batch: Batch) -> list[Tensor]:
+        """Return the mean-pooled, L2-normalized embeddings of each part of the batch."""
+        embeddings = []
+        for tokens in batch:
+            hidden = self.encoder(**tokens).last_hidden_state
+            embeddings.append(normalize((hidden * tokens["attention_mask"][..., None]).sum(1)))
+        return embeddings
+
+    def training_step(self, batch: Batch) -> Tensor:
+        queries, documents, negatives = self(batch)
+        logits = LOGIT_SCALE * queries @ torch.cat([documents, negatives]).T
+        return cross_entropy(logits, torch.arange(len(queries), device=logits.device))
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), lr=5e-5)
+
+
+class DistributedRetriever(Retriever):
+    """The same model, with each query scored against the documents of all ranks on an axis."""
+
+    def __init__(self, encoder: nn.Module, mesh: Mesh) -> None:
+        super().__init__(encoder)
+        self.exchange = Exchange(mesh, LightningAdapter(self))
+        self.loss = ClipLoss(self.exchange, axis="negatives", symmetric=False)
+
+    def training_step(self, batch: Batch) -> Tensor:
+        queries, documents, negatives = self(batch)
+        return self.loss(queries, documents, LOGIT_SCALE, hard_negatives=negatives)
+
+
+def load_triplets() -> list[Triplet]:
+    """Return shuffled triplets in which no text appears twice.
+
+    A hard negative is another function from the same module. Docstrings are removed from the code.
+    """
+    triplets, seen = [], set[str]()
+    for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
+        documented, undocumented = [], []
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if not isinstance(node, ast.FunctionDef):
+                continue
+            query = (ast.get_docstring(node) or "").partition("\n")[0]
+            node.body = node.body[1:] if query else node.body
+            code = ast.unparse(node)
+            if code not in seen and not query:
+                undocumented.append(code)
+            elif code not in seen and query not in seen:
+                documented.append((query, code))
+            seen.update([query, code])
+        triplets += [(*pair, other) for pair, other in zip(documented, undocumented, strict=False)]
+    random.Random(0).shuffle(triplets)
+    return triplets
+
+
+def concatenate(batches: list[Batch]) -> Batch:
+    return [
+        {key: torch.cat([tokens[key] for tokens in parts]) for key in parts[0]}
+        for parts in zip(*batches, strict=True)
+    ]
+
+
+def flat_gradient(model: nn.Module) -> Tensor:
+    return torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None]).double()
+
+
+class Report(L.Callback):
+    """Prints the progress, and compares the first step with the single-device model."""
+
+    def __init__(self, held_out: Batch, group_size: int) -> None:
+        self.held_out, self.group_size = held_out, group_size
+        self.losses: list[float] = []
+        self.accuracies: dict[int, float] = {}
+
+    def on_train_batch_start(self, trainer: L.Trainer, model: Any, batch: Batch, _: int) -> None:
+        if trainer.global_step == 0:
+            self.first_batches = [batch] * trainer.world_size
+            dist.all_gather_object(self.first_batches, move_data_to_device(batch, "cpu"))
+        if trainer.global_step % 10 == 0:
+            self.evaluate(trainer, model)
+
+    def on_before_backward(self, trainer: L.Trainer, model: Any, loss: Tensor) -> None:
+        self.losses.append(float(trainer.strategy.reduce(loss.detach().clone())))
+        model.print(f"step {trainer.global_step + 1}: loss {self.losses[-1]:.3f}")
+
+    def on_before_optimizer_step(self, trainer: L.Trainer, model: Any, _: object) -> None:
+        if trainer.global_step > 0 or not trainer.is_global_zero:
+            return
+        reference = Retriever(copy.deepcopy(model.encoder))
+        batches, size = move_data_to_device(self.first_batches, model.device), self.group_size
+        groups = [concatenate(batches[i : i + size]) for i in range(0, len(batches), size)]
+        with torch.enable_grad():
+            loss = torch.stack([reference.training_step(group) for group in groups]).mean()
+            loss.backward()
+        expected = flat_gradient(reference)
+        loss_error = abs(self.losses[0] / loss.item() - 1)
+        grad_error = float((flat_gradient(model) - expected).norm() / expected.norm())
+        print(f"relative error against one process: loss {loss_error:.1e}, grad {grad_error:.1e}")
+        if not (loss_error < 1e-4 and grad_error < 1e-4):
+            raise RuntimeError("the distributed step does not match the single-process step")
+
+    def on_train_end(self, trainer: L.Trainer, model: Any) -> None:
+        self.evaluate(trainer, model)
+
+    @torch.no_grad()
+    def evaluate(self, trainer: L.Trainer, model: Retriever) -> None:
+        if trainer.is_global_zero:
+            queries, documents = model(move_data_to_device(self.held_out[:2], model.device))
+            correct = (queries @ documents.T).argmax(1).cpu() == torch.arange(len(queries))
+            self.accuracies[trainer.global_step] = accuracy = 100 * correct.float().mean().item()
+            print(f"held-out top-1 accuracy among {len(queries)} functions: {accuracy:.1f}%")
+
+    def plot(self, path: str) -> None:
+        figure = Figure(figsize=(9, 3.5), layout="constrained")
+        left, right = figure.subplots(1, 2)
+        left.plot(range(1, len(self.losses) + 1), self.losses)
+        left.set(xlabel="step", ylabel="InfoNCE loss of the global batch")
+        right.plot(list(self.accuracies), list(self.accuracies.values()), "o-")
+        right.set(xlabel="step", ylabel="held-out top-1 accuracy (%)")
+        figure.savefig(path, dpi=120)
+        print(f"saved {path}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--devices", type=int, default=2)
+    parser.add_argument("--accelerator", default="cpu", help="cpu or cuda")
+    parser.add_argument("--groups", type=int, default=1, help="share negatives only within groups")
+    parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2")
+    parser.add_argument("--batch-size", type=int, default=8, help="per rank")
+    parser.add_argument("--steps", type=int, default=30)
+    parser.add_argument("--held-out", type=int, default=200, help="number of evaluation queries")
+    args = parser.parse_args()
+    if args.devices % args.groups:
+        parser.error("--groups must divide --devices")
+
+    tokenizer = AutoTokenizer.from_pretrained(args.model)
+    # The encoder stays in eval mode, because dropout would differ from the single-process run.
+    # DDP rejects unused parameters, so BERT's pooler is left out.
+    encoder = AutoModel.from_pretrained(args.model, add_pooling_layer=False)
+
+    def collate(triplets: list[Triplet]) -> Batch:
+        options = {"padding": "max_length", "truncation": True, "return_tensors": "pt"}
+        columns = zip(zip(*triplets, strict=True), (24, 48, 48), strict=True)
+        return [dict(tokenizer(list(texts), max_length=n, **options)) for texts, n in columns]
+
+    triplets: Any = load_triplets()
+    held_out, train = triplets[: args.held_out], triplets[args.held_out :]
+    # Lightning's DistributedSampler pads the dataset to a multiple of the world size by repeating
+    # samples, which can become false negatives. Trimming the dataset avoids the padding.
+    train = train[: len(train) - len(train) % args.devices]
+    group_size = args.devices // args.groups
+    mesh = Mesh((args.groups, group_size), axes=("groups", "negatives"), periodic=True)
+    report = Report(collate(held_out), group_size)
+    trainer = L.Trainer(
+        accelerator=args.accelerator,
+        devices=args.devices,
+        strategy="ddp",
+        max_steps=args.steps,
+        callbacks=[report],
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    loader = DataLoader(train, args.batch_size, shuffle=True, collate_fn=collate)
+    trainer.fit(DistributedRetriever(encoder, mesh), loader)
+    if trainer.is_global_zero:
+        report.plot("embeddings.png")
+
+
+if __name__ == "__main__":
+    main()
