@@ -51,6 +51,7 @@ def report() -> str:
         "header check (the difference)": difference,
     }
     rows = [
-        [name, format_duration(median(x)), format_ratio(x, times["raw"])] for name, x in results.items()
+        [name, format_duration(median(x)), format_ratio(x, times["raw"])]
+        for name, x in results.items()
     ]
     return format_table(["", "time", "relative to raw gloo"], rows)

@@ -55,7 +55,7 @@ class Retriever(L.LightningModule):
         return cross_entropy(logits, torch.arange(len(queries), device=logits.device))
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(self.parameters(), lr=5e-5)
+        return torch.optim.AdamW(self.parameters(), lr=2e-5)
 
 
 class DistributedRetriever(Retriever):

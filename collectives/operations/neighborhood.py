@@ -115,6 +115,7 @@ def neighbor_alltoall(
 
     Returns:
         A tuple with one pytree per incoming edge. On a ring, this is ``(from_left, from_right)``.
+        A rank without outgoing edges always receives on the device of the Exchange.
 
     Raises:
         ArgumentError: If ``trees`` has the wrong length, or if a rank that only receives specifies

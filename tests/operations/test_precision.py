@@ -1,4 +1,4 @@
-"""Tests every operation that adds numbers, forward or backward, in bf16 and fp16 against float64."""
+"""Compares the bf16 and fp16 results and gradients of every summing operation with float64."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Ring
 from collectives.nn import scan_states
-from collectives.operations.collective import SMALL
+from collectives.operations.collective import MAX_DIRECT_BYTES
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation
@@ -116,7 +116,7 @@ def test_simulated_ranks(name: str, size: int) -> None:
 
 @pytest.mark.parametrize("name", ["all_gather", "all_reduce, mean", "reduce_scatter", "broadcast"])
 def test_ring_algorithms_for_large_tensors(name: str) -> None:
-    simulate(3, check, name, SMALL)
+    simulate(3, check, name, MAX_DIRECT_BYTES)
 
 
 @pytest.mark.ranks(2, 3, timeout=120)
