@@ -5,9 +5,9 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-import lightning as L
 import pytest
 import torch
+from lightning import Fabric, Trainer
 from lightning.fabric.utilities import move_data_to_device
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -65,12 +65,12 @@ def check_runtimes(rank: int, world_size: int, **options: Any) -> None:
     options |= {"devices": world_size, "strategy": "ddp"}
     model: torch.nn.Module
     module = DistributedRetriever(copy.deepcopy(encoder), mesh)
-    trainer = L.Trainer(max_steps=1, barebones=True, use_distributed_sampler=False, **options)
+    trainer = Trainer(max_steps=1, barebones=True, use_distributed_sampler=False, **options)
     dataset: Any = [batches[rank]]
     trainer.fit(module, DataLoader(dataset, batch_size=None))
     check(module)
 
-    fabric = L.Fabric(**options)
+    fabric = Fabric(**options)
     fabric.launch()
     model = fabric.setup_module(Retriever(copy.deepcopy(encoder)))
     fabric.backward(compute_loss(model, Exchange(mesh, FabricAdapter(fabric))))

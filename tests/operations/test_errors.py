@@ -15,9 +15,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Context, Exchange, Graph, Mesh, Received, Ring
+from collectives import Adapter, Exchange, Graph, Mesh, Received, Ring
 from collectives.errors import ArgumentError, CollectivesError, ExchangeClosed, TopologyError
 from collectives.testing import Simulation
+from tests.support import accelerator
 
 X = torch.ones(2, 3)
 Y = torch.zeros(2, 3)
@@ -92,9 +93,9 @@ INVALID_CALLS = [
     argument(r"ranks in 0\.\..*got \(-1, 0\)", lambda e: e.permute(X, [(-1, 0)])),
     argument("pairs must contain", lambda e: e.permute(X, [(0, "0")])),
     argument("pairs must contain", lambda e: e.permute(X, [(0, 0, 0)])),
-    argument("every source may stand in one pair", lambda e: e.permute(X, [(0, 0), (0, 0)])),
+    argument("each source may appear in only one", lambda e: e.permute(X, [(0, 0), (0, 0)])),
     argument("expected shift, exchange or permute", lambda e: e.explain("foo")),
-    argument("every rank must give tensors", lambda e: e.broadcast(None, 0)),
+    argument("expected tensors, got None", lambda e: e.broadcast(None, 0)),
     # options
     argument("shapes must be 'same' or 'discover'", lambda e: e.shift(X, shapes="any")),
     argument("cannot be combined with like=", lambda e: e.shift(X, like=X, shapes="discover")),
@@ -143,7 +144,7 @@ def test_dtensor_error_suggests_to_local(world_size: int) -> None:
     mesh = init_device_mesh("cpu", (world_size,))
     sharded = distribute_tensor(torch.arange(2.0 * world_size), mesh, [Shard(0)])
     exchange = Exchange(Ring, RawDDPAdapter())
-    with pytest.raises(ArgumentError, match=r"a DTensor .* exchange x\.to_local\(\)"):
+    with pytest.raises(ArgumentError, match=r"a DTensor .* x\.to_local\(\)"):
         exchange.shift({"x": sharded})
     first = 2.0 * ((exchange.rank - 1) % world_size)
     assert exchange.shift(sharded.to_local()).tolist() == [first, first + 1]
@@ -161,7 +162,7 @@ INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("finite number of seconds", lambda: Exchange(Ring, ADAPTER, timeout=float("inf"))),
     ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
     ("that makes one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[arg-type]
-    ("which it is not yet", lambda: Exchange(Ring, ADAPTER).explain("shift")),
+    ("not known yet", lambda: Exchange(Ring, ADAPTER).explain("shift")),
     ("'y', 'x'", lambda: Exchange(Mesh((1, 1), axes=("y", "x")), ADAPTER).shift(X)),
     ("which has no axes; use permute", lambda: Exchange(Graph(1, []), ADAPTER).shift(X)),
 ]
@@ -173,13 +174,10 @@ def test_invalid_exchange_configuration_raises(text: str, make: Callable[[], Any
         make()
 
 
-def test_a_tensor_on_another_device_is_refused() -> None:
-    class OnMeta:
-        def context(self) -> Context:
-            return dataclasses.replace(RawDDPAdapter().context(), device=torch.device("meta"))
-
-    with pytest.raises(ArgumentError, match=r"on meta, got one on cpu; move it: x\.to\('meta'\)"):
-        Exchange(Ring, OnMeta()).shift(X)
+@accelerator.ranks(1)
+def test_tensors_on_different_devices_raise() -> None:
+    with pytest.raises(ArgumentError, match="expected all tensors on one device"):
+        Exchange(Ring, RawDDPAdapter()).shift([X, X.to(accelerator.device())])
 
 
 def test_closed_exchange_raises() -> None:

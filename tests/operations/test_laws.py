@@ -17,14 +17,15 @@ SIZES = (1, 2, 3, 5)
 def check(adapter: Adapter, name: str) -> None:
     """Compare the values and gradients of an operation with those of one process."""
     ring, operation = Exchange(Ring, adapter), OPERATIONS[name]
-    _, results, gradients = reference(operation, ring.size)
+    inputs = [example(rank, ring.size).requires_grad_() for rank in range(ring.size)]
+    results = [operation.reference(inputs, rank) for rank in range(ring.size)]
+    gradients = torch.autograd.grad(results, inputs, list(map(weights, results)), allow_unused=True)
     x = example(ring.rank, ring.size).requires_grad_()
     y = operation.call(ring, x)
     expected = results[ring.rank]
     assert torch.equal(y, expected) if operation.exact else torch.allclose(y, expected, atol=1e-12)
     ring.join((weights(y) * y).sum()).backward()
-    assert x.grad is not None
-    assert torch.allclose(x.grad, gradients[ring.rank], atol=1e-12, rtol=1e-12)
+    torch.testing.assert_close(x.grad, gradients[ring.rank], atol=1e-12, rtol=1e-12)
     with torch.no_grad():
         assert torch.equal(operation.call(ring, x), y)
 
@@ -104,12 +105,9 @@ def test_a_rank_whose_loss_ignores_the_result_takes_part_in_backward(name: str, 
     inputs = [example(rank, size).requires_grad_() for rank in range(size)]
     results = [operation.reference(inputs, rank) for rank in range(size)]
     losses = [inputs[0].sum(), *((weights(y) * y).sum() for y in results[1:])]
-    expected = torch.autograd.grad(torch.stack(losses).sum(), inputs, materialize_grads=True)
-    for found, gradient in zip(
-        Simulation(size).run(ignored_by_rank_0, operation), expected, strict=True
-    ):
-        assert found is not None
-        assert torch.allclose(found, gradient, atol=1e-12)
+    expected = torch.autograd.grad(torch.stack(losses).sum(), inputs, allow_unused=True)
+    actual = Simulation(size).run(ignored_by_rank_0, operation)
+    torch.testing.assert_close(actual, expected, atol=1e-12, rtol=1e-12)
 
 
 def compiled(adapter: Adapter, name: str, backend: str) -> None:

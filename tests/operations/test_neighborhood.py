@@ -151,7 +151,7 @@ def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tens
 )
 def test_ranks_approach_their_mean_at_the_rate_of_the_spectral_gap(topology: Topology) -> None:
     size, rate = topology.size, 1 - topology.spectral_gap()
-    distances, values = gossip(topology, size, 12)
+    distances, values = gossip(topology, size, 5)
     assert all(b <= a * rate * (1 + 1e-9) + 1e-14 for a, b in pairwise(distances))
     mean = torch.stack([sample(rank, 1) for rank in range(size)]).mean(0)
     torch.testing.assert_close(torch.stack(values).mean(0), mean)

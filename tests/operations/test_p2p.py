@@ -242,12 +242,12 @@ def in_flight_during_backward(exchange: Exchange) -> None:
 def buffer_in_flight_is_rejected(exchange: Exchange) -> None:
     out, local = torch.zeros(2), torch.ones(2)
     pending = exchange.start_shift(local, out=out)
-    assert repr(pending).endswith("under way>")
+    assert repr(pending).endswith("in flight>")
     for again in (exchange.start_shift, exchange.shift):
         with pytest.raises(ArgumentError, match="has not been waited for"):
             again(2 * local, out=out)
     pending.wait()
-    assert repr(pending).endswith("waited for>")
+    assert repr(pending).endswith("completed>")
     assert exchange.shift(3 * local, out=out).sum() == 6
 
 
@@ -255,9 +255,9 @@ def replaced_buffer_storage_raises(exchange: Exchange) -> None:
     out = torch.zeros(100_000)
     pending = exchange.start_shift(torch.ones(100_000), out=out)
     out.data = torch.zeros(100_000)
-    with pytest.raises(ExchangeError, match="modified in place between start and wait"):
+    with pytest.raises(ExchangeError, match="modified in place before wait"):
         pending.wait()
-    with pytest.raises(ExchangeError, match="the exchange has no result"):
+    with pytest.raises(ExchangeError, match="there is no result"):
         pending.wait()
 
 
@@ -270,7 +270,7 @@ def dropped_handle_raises(exchange: Exchange) -> None:
     ):
         with torch.set_grad_enabled(grad):
             exchange.start_shift(torch.ones(2))
-        with pytest.raises(PendingDropped, match=r"test_p2p\.py:\d+: the Pending was thrown away"):
+        with pytest.raises(PendingDropped, match=r"test_p2p\.py:\d+: the Pending was discarded"):
             call()
     with pytest.raises(ExchangeClosed):
         exchange.shift(torch.ones(1))
@@ -330,7 +330,7 @@ def test_group_is_owned_by_one_thread_until_it_exits() -> None:
         return errors
 
     ((error,),) = simulate(1, program)
-    assert "this group belongs to thread 'simulated rank 0'" in error
+    assert "this group is already used by thread 'simulated rank 0'" in error
 
 
 def test_explain_lists_the_sends_of_each_rank() -> None:

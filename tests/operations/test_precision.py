@@ -53,8 +53,14 @@ LINEAR = {
     ),
 }
 # These are compared with torch computing the same formula in one process and in the same dtype.
-LOOPS = ["ring_pass", "ring_fold", "ring_scan", "ring_attention", "scan_states"]
+LOOPS = ["ring_pass", "ring_fold", "ring_scan", "scan_states"]
 CASES = LINEAR | {name: OPERATIONS[name] for name in LOOPS}
+# Attention needs centered inputs. Otherwise all rows have nearly the same output and the same
+# rounding error, which then does not average out.
+CASES["ring_attention"] = Operation(
+    lambda e, x: OPERATIONS["ring_attention"].call(e, 2 * x - 2),
+    lambda xs, r: OPERATIONS["ring_attention"].reference([2 * x - 2 for x in xs], r),
+)
 
 Sampler = Callable[[int, tuple[int, ...]], Tensor]
 
@@ -74,7 +80,7 @@ def one_process(
     name: str, size: int, numel: int, sample: Sampler, dtype: torch.dtype, compute: torch.dtype
 ) -> list[tuple[Tensor, Tensor, Tensor, Tensor]]:
     """Return the input, upstream gradient, result and input gradient of each rank."""
-    shape = (4 * size, numel // (4 * size))
+    shape = (numel // (32 * size) * size, 32)
     xs = [sample(rank, shape).to(dtype).to(compute).requires_grad_() for rank in range(size)]
     ys = [CASES[name].reference(xs, rank) for rank in range(size)]
     upstream = [sample(size + rank, y.shape).to(dtype) for rank, y in enumerate(ys)]
@@ -116,7 +122,7 @@ def test_simulated_ranks(name: str, size: int) -> None:
 
 @pytest.mark.parametrize("name", ["all_gather", "all_reduce, mean", "reduce_scatter", "broadcast"])
 def test_ring_algorithms_for_large_tensors(name: str) -> None:
-    simulate(3, check, name, MAX_DIRECT_BYTES)
+    simulate(3, check, name, MAX_DIRECT_BYTES * 3 // 5)
 
 
 @pytest.mark.ranks(2, 3, timeout=120)

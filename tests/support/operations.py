@@ -72,7 +72,7 @@ def scanned(xs: list[Tensor], rank: int) -> Tensor:
 
 
 def initial_state(xs: list[Tensor], rank: int) -> Tensor:
-    state = torch.zeros_like(xs[0]) * xs[0]
+    state = 0 * xs[rank]
     for x in xs[:rank]:
         state = x.sin() * state + x
     return state
