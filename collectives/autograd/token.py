@@ -76,11 +76,11 @@ def apply_ordered(
     elif chain is not None:
         args, origin = prepare_inputs(communicator, args)
     link = Link(communicator, chain, origin)
-    token, *outputs = function.apply(link, token, *args)  # type: ignore[no-untyped-call]
+    token, *outputs = function.apply(link, token, *args)
     if chain is not None:
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
         order.advance(token if order.token is previous else token + order.token)
-    return outputs
+    return list(outputs)
 
 
 class Link:
@@ -173,7 +173,7 @@ def prepare_inputs(
             combined = max(combined, origin)
             if origin is Origin.FREED_GRAPH and not forward_ad_active():
                 inputs[index] = leaf = x.detach().requires_grad_()
-                leaf.register_hook(partial(_reject_gradient, communicator.here))  # type: ignore[no-untyped-call]
+                leaf.register_hook(partial(_reject_gradient, communicator.here))
     return tuple(inputs), combined
 
 

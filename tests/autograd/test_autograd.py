@@ -73,7 +73,7 @@ def unused_checkpoint_is_recomputed(exchange: Exchange) -> None:
     exchange.join(0 * x.sum() if rank == 0 else y.sum()).backward()
     right = (rank + 1) % size
     expected = 2 * x * torch.tensor([1.0 + right, 2.0]) * bool(right)
-    close(x.grad, expected.detach())
+    close(x.grad, None if right == 0 and rank > 0 else expected.detach())
 
 
 def wait_outside_the_checkpoint(exchange: Exchange) -> None:

@@ -491,7 +491,7 @@ INVALID_CALLS: list[tuple[type[Exception], str, Callable[[Exchange], object]]] =
     (ArgumentError, "in place", lambda e: e.ring_scan(lambda _, c, b: c.add_(b), X.clone(), X)),
     (ArgumentError, "initial carry", lambda e: e.ring_scan(lambda _, c, b: (c, b), X, X)),  # type: ignore[arg-type,return-value]
     (ArgumentError, "initial carry", lambda e: e.ring_scan(lambda *_: None, X, X)),  # type: ignore[arg-type]
-    (PendingDropped, "thrown away", lambda e: (e.start_shift(X) is None, e.ring_pass(X))),
+    (PendingDropped, "discarded", lambda e: (e.start_shift(X) is None, e.ring_pass(X))),
 ]
 
 
