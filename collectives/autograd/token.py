@@ -118,7 +118,8 @@ class Link:
         if entry is not None and self._chain is not None:
             self._chain.add(entry, needs_gradient=self.origin is Origin.LEAF)
         self._entry, ctx.link = entry, self
-        token = torch.empty(0, device="cpu")
+        # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
+        token = torch.empty(0, dtype=torch.float32, device="cpu")
         # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
         # makes every rank recompute, including those whose loss ignores the outputs.
         ctx.save_for_backward(token, *save)

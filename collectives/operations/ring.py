@@ -442,7 +442,7 @@ class _Body:
             for x, wide in zip(args, wide_args, strict=True)
         ]
         # A checkpoint restores the RNG state only for the devices of its tensor arguments.
-        on_device = torch.empty(0, device=self._communicator.device)
+        on_device = torch.empty(0, dtype=torch.float32, device=self._communicator.device)
         with set_checkpoint_early_stop(enable=not self._verify):
             outputs: list[Tensor] | None = checkpoint(
                 self._call_and_verify, hop, on_device, *carry, *args, use_reentrant=False

@@ -236,7 +236,9 @@ def test_exception_is_reported_to_the_other_rank(runtime: str, feature: str, ran
     exits = runtime == "lightning" and error is KeyboardInterrupt
     with pytest.raises((SystemExit if exits else error) if rank else PeerLost) as caught:
         train(runtime, Recipe(after_step=fail))
-    assert rank or f"{error.__name__}: bad batch" in str(caught.value)
+    if rank == 1:
+        os._exit(0)  # Rank 0 may be in one of Lightning's collectives, which only an exit can end.
+    assert f"{error.__name__}: bad batch" in str(caught.value)
 
 
 @runtimes("uneven batches without even_steps: an error")
