@@ -87,6 +87,12 @@ def _deserialize(text: str) -> _Constants:
     return _Constants(exchange, Plan(operation, sends, receives, *plan_options), *others)
 
 
+@assume_constant_result
+def _is_exporting() -> bool:
+    # When traced, is_exporting() is also true under torch.compile in torch 2.9.
+    return torch.compiler.is_exporting()
+
+
 def _as_tuples(plan: Plan) -> tuple[object, ...]:
     # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
     sends, receives = (tuple([(*t,) for t in side]) for side in (plan.sends, plan.receives))
@@ -102,7 +108,7 @@ def communicate(
     timeout: float | None,
 ) -> list[Tensor]:
     """Add an exchange to the graph that is being traced."""
-    if torch.compiler.is_exporting():
+    if _is_exporting():
         raise ArgumentError("torch.export cannot export exchanges; export the code without them")
     order, grad = exchange.communicator.order, torch.is_grad_enabled()
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected

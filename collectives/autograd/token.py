@@ -138,7 +138,7 @@ class Link:
         """Like :meth:`begin_backward`, but also return the token for ``gradient_of``."""
         if saved_tensors_freed(ctx):
             raise ExchangeError(
-                f"the backward of {self._entry or 'a ring operation'} has already run and freed its"
+                f"the backward of {self._entry or 'an exchange'} has already run and freed its"
                 f" graph {self._communicator.here}. A backward pass covers every exchange since the"
                 " previous join, even through detach(). Join a tensor that is backpropagated later"
                 " where you compute it, as in fake = exchange.join(generator(x)), or pass"

@@ -41,12 +41,13 @@ def saved_tensors_freed(node: Node | None) -> bool:
     """Return whether a backward pass has freed the saved tensors of an autograd node.
 
     The public ``saved_tensors`` exists only on custom Functions, and reading it makes an activation
-    checkpoint recompute.
+    checkpoint recompute. Where ``SavedTensor`` has no ``data`` attribute, as in torch 2.9,
+    built-in nodes are not recognized as freed.
     """
     try:
         for name in _saved_tensor_attributes(type(node)):  # type: ignore[arg-type]
             saved = getattr(node, name)  # Raises for a freed list of tensors.
-            if not isinstance(saved, tuple) and saved.data is None:
+            if getattr(saved, "data", saved) is None:
                 getattr(node, name.removeprefix("_raw"))  # Raises unless it was never saved.
     except RuntimeError:
         return True

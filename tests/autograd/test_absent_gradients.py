@@ -159,7 +159,7 @@ def test_gan_without_a_remedy_raises_an_error_that_names_both(size: int) -> None
 def test_gradient_for_a_freed_graph_is_an_error() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        loss = parameter(exchange).exp().sum()
+        loss = exchange.shift(parameter(exchange)).sum()
         loss.backward()
         with pytest.raises(ExchangeError, match="graph was freed before it was sent"):
             exchange.shift(loss).backward()
