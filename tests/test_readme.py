@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import shlex
 import venv
@@ -38,12 +39,9 @@ def dependencies(root: Requirement) -> set[str]:
     return {requirement.name for requirement in found}
 
 
-@pytest.fixture(scope="module")
-def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Reproduce the README's install line offline, by linking packages into an empty venv."""
-    (install,) = (line for line in COMMANDS if line.startswith("pip install"))
-    requirement = Requirement(re.sub(r"^\.", "torch-collectives", shlex.split(install)[2]))
-    root = tmp_path_factory.mktemp("venv")
+def create_environment(root: Path, install_line: str) -> Path:
+    """Reproduce an install line offline, by linking its packages into an empty venv."""
+    requirement = Requirement(re.sub(r"^\.", "torch-collectives", shlex.split(install_line)[2]))
     venv.create(root, symlinks=True)
     (site_packages,) = root.glob("lib/*/site-packages")
     for distribution in map(metadata.distribution, dependencies(requirement)):
@@ -57,12 +55,27 @@ def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root / "bin"
 
 
-@pytest.mark.xdist_group("readme")
-@pytest.mark.parametrize("name", SNIPPETS)
-def test_snippet_runs_as_shown(
-    name: str, bin_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+def run_snippet(name: str) -> None:
+    """Run a snippet in the current directory, after the last install line that precedes it."""
+    preceding = BLOCKS[: BLOCKS.index(("python", SNIPPETS[name]))]
+    install_line = [code for _, code in preceding if code.startswith("pip install")][-1]
+    bin_directory = create_environment(Path.cwd() / "venv", install_line)
     Path(name).write_text(SNIPPETS[name])
     command = next((line for line in COMMANDS if name in line.split()), f"python {name}")
     check_output(SNIPPETS[name], run_command(command, bin_directory), default="...")
+
+
+@pytest.mark.parametrize("name", [name for name in SNIPPETS if name != "finetune.py"])
+def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_snippet(name)
+
+
+@pytest.mark.matrix
+def test_pretrained_snippet_runs_as_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A local directory with the model's name replaces the download with a tiny random model."""
+    transformers = importlib.import_module("transformers")
+    monkeypatch.chdir(tmp_path)
+    config = transformers.LlamaConfig(vocab_size=512, hidden_size=64, num_hidden_layers=1)
+    transformers.LlamaForCausalLM(config).save_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    run_snippet("finetune.py")
