@@ -36,7 +36,7 @@ test-gpu: .venv ## Run the accelerator tests over NCCL on the visible GPUs, and 
 
 # The oldest versions are the minimums that pyproject.toml declares.
 .venv-oldest/installed: INTERPRETER = $(PYTHON_OLDEST)
-.venv-oldest/installed: VERSIONS = torch==2.10.0 numpy==1.26.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
+.venv-oldest/installed: VERSIONS = torch==2.9.0 numpy==1.26.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
 .venv-newest/installed: INTERPRETER = $(PYTHON)
 .venv-newest/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.0.32
 .venv-oldest/installed .venv-newest/installed: pyproject.toml constraints.txt Makefile
