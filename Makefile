@@ -22,9 +22,12 @@ help: ## List the targets
 demo: .venv ## Train the same model in Lightning, Fabric and torchrun (RANKS=2, PRECISION=64)
 	$(BIN)/python -m examples.demo
 
-EXAMPLES := embeddings long_context fields sequence gossip
-examples: .venv ## Run the five examples; each compares itself with one process and leaves a picture
-	export OMP_NUM_THREADS=1 && for name in $(EXAMPLES); do $(BIN)/python examples/$$name.py || exit 1; done
+# The ResNet example needs timm and torchvision, which only .venv-newest has.
+EXAMPLES := exchange_lightning exchange_fabric long_context fields embeddings sequence gossip
+examples: export OMP_NUM_THREADS = 1
+examples: .venv-newest/installed ## Run the examples, which download three small pretrained models
+	.venv-newest/bin/torchrun --standalone --nproc-per-node 2 examples/exchange_torchrun.py
+	set -ex; for name in $(EXAMPLES); do .venv-newest/bin/python examples/$$name.py; done
 
 test: .venv ## Run the test suite (ARGS="-k ring" selects tests)
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,9 +12,11 @@ from pathlib import Path
 NOTEBOOK = Path(__file__).parents[1] / "examples" / "tour.ipynb"
 
 
-def outputs(path: Path) -> list[object]:
+def outputs(path: Path) -> list[str]:
+    """Return the text that each cell printed, without message tags, which are hashes."""
     cells = json.loads(path.read_text())["cells"]
-    return [cell["outputs"] for cell in cells if cell["cell_type"] == "code"]
+    texts = ["".join("".join(x["text"]) for x in cell.get("outputs", [])) for cell in cells]
+    return [re.sub(r"tag \d+", "tag", text) for text in texts]
 
 
 def test_saved_notebook_output_is_current(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_contributing_recipe_adds_an_operation(size: int, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
 def test_docstring_examples(module: ModuleType) -> None:
-    names = {"torch": torch, **vars(collectives), **vars(testing)}
+    names = {**vars(collectives), **vars(testing), "torch": torch, "nn": torch.nn}
     assert doctest.testmod(module, extraglobs=names).failed == 0
 
 

@@ -27,7 +27,7 @@ TORCHRUN_SCRIPTS = [
 README_SCRIPTS = [
     pytest.param(code, id=code.split()[1])
     for code in python_blocks("README.md", scripts=True)
-    if '"cpu"' in code
+    if '"cpu"' in code and "from_pretrained" not in code  # Tests must not download models.
 ]
 
 
