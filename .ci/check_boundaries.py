@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,7 @@ STANDARD_NAMES = frozenset(
     {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
 )
 # A line with this comment uses a private attribute of a package other than PyTorch.
-OTHER_PACKAGE = "# private Lightning API"
+OTHER_PACKAGE = re.compile(r"# private (Lightning|transformers) API")
 
 
 def parse(*directories: str) -> dict[Path, ast.Module]:
@@ -75,7 +76,7 @@ def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, s
                         func=ast.Name(id="getattr" | "hasattr" | "setattr"),
                         args=[_, ast.Constant(value=str(name)), *_],
                     )
-                ) if is_private(name) and OTHER_PACKAGE not in lines[node.lineno - 1]:
+                ) if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
                     if name not in known or ast.unparse(node).startswith(("torch.", "dist.")):
                         yield path, node.lineno, name
 
