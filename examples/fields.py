@@ -5,7 +5,8 @@
     python examples/fields.py --devices 4 --columns 2 --accelerator gpu --size 4096
 
 The script then repeats the training in one process, compares losses and gradients, and saves a
-plot to fields.png. Pass --float64 to remove rounding errors from the comparison.
+plot to fields.png. In float32, rounding alone changes this model's gradients by about 1e-3, with or
+without sharding. With --float64, they agree to about 1e-14.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ def flat_gradients(model: nn.Module) -> Tensor:
 def load_photos(size: int) -> Tensor:
     """Return scikit-learn's photos of a temple and a flower, enlarged to ``size`` x ``size``."""
     photos = torch.stack([torch.tensor(image) for image in load_sample_images().images])
-    return interpolate(photos.permute(0, 3, 1, 2) / 255, (size, size), mode="bilinear")
+    return interpolate(photos.permute(0, 3, 1, 2).contiguous() / 255, (size, size), mode="bilinear")
 
 
 def train_in_one_process(model: nn.Module, images: Tensor, labels: Tensor, steps: int) -> History:

@@ -69,6 +69,8 @@ def domain_parallel(
             On an accelerator, this is checked in evaluation and for three training batches.
 
     Example:
+        >>> import copy
+        >>> from torch import nn
         >>> layers = nn.Conv2d(3, 4, 3), nn.GroupNorm(2, 4), nn.AdaptiveAvgPool2d(1)
         >>> model, image = nn.Sequential(*layers).double(), torch.randn(1, 3, 32, 32).double()
         >>> def program(adapter):

@@ -357,7 +357,8 @@ def _group_norm(_: Function, x: ShardedField, num_groups: int, **options: Any) -
     parameters = options["weight"], options["bias"]
     weight, bias = (None if p is None else p.repeat(len(x)) for p in parameters)
     y = normalize(folded, x.partition, weight, bias, options["eps"], x.shape[1] // num_groups)[0]
-    return wrap(y.view(x.shape), x.partition)
+    # FSDP2 loses its backward hook if a module returns a view that is then modified in place.
+    return wrap(y.view(x.shape).clone(), x.partition)
 
 
 def _instance_norm(func: Function, x: ShardedField, **options: Any) -> Tensor:

@@ -130,6 +130,7 @@ def check_autograd_features(adapter: Adapter) -> None:
     arguments: Any = (DIMS, (1, 2), "reflect")
     x = torch.randn(3, 4, dtype=torch.float64, requires_grad=True)
     (expected,) = torch.autograd.grad(exchange.join(cubes(exchange, x)), x, create_graph=True)
+    expected = exchange.join(expected)  # Otherwise the next backward pass would free its graph.
     again = checkpoint(cubes, exchange, x, use_reentrant=False)
     assert isinstance(again, Tensor)
     (recomputed,) = torch.autograd.grad(exchange.join(again), x)
