@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, pad
 
@@ -19,7 +18,7 @@ from ..operations.ring import check_periodic
 from ..utils.compiler import disable_compile
 from .context_attention import IMPLEMENTATION, ShardedMask, is_set, register, unsupported
 from .context_checks import check_config, probe
-from .data import check_same_sample, is_replicated
+from .data import check_fsdp_mesh, check_same_sample, is_replicated
 
 if TYPE_CHECKING:
     from ..engine.plan import Axis
@@ -151,7 +150,7 @@ class _ShardedForward:
         rank, size = mesh.coords(exchange.rank)[index], mesh.shape[index]
         if not self.probed:
             check_config(self.model)
-            self._check_fsdp_mesh()
+            check_fsdp_mesh(self.model, self.exchange, self.axis, "context_parallel")
             self.positions_depend_on_mask = probe(self.model, self.__wrapped__, tokens.device, rank)
             self.probed = True
         document_ids = self._document_ids(self._copy_to_host_and_compare(batch))
@@ -227,22 +226,6 @@ class _ShardedForward:
                 sample = weight.detach().flatten()[:: weight.numel() // 1024 + 1]
                 return [sample.float().view(torch.int32).to(device, torch.int64)]
         return []
-
-    def _check_fsdp_mesh(self) -> None:
-        """Refuse parameters whose device mesh, and so their gradient reduction, omits the axis."""
-        sharded = [p for p in self.model.parameters() if hasattr(p, "device_mesh")]
-        if not sharded:
-            return
-        with torch.no_grad():
-            global_rank = torch.tensor([dist.get_rank()], device="cpu")
-            peers = self.exchange.all_gather(global_rank, axis=self.axis, shapes="same").tolist()
-        for mesh in {p.device_mesh for p in sharded if p.requires_grad}:
-            ranks = mesh.mesh.flatten().tolist()
-            if not set(peers) <= set(ranks):
-                raise self._invalid(
-                    f"gradients are reduced over ranks {ranks}, but ranks {peers} split a sequence",
-                    "call fully_shard with a mesh that includes the context-parallel axis",
-                )
 
     def _document_ids(self, batch: dict[str, Tensor]) -> Tensor | None:
         """Return the ``document_ids`` of the full sequence for ``ring_attention``.

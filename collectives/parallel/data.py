@@ -1,4 +1,4 @@
-"""Data loading for ranks that split each sample between them."""
+"""Data loading and consistency checks for ranks that split each sample between them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
 
 from ..engine.plan import find_axis
 from ..errors import ArgumentError, ExchangeMismatch
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from ..engine.plan import Axis
     from ..exchange import Exchange
@@ -104,6 +105,23 @@ def check_same_sample(
             f" replicate={axes!r}) to every DataLoader, and seed random augmentations identically"
             " on these ranks"
         )
+
+
+def check_fsdp_mesh(model: nn.Module, exchange: Exchange, axis: Axis, operation: str) -> None:
+    """Refuse parameters whose device mesh, and so their gradient reduction, omits ``axis``."""
+    sharded = [p for p in model.parameters() if hasattr(p, "device_mesh")]
+    if not sharded:
+        return
+    global_rank = torch.tensor([dist.get_rank()], device="cpu")
+    peers = exchange.all_gather(global_rank, axis=axis, shapes="same").tolist()
+    for mesh in {p.device_mesh for p in sharded if p.requires_grad}:
+        ranks = mesh.mesh.flatten().tolist()
+        if not set(peers) <= set(ranks):
+            raise ArgumentError(
+                f"{operation}: gradients are reduced over ranks {ranks}, but ranks {peers} split a"
+                f" sample {exchange.communicator.here}; call fully_shard with a mesh that includes"
+                " all of these ranks"
+            )
 
 
 def _as_axes(axes: Axis | Sequence[Axis]) -> Sequence[Axis]:

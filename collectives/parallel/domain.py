@@ -10,14 +10,14 @@ import torch
 from torch import Tensor, nn
 
 from ..engine.plan import find_axis
-from ..errors import ArgumentError
+from ..errors import ArgumentError, ExchangeMismatch
 from ..exchange import Exchange
 from ..operations.halo import sharded_axes
 from ..testing import simulate
 from ..topology import Mesh
 from ..utils.compiler import disable_compile
 from ..utils.torch_internals import pytree
-from .data import check_same_sample
+from .data import check_fsdp_mesh, check_same_sample, is_replicated
 from .partition import Partition, Split, take_rows
 from .sharded import ShardedField, to_local, wrap
 
@@ -65,7 +65,7 @@ def domain_parallel(
     Raises:
         ArgumentError: The model cannot be split exactly. The message names the first module that
             fails or differs, and the model is left unchanged.
-        ExchangeMismatch: Raised by the model if ranks that split a sample hold different ones.
+        ExchangeMismatch: Raised by the model if these ranks hold different samples or weights.
             On an accelerator, this is checked in evaluation and for three training batches.
 
     Example:
@@ -170,9 +170,25 @@ class _ShardInput:
         self.training_batches += is_training
         check = x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES
         x = leaves[inputs[0]] = shard(x, self.exchange, self.dims, check=check)
+        if check and isinstance(x, ShardedField):
+            self._check_weights(model)
         if is_training and isinstance(x, ShardedField):
             _share_random_state(x.partition, x.device)
         return pytree.tree_unflatten(leaves, spec)
+
+    def _check_weights(self, model: nn.Module) -> None:
+        """Raise if gradients are not averaged over the ranks that split a sample."""
+        axes = tuple(self.dims.values())
+        for axis in axes:
+            check_fsdp_mesh(model, self.exchange, axis, "domain_parallel")
+        # FSDP's shards, which are DTensors or flat, differ between ranks by design.
+        weights = [p for p in model.parameters() if type(p) is nn.Parameter and p.dim() > 1]
+        if not is_replicated([p for p in weights if p.requires_grad][:1], self.exchange, axes):
+            raise ExchangeMismatch(
+                "domain_parallel: the ranks that split a sample have different weights"
+                f" {self.exchange.communicator.here}; initialize them identically, and average the"
+                " gradients over all ranks with DDP or FSDP2"
+            )
 
 
 def _share_random_state(partition: Partition, device: torch.device) -> None:

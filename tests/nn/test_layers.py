@@ -277,7 +277,7 @@ def test_half_precision_is_as_accurate_as_torch(kind: str, dtype: torch.dtype, s
         return run(sharded(plain, exchange), *shards)
 
     outputs, inputs, *weights = zip(*simulate(size, program), strict=True)
-    results = torch.cat(outputs, -1), torch.cat(inputs, -1), *map(sum, weights)
+    results: Any = torch.cat(outputs, -1), torch.cat(inputs, -1), *map(sum, weights)
     exact = run(copy.deepcopy(plain).double(), field.double(), cotangent.double())
     for actual, baseline, expected in zip(
         results, run(plain, field, cotangent), exact, strict=True
@@ -310,7 +310,7 @@ def test_backward_saves_no_copy_of_the_input_and_repeats_no_convolution(kernel: 
                 y = layer.forward(x)
             y.sum().backward()
         assert saved == {x.data_ptr()}
-        return counter.get_total_flops()
+        return int(counter.get_total_flops())
 
     exchange = Exchange(Mesh((1, 1)), RawDDPAdapter())
     assert count_flops(sharded(plain, exchange)) == count_flops(plain)

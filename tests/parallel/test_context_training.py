@@ -147,7 +147,7 @@ def test_fsdp2_must_reduce_over_the_context_axis() -> None:
 
     check_trained(train_sharded(init_device_mesh("cpu", (4,))))
     check_trained(train_sharded(grid))
-    with pytest.raises(ArgumentError, match="mesh that includes the context-parallel axis"):
+    with pytest.raises(ArgumentError, match="mesh that includes all of these ranks"):
         train_sharded(grid["data"])
     with pytest.raises(ExchangeMismatch, match="different weights"):
         train_sharded(grid["data"], layers=False)

@@ -141,7 +141,7 @@ def test_invalid_inputs_raise() -> None:
 def test_unused_output_leaves_gradients_none() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        model = convert(UNet(2), exchange)
+        model = convert(make_job(dense=True)[0].float(), exchange)
         model(EXAMPLE * torch.nan).mean()
         exchange.join(torch.ones((), requires_grad=True)).backward()
         assert all(parameter.grad is None for parameter in model.parameters())
@@ -249,6 +249,19 @@ def test_compile_is_refused() -> None:
     model = torch.compile(convert(ResNet(), Exchange(Ring, RawDDPAdapter())), backend="eager")
     with pytest.raises(Exception, match=r"does not support torch\.compile"):
         model(EXAMPLE)
+
+
+@pytest.mark.ranks(2)
+def test_gradients_that_are_not_averaged_raise() -> None:
+    exchange, (model, images, labels) = Exchange(Ring, RawDDPAdapter()), make_job()
+    exchange.join(cross_entropy(convert(model, exchange)(images), labels)).backward()
+    torch.optim.SGD(model.parameters()).step()
+    with pytest.raises(ExchangeMismatch, match="different weights"):
+        model(images)
+    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("data", "domain"))
+    fully_shard(model.get_submodule("stem"), mesh=mesh["data"])
+    with pytest.raises(ArgumentError, match="gradients are reduced over ranks"):
+        model(images)
 
 
 @pytest.mark.ranks(4)

@@ -122,6 +122,8 @@ SUPPORTED: dict[str, Function] = {
 @pytest.mark.parametrize("name", SUPPORTED)
 @pytest.mark.parametrize("shape", [(3,), (2, 2)], ids=str)
 def test_supported_operations(name: str, shape: tuple[int, ...]) -> None:
+    if name == "reentrant checkpoint" and torch.__version__ < "2.13":
+        pytest.skip("older versions of torch.autograd.backward do not call __torch_function__")
     check(SUPPORTED[name], FIELD, shape)
 
 
@@ -145,7 +147,7 @@ UNSUPPORTED: dict[str, Function] = {
     "add_": lambda x: FIELD.clone().add_(x),
     "mul": lambda x: x * x.transpose(2, 3),
     "rrelu": lambda x: F.rrelu(x, training=True),
-    "l1_loss": lambda x: F.l1_loss(x, FIELD, weight=FIELD.abs()),
+    "l1_loss": lambda x: F.l1_loss(x, FIELD, weight=FIELD.abs()),  # type: ignore[call-arg]
 }
 
 
