@@ -97,7 +97,8 @@ def measure(topology: Ring | Mesh, jobs: Iterator[Job]) -> dict[str, Times]:
         exchanges[name].all_reduce(torch.zeros(1))  # A group selects its transport on first use.
     for job in jobs:
         ours = {name: partial(job.ours, exchange) for name, exchange in exchanges.items()}
-        calls = {BASELINE: job.baseline, REPEAT: job.baseline, **ours, **job.others}
+        calls: dict[str, Callable[[], object]] = {BASELINE: job.baseline, REPEAT: job.baseline}
+        calls |= {**ours, **job.others}
         expected = job.baseline()
         for call in calls.values():
             torch.testing.assert_close(call(), expected)

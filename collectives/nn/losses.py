@@ -251,7 +251,13 @@ class ClipLoss(_ContrastiveLoss):
         return f"symmetric={self.symmetric}"
 
     def _reduce(self, batch: _GlobalBatch, local: Tensor, remote: Iterator[_Block]) -> list[Tensor]:
-        """Return the positive logits, the row log-sum-exp, and each block's column log-sum-exp."""
+        """Return the positive logits, and the log-sum-exp of the negatives by row and by column.
+
+        There is one column result per block. Excluding the positives from the log-sum-exp avoids
+        cancellation when the loss is small.
+        """
+        positives, local = local.diagonal().clone(), local.clone()
+        local.diagonal().fill_(torch.finfo(local.dtype).min)  # -inf could give NaN gradients.
         row_lse, column_lse = local.logsumexp(1), {}
         if self.symmetric:
             column_lse[batch.position] = local[:, : len(local)].logsumexp(0)
@@ -259,7 +265,7 @@ class ClipLoss(_ContrastiveLoss):
             row_lse = row_lse.logaddexp(logits.logsumexp(1))
             if self.symmetric:
                 column_lse[position] = logits[:, : batch.num_pairs[position]].logsumexp(0)
-        return [local.diagonal().clone(), row_lse, *[column_lse[i] for i in sorted(column_lse)]]
+        return [positives, row_lse, *[column_lse[i] for i in sorted(column_lse)]]
 
     def _reduce_backward(
         self, batch: _GlobalBatch, block: _Block, stats: Sequence[Tensor], grads: Sequence[Tensor]
@@ -273,19 +279,19 @@ class ClipLoss(_ContrastiveLoss):
             softmax = (logits[:, paired] - column_lse[position]).exp_()
             grad[:, paired].addcmul_(softmax, grad_column_lse[position])
         if position == batch.position:
-            grad.diagonal().add_(grad_positives)
+            grad.diagonal().copy_(grad_positives)
         return grad
 
     def _sum_over_pairs(self, batch: _GlobalBatch, stats: Sequence[Tensor]) -> Tensor:
         positives, row_lse, *column_lse = stats
-        image_to_text = (row_lse - positives).sum()
+        image_to_text = -logsigmoid(positives - row_lse).sum()
         if not self.symmetric:
             return image_to_text
         # Each rank has reduced the columns over its own images. A text's owner combines the parts.
         parts = self.exchange.all_to_all(
             torch.cat(column_lse), axis=self.axis, sizes=batch.num_pairs, shapes="same"
         )
-        text_to_image = (parts.view(len(batch.ranks), -1).logsumexp(0) - positives).sum()
+        text_to_image = -logsigmoid(positives - parts.view(len(batch.ranks), -1).logsumexp(0)).sum()
         return (image_to_text + text_to_image) / 2
 
 

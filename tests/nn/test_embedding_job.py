@@ -45,7 +45,7 @@ def check_runtimes(rank: int, world_size: int, **options: Any) -> None:
         "intermediate_size": 8,
         "num_hidden_layers": 1,
     }
-    encoder = BertModel(BertConfig(**sizes), add_pooling_layer=False).double().eval()
+    encoder = BertModel(BertConfig(**sizes), add_pooling_layer=False).double().train(False)
     size = 2 if world_size == 4 else world_size
     mesh = Mesh((world_size // size, size), axes=("groups", "negatives"), periodic=True)
     batches = [make_batch(1 + 2 * r) for r in range(world_size)]

@@ -100,6 +100,7 @@ def check(
 BATCHES = [  # The number of pairs and of hard negatives on each rank.
     *[([4] * size, [0] * size) for size in (1, 2, 3, 5)],
     ([1], [1]),
+    ([1, 0], [0, 0]),
     ([1, 3], [2, 0]),
     ([3, 0], [0, 0]),
     ([0, 4, 1], [2, 0, 5]),
@@ -209,6 +210,24 @@ def test_fp16_sums_do_not_overflow(name: str) -> None:
         loss = call(LOSSES[name](exchange), *local)
         torch.testing.assert_close(loss, loss_per_pair(name, *inputs).mean())
         assert all(grad.isfinite().all() for grad in torch.autograd.grad(loss, local))
+
+    simulate(2, program)
+
+
+@every_loss
+def test_small_losses_are_accurate_in_float32(name: str) -> None:
+    x, sizes = torch.eye(4), ([2, 2], [0, 0])
+    inputs = as_leaves([x, x, x[:0], torch.tensor(16.0), torch.tensor(-8.0)], torch.float64)
+    expected = loss_per_pair(name, *inputs).mean()
+    grads = torch.autograd.grad(2 * expected, inputs)
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        local = as_leaves(shard(inputs, *sizes, exchange.rank), torch.float32)
+        loss = call(LOSSES[name](exchange), *local)
+        actual = [loss, *torch.autograd.grad(loss, local[:2])]
+        exact = [expected, *shard(grads, *sizes, exchange.rank)[:2]]
+        torch.testing.assert_close(actual, exact, rtol=1e-5, atol=0, check_dtype=False)
 
     simulate(2, program)
 

@@ -40,7 +40,7 @@ class Quantity:
 
 
 pytree.register_pytree_node(
-    Quantity, lambda q: ([q.value], q.unit), lambda values, unit: Quantity(*values, unit=unit)
+    Quantity, lambda q: ([q.value], q.unit), lambda values, unit: Quantity(next(iter(values)), unit)
 )
 
 
