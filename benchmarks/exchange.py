@@ -102,7 +102,7 @@ def measure(topology: Ring | Mesh, jobs: Iterator[Job]) -> dict[str, Times]:
         expected = job.baseline()
         for call in calls.values():
             torch.testing.assert_close(call(), expected)
-        results[job.title] = race(exchanges[SAME_HOST], calls)
+        results[job.title] = race(exchanges[SAME_HOST], calls, rounds=5)
     return results
 
 
