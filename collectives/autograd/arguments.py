@@ -40,9 +40,10 @@ def make_call(
     """
     if timeout is not None:
         check_timeout(timeout)
-    tensors = [checked(communicator, plan.operation, x) for x in tensors]
+    operation = plan.operation
+    tensors = [checked(communicator, operation, x) for x in tensors]
     shapes = tuple([(x.shape, x.dtype) for x in tensors])
-    device = device or common_device(communicator, plan.operation, tensors)
+    device = device or common_device(communicator, operation, tensors)
     call = prepare_call(
         exchange, plan, shapes, expected, device=device, grad=torch.is_grad_enabled()
     )

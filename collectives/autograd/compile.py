@@ -82,9 +82,9 @@ def _encode_value(value: object) -> object:
 @lru_cache(maxsize=4096)
 def _deserialize(text: str) -> _Constants:
     exchange, plan, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
-    operation, sends, receives, *plan_options = plan
+    name, sends, receives, *plan_options = plan
     sends, receives = (tuple(Transfer(*t) for t in side) for side in (sends, receives))
-    return _Constants(exchange, Plan(operation, sends, receives, *plan_options), *others)
+    return _Constants(exchange, Plan(name, sends, receives, *plan_options), *others)
 
 
 @assume_constant_result
@@ -96,7 +96,7 @@ def _is_exporting() -> bool:
 def _as_tuples(plan: Plan) -> tuple[object, ...]:
     # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
     sends, receives = (tuple([(*t,) for t in side]) for side in (plan.sends, plan.receives))
-    return plan.operation, sends, receives, *tuple(plan)[3:]
+    return plan.name, sends, receives, *tuple(plan)[3:]
 
 
 def communicate(

@@ -141,7 +141,7 @@ class Communicator:
             call.messages.peers,
             options.call_site or find_call_site(),
             call.exchange_id,
-            call.name,
+            call.plan.name,
         )
         return Request(self, call, tensors, self.recorder.start(entry), options, timeout)
 

@@ -44,18 +44,25 @@ class Plan(NamedTuple):
     """The sends and receives of one rank in one operation.
 
     Args:
-        operation: The name and arguments of the operation, identical on all ranks.
+        name: The name of the operation.
         sends: One transfer per input tensor.
         receives: One transfer per output tensor.
+        arguments: The formatted arguments that all ranks must agree on.
         collective: If set, each input goes through this native collective, and the peer of its
             transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
             "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
     """
 
-    operation: str
+    name: str
     sends: tuple[Transfer, ...]
     receives: tuple[Transfer, ...]
+    arguments: str = ""
     collective: str = ""
+
+    @property
+    def operation(self) -> str:
+        """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
+        return f"{self.name}({self.arguments})" if self.arguments else self.name
 
     def reverse(self) -> Plan:
         """Return the adjoint plan, which sends each gradient back to its source."""
@@ -66,7 +73,7 @@ class Plan(NamedTuple):
             "reduce": "broadcast",
         }
         collective = adjoints.get(self.collective, self.collective)
-        return Plan(self.operation, self.receives, self.sends, collective)
+        return Plan(self.name, self.receives, self.sends, self.arguments, collective)
 
 
 @cached_unless_compiling
@@ -74,8 +81,8 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
     """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
     source, destination = mesh.neighbors(rank, index, offset)
-    operation = f"shift(offset={offset}, axis={mesh.axes[index]!r})"
-    return Plan(operation, (Transfer(destination),), (Transfer(source),))
+    arguments = f"offset={offset}, axis={mesh.axes[index]!r}"
+    return Plan("shift", (Transfer(destination),), (Transfer(source),), arguments)
 
 
 @cached_unless_compiling
@@ -83,9 +90,9 @@ def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
     """Return the plan that sends one tensor left (channel 0) and one right (channel 1)."""
     mesh, index = find_axis(topology, axis, "exchange")
     left, right = mesh.neighbors(rank, index, 1)
-    operation = f"exchange(axis={mesh.axes[index]!r})"
+    arguments = f"axis={mesh.axes[index]!r}"
     sends = (Transfer(left, 0), Transfer(right, 1))
-    return Plan(operation, sends, (Transfer(right, 0), Transfer(left, 1)))
+    return Plan("exchange", sends, (Transfer(right, 0), Transfer(left, 1)), arguments)
 
 
 def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:
@@ -117,15 +124,15 @@ def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Pl
             )
     destination = next((d for s, d in pairs if s == rank), None)
     source = next((s for s, d in pairs if d == rank), None)
-    operation = f"permute({', '.join(f'{s}->{d}' for s, d in sorted(pairs))})"
-    return Plan(operation, (Transfer(destination),), (Transfer(source),))
+    arguments = ", ".join(f"{s}->{d}" for s, d in sorted(pairs))
+    return Plan("permute", (Transfer(destination),), (Transfer(source),), arguments)
 
 
-def plan_edges(operation: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
+def plan_edges(name: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
     """Return the plan that sends one tensor along each edge, on a channel of its own."""
     sends = tuple(Transfer(d, channel) for channel, (s, d) in enumerate(edges) if s == rank)
     receives = tuple(Transfer(s, channel) for channel, (s, d) in enumerate(edges) if d == rank)
-    return Plan(operation, sends, receives)
+    return Plan(name, sends, receives)
 
 
 def check_plans(plans: Sequence[Plan]) -> None:

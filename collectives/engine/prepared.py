@@ -125,9 +125,8 @@ class PreparedCall:
             grad=grad,
             device_type=device.type,
         )
-        self.name = plan.operation.partition("(")[0]
         self.exchange_id = communicator.exchange_id(exchange)
-        self.statistics = exchange.statistics[self.name]
+        self.statistics = exchange.statistics[plan.name]
         self.is_backward = self.messages.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
 
@@ -166,8 +165,7 @@ class PreparedCall:
     @property
     def profiler_label(self) -> str:
         """The name shown in profilers, such as ``collectives::shift[offset=1,axis=ring] kv``."""
-        name, _, arguments = self.plan.operation.replace("'", "").partition("(")
-        arguments = arguments.removesuffix(")").replace(", ", ",")
+        name, arguments = self.plan.name, self.plan.arguments.replace("'", "").replace(", ", ",")
         operation = f"collectives::{name}[{arguments}]" if arguments else f"collectives::{name}"
         phase = "" if self.phase == "forward" else self.phase
         return " ".join(filter(None, (operation, self.exchange.identity.name, phase)))

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from ..autograd.communicate import communicate
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
-from ..operations.halo import exchange_edges, plan_halo, recompute_padding
+from ..operations.halo import Halo, exchange_edges, plan_halo, recompute_padding
 from ..utils.compiler import disable_compile
 
 if TYPE_CHECKING:
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from ..engine.plan import Axis
     from ..exchange import Exchange
-    from ..operations.halo import Halo
     from ..operations.p2p import Shapes
 
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
@@ -323,10 +322,9 @@ def _plan(
     if window.stride == 1:  # Without a stride, the halo does not depend on the shard sizes.
         sizes = [window.extent] * len(ranks)
     elif layer.shapes == "same" or len(ranks) == 1:
-        # The size becomes part of the call signature, so unequal shards raise ExchangeMismatch.
-        name, sizes = f"{name}(shard_size={size}).halo", [size] * len(ranks)
+        sizes = [size] * len(ranks)
     else:
-        sizes = _gather_sizes(exchange, f"{name}(dim={dim}, window={window[1:]})", ranks, size)
+        sizes = _gather_sizes(exchange, name, f"dim={dim}, window={window[1:]}", ranks, size)
     after = 0
     for i, shard_size in enumerate(sizes):
         if starts := window.starts(sizes, i):
@@ -339,12 +337,21 @@ def _plan(
         )
     width, boundary = (window.before, after), "zeros" if mode == "circular" else mode
     halo = plan_halo(exchange, name, size, dim, axis, width, boundary, wrap=mode == "circular")
+    if window.stride > 1 and layer.shapes == "same":
+        # The size becomes part of the call signature, so unequal shards raise ExchangeMismatch.
+        arguments = f"shard_size={size}, {halo.plan.arguments}"
+        plan = Plan(name, halo.plan.sends, halo.plan.receives, arguments)
+        halo = Halo(halo.dim, halo.before, halo.after, plan, halo.mirrored)
     return halo, window.starts(sizes, position)
 
 
 @disable_compile
-def _gather_sizes(exchange: Exchange, operation: str, ranks: Sequence[int], size: int) -> list[int]:
+def _gather_sizes(
+    exchange: Exchange, name: str, arguments: str, ranks: Sequence[int], size: int
+) -> list[int]:
     """All-gather the shard sizes of ``ranks`` as CPU tensors, which avoids a device sync."""
     transfers = tuple(Transfer(rank) for rank in ranks)
     sent = [torch.tensor(size, device="cpu")] * len(ranks)
-    return [int(n) for n in communicate(exchange, Plan(operation, transfers, transfers), sent)]
+    return [
+        int(n) for n in communicate(exchange, Plan(name, transfers, transfers, arguments), sent)
+    ]

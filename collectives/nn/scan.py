@@ -64,8 +64,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     while distance < len(ranks):
         source = ranks[position - distance] if position >= distance else None
         target = ranks[position + distance] if position + distance < len(ranks) else None
-        operation = f"scan_states(distance={distance}, axis={mesh.axes[index]!r})"
-        plan = Plan(operation, (Transfer(target),), (Transfer(source),))
+        arguments = f"distance={distance}, axis={mesh.axes[index]!r}"
+        plan = Plan("scan_states", (Transfer(target),), (Transfer(source),), arguments)
         outgoing = (decay * gain, decay * initial + state)
         ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])
         if source is None:

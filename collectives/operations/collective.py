@@ -459,6 +459,7 @@ class _Collective:
             mesh, index = find_axis(exchange.topology, axis, name)
             self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
         formatted = ", ".join([f"{key}={value!r}" for key, value in arguments.items()])
+        self._name, self._arguments = name, formatted
         self._operation = f"{name}({formatted})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
         self.whole_group = self.size == exchange.size
@@ -491,7 +492,7 @@ class _Collective:
     def native(self, collective: str, leaves: Leaves, expected: Specs, root: int = 0) -> Leaves:
         """Run one of the native collectives of :class:`Plan` on each leaf."""
         transfers = tuple([Transfer(root, 0, leaf, self._tree) for leaf in range(len(leaves))])
-        plan = Plan(self._operation, transfers, transfers, collective)
+        plan = Plan(self._name, transfers, transfers, self._arguments, collective)
         return communicate(self._exchange, plan, leaves, expected, timeout=self._timeout)
 
     def direct(self, parts: Sequence[Leaves], expected: Sequence[Specs]) -> list[Leaves]:
@@ -535,7 +536,7 @@ class _Collective:
             for index, specs in incoming
             for leaf in range(len(specs))
         ]
-        plan = Plan(self._operation, tuple(sends), tuple(receives))
+        plan = Plan(self._name, tuple(sends), tuple(receives), self._arguments)
         tensors = [x for _, leaves in outgoing for x in leaves]
         expected = [spec for _, specs in incoming for spec in specs]
         results = iter(communicate(self._exchange, plan, tensors, expected, timeout=self._timeout))

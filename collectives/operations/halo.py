@@ -214,9 +214,9 @@ def plan_halo(
     if not wrap:
         ranks = mesh.along(axis, rank)
         left, right = None if rank == ranks[0] else left, None if rank == ranks[-1] else right
-    operation = f"{operation}(dim={dim}, axis={mesh.axes[axis]!r}, width={width}, mode={mode!r})"
+    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, width={width}, mode={mode!r}"
     receives = Transfer(right, 0), Transfer(left, 1)
-    plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives)
+    plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives, arguments)
     mirrored, min_size = [], max(width)
     for side, rows in enumerate((after, before)):
         if mode != "zeros" and rows and receives[side].peer is None:
@@ -226,7 +226,7 @@ def plan_halo(
             min_size = max(min_size, skip + count)
     if size < min_size:
         raise ArgumentError(
-            f"{operation}: expected shards of at least {min_size} rows, got {size}"
+            f"{plan.operation}: expected shards of at least {min_size} rows, got {size}"
             f" {exchange.communicator.here}; use a narrower halo or fewer ranks along this axis"
         )
     return Halo(dim, before, after, plan, mirrored)

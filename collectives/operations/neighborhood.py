@@ -420,8 +420,8 @@ def _plan_step(
     arguments = [signature] if signature else []
     if isinstance(topology, Schedule) and step is not None:
         arguments.append(f"step={step % topology.period if topology.period else step}")
-    suffix = f"({', '.join(arguments)})" if arguments else ""
-    return _plan_graph(graph, exchange.rank, operation + suffix)
+    plan, weights = _plan_graph(graph, exchange.rank, operation)
+    return plan._replace(arguments=", ".join(arguments)), weights
 
 
 def _graph_at(operation: str, topology: Topology, step: int | None) -> Topology:
@@ -468,7 +468,7 @@ def _send_to_all(
 ) -> list[Any]:
     """Send the same pytree along every outgoing edge."""
     if not plan.sends:  # A send without a peer still validates the pytree.
-        plan = Plan(plan.operation, (Transfer(None),), plan.receives)
+        plan = Plan(plan.name, (Transfer(None),), plan.receives, plan.arguments)
     leaves: list[Tensor] = []
     spec = flatten(tree, leaves, plan.operation)
     aliases = [fan_out(x, len(plan.sends)) for x in leaves]

@@ -402,7 +402,7 @@ def _flatten_call(
         incoming, receive_specs = _flatten_each(operation, templates)
         expected = [Spec(x.shape, x.dtype) for x in incoming]
     sends, receives = _per_leaf(plan.sends, send_specs), _per_leaf(plan.receives, receive_specs)
-    plan = Plan(operation, sends, receives)
+    plan = Plan(plan.name, sends, receives, plan.arguments)
     if shapes != "same":
         if cast("str", shapes) != "discover":
             raise ArgumentError(
@@ -467,7 +467,7 @@ def _discover_shapes(
         padding = [0] * (_MAX_DISCOVERED_DIMS - x.dim())
         row = [_dtype_code(x.dtype), x.dim(), *x.shape, *padding]
         outgoing.append(torch.tensor(row, device="cpu"))
-    plan = plan._replace(operation=f"{plan.operation} shapes")
+    plan = plan._replace(arguments=f"{plan.arguments}, shapes='discover'".lstrip(", "))
     expected = [Spec((2 + _MAX_DISCOVERED_DIMS,), torch.int64)] * len(plan.receives)
     with torch.no_grad():
         incoming = communicate(

@@ -207,14 +207,14 @@ class Route(NamedTuple):
         """Return the owner of the block held after ``hop`` hops, or ``None`` if there is none."""
         return self.ranks[self.position - hop] if self.periodic or hop <= self.position else None
 
-    def plan(self, operation: str, hop: int) -> Plan:
+    def plan(self, name: str, hop: int, arguments: str = "") -> Plan:
         """Return the plan of one hop, in which each rank forwards its current block."""
         here, size = self.position, len(self.ranks)
         receives = self.periodic or hop <= here
         sends = self.periodic or hop - 1 <= here < size - 1
         source = self.ranks[here - 1] if receives else None
         destination = self.ranks[(here + 1) % size] if sends else None
-        return Plan(operation, (Transfer(destination),), (Transfer(source),))
+        return Plan(name, (Transfer(destination),), (Transfer(source),), arguments)
 
     def reverse(self) -> Route:
         """Return the periodic route in the opposite direction."""
@@ -227,6 +227,7 @@ class _Loop(NamedTuple):
     exchange: Exchange
     route: Route
     operation: str
+    arguments: str
     shapes: Shapes
     timeout: float | None
 
@@ -246,7 +247,7 @@ class _Loop(NamedTuple):
         try:
             for hop in range(last + 1):
                 if hop < last:
-                    plan = self.route.plan(self.operation, hop + 1)
+                    plan = self.route.plan(self.operation, hop + 1, self.arguments)
                     with torch.set_grad_enabled(grad):
                         pending = start_trees(
                             self.exchange, plan, [tree], shapes=self.shapes, timeout=self.timeout
@@ -302,7 +303,7 @@ def _make_loop(
         )
     ranks = mesh.along(index, self.rank)
     route = Route(ranks, ranks.index(self.rank), mesh.periodic_axes[index])
-    return _Loop(self, route, f"{name}(axis={mesh.axes[index]!r})", shapes, timeout)
+    return _Loop(self, route, name, f"axis={mesh.axes[index]!r}", shapes, timeout)
 
 
 # ---- fold and scan -------------------------------------------------------------------------------
@@ -551,8 +552,8 @@ class _RingBackward:
     def restore_block(self, hop: int, local_block: list[Tensor]) -> None:
         """Receive the block of a hop again. Hops are restored in reverse order."""
         if hop == self.num_hops - 1:
-            route, operation = self.loop.route.reverse(), f"{self.loop.operation} backward"
-            loop = self.loop._replace(route=route, operation=operation)
+            route, arguments = self.loop.route.reverse(), f"{self.loop.arguments}, backward"
+            loop = self.loop._replace(route=route, arguments=arguments)
             blocks = loop.blocks(local_block, grad=False)
             self._blocks = chain(blocks, [next(blocks)])  # The local block is needed last.
         self._body.restore_block(hop, next(self._blocks)[1])
@@ -575,7 +576,7 @@ class _RingBackward:
             [Spec(shape, _accumulation_dtype(d)) for shape, d in specs if differentiable(d)]
             for specs in (self._block_specs[hop], self._block_specs[hop - 1])
         )
-        plan = loop.route.plan(loop.operation, hop).reverse()
+        plan = loop.route.plan(loop.operation, hop, loop.arguments).reverse()
         plan = plan._replace(
             sends=tuple(plan.sends[0]._replace(leaf=i) for i in range(len(sent))),
             receives=tuple(plan.receives[0]._replace(leaf=i) for i in range(len(expected))),

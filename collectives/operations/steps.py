@@ -231,11 +231,11 @@ class _EvenSteps:
         exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
         exchange.communicator.check_ready()
         bounds = torch.tensor([count, -count], device="cpu")
-        operation = f"even_steps(when={self._when!r}), {subject}"
+        arguments = f"when={self._when!r}, {subject}"
         try:
             for hop in [2**k for k in range((size - 1).bit_length())]:
                 send, receive = Transfer((rank + hop) % size), Transfer((rank - hop) % size)
-                plan = Plan(operation, (send,), (receive,))
+                plan = Plan("even_steps", (send,), (receive,), arguments)
                 (received,) = communicate(exchange, plan, [bounds], timeout=self._timeout)
                 bounds = torch.minimum(bounds, received)
         except ExchangeError as error:

@@ -121,7 +121,9 @@ class Partition:
                         shape = list(x.shape)
                         shape[dim] = len(rows)
                         receives[transfer] = Spec(tuple(shape), x.dtype)
-        plan = Plan(f"domain_parallel(dim={dim}, size={split.size})", tuple(sends), tuple(receives))
+        plan = Plan(
+            "domain_parallel", tuple(sends), tuple(receives), f"dim={dim}, size={split.size}"
+        )
         results = communicate(self.exchange, plan, list(sends.values()), list(receives.values()))
         received = dict(zip(receives, results, strict=True))
         return [p if isinstance(p, range) else _match_format(received[p], x) for p in pieces]

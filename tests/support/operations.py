@@ -16,7 +16,6 @@ from collectives import Exchange, Received
 from collectives.nn import ring_attention, scan_states
 
 
-
 class Operation(NamedTuple):
     """An operation and its reference.
 
