@@ -104,7 +104,7 @@ class Graph(Topology):
 
     @staticmethod
     def exponential(size: SupportsIndex) -> Graph:
-        """Return a uniformly weighted graph whose edges span every power-of-two offset.
+        """Return a uniformly weighted graph with edges from each rank to ``rank + 2**k``.
 
         Its spectral gap is ``2 / (1 + ceil(log2(size)))`` for even sizes.
 
@@ -116,7 +116,7 @@ class Graph(Topology):
 
     @staticmethod
     def star(size: SupportsIndex, centre: SupportsIndex = 0) -> Graph:
-        """Return a uniformly weighted graph whose edges span every power-of-two offset.
+        """Return a bidirectional star graph around ``centre``, with Metropolis weights."""
         size = check_int("Graph.star", "size", size, low=1)
         centre = check_int("Graph.star", "centre", centre, 0, size - 1)
         others = [rank for rank in range(size) if rank != centre]
