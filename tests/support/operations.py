@@ -132,7 +132,9 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: e.ring_scan(scan_step, torch.zeros_like(x), x), scanned,
         exact=False, compiles=False,
     ),
-    "scan_states": Operation(lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False),
+    "scan_states": Operation(
+        lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False
+    ),
     "ring_attention": Operation(
         lambda e, x: ring_attention(x[None, None], x[None, None], x.sin()[None, None], e)[0, 0],
         attended, exact=False, compiles=False,
