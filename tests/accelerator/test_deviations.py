@@ -58,7 +58,7 @@ class Program:
         self.size, self.generator = size, torch.Generator().manual_seed(seed)
         candidates = itertools.product("ab", rng.sample(LINEAR_OPERATIONS, 2), SHAPES[:2])
         chosen = rng.sample(list(candidates), rng.randint(2, 3))
-        self.calls = [Call(*fields, torch.float32) for fields in chosen]
+        self.calls = [Call(name, op, shape, torch.float32) for name, op, shape in chosen]
         self.values = {call: self._compute_in_one_process(call) for call in self.calls}
         self.marks_steps = rng.random() < 0.5
         self.deviation, self.deviating_rank = DEVIATIONS[seed % 5], rng.randrange(size)

@@ -18,16 +18,12 @@ def python_blocks(page: str, *, scripts: bool) -> list[str]:
 
 # Pages that only use simulate() are left out, because simulated ranks always run on the CPU.
 PAGES = [p for p in pages_with_code() if "Adapter(" in "".join(python_blocks(p, scripts=False))]
-TORCHRUN_SCRIPTS = [
-    pytest.param(code, id=page)
+SCRIPTS = [
+    pytest.param(code, id=f"{page}-{code.split()[1]}")
     for page in pages_with_code()
     for code in python_blocks(page, scripts=True)
-    if "with RawDDPAdapter(" in code and page != "README.md"
-]
-README_SCRIPTS = [
-    pytest.param(code, id=code.split()[1])
-    for code in python_blocks("README.md", scripts=True)
-    if '"cpu"' in code and "from_pretrained" not in code  # Tests must not download models.
+    if "with RawDDPAdapter(" in code or 'accelerator="cpu", devices=2' in code
+    if "from_pretrained" not in code  # Tests must not download models.
 ]
 
 
@@ -41,17 +37,9 @@ def test_inline_code(page: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("code", TORCHRUN_SCRIPTS)
+@pytest.mark.parametrize("code", SCRIPTS)
 @accelerator.ranks(2, group=False)
-def test_torchrun_script(code: str, tmp_path: Path) -> None:
-    os.chdir(tmp_path)
-    exec(code, {"__name__": "__main__"})
-
-
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("code", README_SCRIPTS)
-@accelerator.ranks(2, group=False)
-def test_readme_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
+def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
     os.chdir(tmp_path)
     code = code.replace('device="cpu"', "").replace('accelerator="cpu"', "accelerator=ACCELERATOR")
     exec(code, {"__name__": "__main__", "ACCELERATOR": accelerator.for_lightning()})

@@ -191,7 +191,7 @@ def test_violations_terminate_the_rank(
 ) -> None:
     """Each rank makes the mistake in a thread, and the violation is written to a shared file."""
     log = tmp_path / "stderr"
-    exit_codes = tmp_path / f"exit {backend.VIOLATION_EXIT_CODE}"
+    exit_marker = tmp_path / f"exit {backend.VIOLATION_EXIT_CODE}"
 
     def record_exit(code: int) -> None:
         (tmp_path / f"exit {code}").touch()
@@ -209,7 +209,7 @@ def test_violations_terminate_the_rank(
     monkeypatch.setattr("sys.stderr", log.open("a"))
     monkeypatch.setattr(os, "_exit", record_exit)
     threading.Thread(target=run, daemon=True).start()
-    wait_for(exit_codes)
+    wait_for(exit_marker)
     while expected not in log.read_text():
         time.sleep(0.01)
 

@@ -99,7 +99,7 @@ def test_operations_in_one_compiled_graph(rank: int, world_size: int) -> None:
     def forward(xs: dict[str, Tensor]) -> dict[str, Tensor]:
         return {name: call(ring, xs[name]) for name, call in calls.items()}
 
-    for _ in range(2):
+    for compiling in (True, False):
         xs = {name: example(rank, world_size).to(ring.device).requires_grad_() for name in calls}
         with accelerator.host_syncs() as syncs:
             ys = forward(xs)
@@ -108,7 +108,7 @@ def test_operations_in_one_compiled_graph(rank: int, world_size: int) -> None:
         for name in calls:
             _, outputs, gradients = reference(OPERATIONS[name], world_size)
             check(name, (ys[name], xs[name].grad), (outputs[rank], gradients[rank]))
-    assert syncs == []
+        assert compiling or syncs == []
 
 
 # ---- Layers, losses, and operations with unusual arguments ---------------------------------------
@@ -123,7 +123,7 @@ def convolution(
     return lambda x: layer(x.view(1, 1, -1, *(3, 1)[: ndim - 1]))
 
 
-def pooling(pool: torch.nn.Module, ring: Exchange) -> Forward:
+def pooling(pool: torch.nn.MaxPool2d | torch.nn.AvgPool2d, ring: Exchange) -> Forward:
     layer = nn.HaloPool2d(pool, exchange=ring, dims={2: "ring"})
     return lambda x: layer(x[None, None])
 
@@ -220,9 +220,10 @@ def test_layers_and_variants_equal_the_cpu(rank: int, on_cpu: list[dict[str, obj
 @accelerator.ranks(3)
 def test_steady_state_steps_do_not_synchronize_the_host() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
-    operations = {name: partial(operation.call, ring) for name, operation in OPERATIONS.items()}
+    forwards = layers_and_variants(ring)
+    forwards |= {name: partial(operation.call, ring) for name, operation in OPERATIONS.items()}
     found = {}
-    for name, forward in {**operations, **layers_and_variants(ring)}.items():
+    for name, forward in forwards.items():
         for _ in range(WARMUP_STEPS):
             step(ring, forward, ring.device)
         with accelerator.host_syncs() as found[name]:

@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing from __all__
 
 from collectives import Mesh, Ring, errors
 
@@ -455,7 +456,7 @@ def two_jobs(worker: Worker) -> None:
     job, rank = divmod(worker.index, 2)
     os.environ["TORCHELASTIC_RUN_ID"] = "AB"[job]
     if job == 1:
-        dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))  # Wait until job A has the port.
+        TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))  # Wait until job A has the port.
         worker.report("fault")
     elif rank == 1:
         worker.wait_for("2 raised", "3 raised")

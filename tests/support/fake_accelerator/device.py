@@ -124,6 +124,6 @@ def register_device(native: ModuleType) -> Stream:
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: torch.set_rng_state(state),
     )
-    torch.utils.rename_privateuse1_backend(DEVICE_TYPE)
+    torch.utils.backend_registration.rename_privateuse1_backend(DEVICE_TYPE)
     torch._register_device_module(DEVICE_TYPE, module)
     return stream
