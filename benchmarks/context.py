@@ -44,7 +44,7 @@ def _measure_step(exchange: Exchange, num_layers: int) -> list[float]:
         use_cache=False,
     )
     torch.manual_seed(0)
-    model: Any = LlamaForCausalLM(config)  # type: ignore[no-untyped-call]
+    model: Any = LlamaForCausalLM(config)
     if exchange.size > 1:
         model = DistributedDataParallel(context_parallel(model, exchange))
     tokens = torch.randint(config.vocab_size, (1, SEQ_LEN))

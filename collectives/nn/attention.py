@@ -241,7 +241,8 @@ class _Ring(NamedTuple):
         query, key, value, output, lse = saved
         grad_query = torch.zeros_like(query, dtype=lse.dtype)
         grad_kv: Tensor | None = None  # Key and value gradients, concatenated along head_dim.
-        head_dims, sent = [key.size(3), value.size(3)], None
+        sent: Spec | None = None
+        head_dims = [key.size(3), value.size(3)]
         plan = self.route.plan("ring_attention", 1)
         blocks = self._blocks(query, key, value)
         # Each block's gradient follows it around the ring. The local block is processed last, when

@@ -17,7 +17,7 @@ from ..nn import ring_attention, zigzag
 from ..operations.ring import check_periodic
 from ..utils.compiler import disable_compile
 from .context_attention import IMPLEMENTATION, ShardedMask, is_set, register, unsupported
-from .context_checks import check_config, probe
+from .context_checks import ModelTraits, check_config, probe
 from .data import check_fsdp_mesh, check_same_sample, is_replicated
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class _ShardedForward:
         self.model, self.exchange, self.axis = model, exchange, axis
         # generate() inspects the signature of forward, which inspect finds through __wrapped__.
         self.__wrapped__ = vars(model).get("forward") or partial(type(model).forward, model)
-        self.probed = self.positions_depend_on_mask = False
+        self.traits: ModelTraits | None = None
         # Dynamic and LongRoPE embeddings choose their frequencies by the largest position ID. For
         # these, each shard gets one extra token at that position, which attention and loss ignore.
         rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
@@ -148,12 +148,11 @@ class _ShardedForward:
         check_periodic(exchange, self.axis, "context_parallel")
         mesh, index = find_axis(exchange.topology, self.axis, "context_parallel")
         rank, size = mesh.coords(exchange.rank)[index], mesh.shape[index]
-        if not self.probed:
+        if self.traits is None:
             check_config(self.model)
             check_fsdp_mesh(self.model, self.exchange, self.axis, "context_parallel")
-            self.positions_depend_on_mask = probe(self.model, self.__wrapped__, tokens.device, rank)
-            self.probed = True
-        document_ids = self._document_ids(self._copy_to_host_and_compare(batch))
+            self.traits = probe(self.model, self.__wrapped__, tokens.device, rank)
+        document_ids = self._document_ids(self._copy_to_host_and_compare(batch), self.traits)
 
         def shard(x: Tensor, fill: int) -> Tensor:
             return zigzag(pad(x, (0, -x.size(1) % (2 * size)), value=fill), rank, size, dim=1)
@@ -227,7 +226,7 @@ class _ShardedForward:
                 return [sample.float().view(torch.int32).to(device, torch.int64)]
         return []
 
-    def _document_ids(self, batch: dict[str, Tensor]) -> Tensor | None:
+    def _document_ids(self, batch: dict[str, Tensor], traits: ModelTraits) -> Tensor | None:
         """Return the ``document_ids`` of the full sequence for ``ring_attention``.
 
         Whether the result is None must not depend on tensor values, because all data-parallel
@@ -235,10 +234,18 @@ class _ShardedForward:
         """
         positions = batch.get("position_ids")
         if "attention_mask" not in batch:
-            return None if positions is None else pad((positions.diff() != 1).cumsum(1), (1, 0))
+            if positions is None:
+                return None
+            boundaries = positions.diff() != 1
+            if boundaries.any() and not traits.separates_documents:
+                raise self._invalid(
+                    f"{type(self.model).__name__} does not separate packed documents",
+                    "pass one document per row, with an attention_mask",
+                )
+            return pad(boundaries.cumsum(1), (1, 0))
         valid = batch["attention_mask"] != 0
         left_padded = (valid[:, 1:] & ~valid[:, :-1]).any()
-        if left_padded and positions is None and self.positions_depend_on_mask:
+        if left_padded and positions is None and traits.positions_depend_on_mask:
             raise self._invalid(
                 f"{type(self.model).__name__} derives its position IDs from the attention mask",
                 "pad on the right, or pass position_ids",

@@ -77,7 +77,7 @@ def _create_mask(*, attention_mask: Any = None, **options: Any) -> Any:
     from transformers import AttentionMaskInterface
 
     if not isinstance(attention_mask, ShardedMask):
-        return AttentionMaskInterface()["sdpa"](attention_mask=attention_mask, **options)
+        return AttentionMaskInterface()["sdpa"](attention_mask=attention_mask, **options)  # type: ignore[no-untyped-call]
     # Evaluate three rows of the model's mask at full length to confirm that it is a causal band.
     seq_len, window_size = attention_mask.seq_len, options.get("local_size")
     keys = torch.arange(seq_len, device="cpu")
@@ -99,7 +99,7 @@ def _attention(
     from transformers import AttentionInterface
 
     if not isinstance(attention_mask, ShardedMask):
-        return AttentionInterface()["sdpa"](module, query, key, value, attention_mask, **options)
+        return AttentionInterface()["sdpa"](module, query, key, value, attention_mask, **options)  # type: ignore[no-untyped-call]
     name, scale = type(module).__name__, options.pop("scaling", None)
     if options.pop("is_causal", getattr(module, "is_causal", True)) is False:
         raise unsupported(name, "it is not causal")

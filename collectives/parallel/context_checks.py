@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +31,13 @@ _UNSUPPORTED_OPTIONS = (
 )
 
 
+class ModelTraits(NamedTuple):
+    """How the unconverted model treats padded and packed batches."""
+
+    positions_depend_on_mask: bool
+    separates_documents: bool
+
+
 def check_config(model: Any) -> None:
     """Refuse a model whose configuration rules out exact sharding."""
     name, config = type(model).__name__, model.config.get_text_config()
@@ -48,12 +55,8 @@ def check_config(model: Any) -> None:
         raise unsupported(name, "it does not support scaled_dot_product_attention")
 
 
-def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: int) -> bool:
-    """Run the model on a few tokens, and raise ``ArgumentError`` if it cannot be sharded.
-
-    Returns:
-        Whether the model derives its default position IDs from the attention mask, as OPT does.
-    """
+def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: int) -> ModelTraits:
+    """Run the model on a few tokens, and raise ``ArgumentError`` if it cannot be sharded."""
     positions = torch.arange(_PROBE_LENGTH, device=device)[None]
     tokens = (7 * positions + 11) % model.config.get_text_config().vocab_size
     forward = partial(forward, use_cache=False, return_dict=True)
@@ -82,7 +85,15 @@ def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: i
 
         if not has_standard_positions(torch.ones_like(tokens)):
             raise unsupported(type(model).__name__, "its position IDs do not start at zero")
-        return not has_standard_positions(((positions == 1) | (positions > 4)).long())
+
+        half = _PROBE_LENGTH // 2
+        packed = forward(input_ids=tokens, position_ids=positions % half).logits
+        separate = forward(input_ids=tokens.view(2, half)).logits
+        padding_mask = ((positions == 1) | (positions > 4)).long()
+        return ModelTraits(
+            positions_depend_on_mask=not has_standard_positions(padding_mask),
+            separates_documents=_is_close(packed[0, half:], separate[1], dtype),
+        )
 
 
 @contextmanager
@@ -132,9 +143,9 @@ def _check_token_independence(
 
     def leave(_module: nn.Module, _args: object, output: object) -> None:
         name = running.pop()
-        x = output[0] if isinstance(output, tuple) and output else output
+        x: Any = output[0] if isinstance(output, tuple) and output else output
         per_token = isinstance(x, Tensor) and x.dim() == 3 and x.shape[:2] == tokens.shape
-        if per_token and x.isnan().any(2).sum() > 1:  # type: ignore[attr-defined]
+        if per_token and x.isnan().any(2).sum() > 1:
             mixing.append(name)
 
     with ExitStack() as hooks:

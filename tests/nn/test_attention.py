@@ -216,7 +216,7 @@ def test_unfused_kernel_uses_memory_linear_in_the_sequence_length() -> None:
         with CallRecorder() as calls:
             results = kernel.forward(*qkv, is_causal=True, scale=1.0)
             kernel.backward(grad, *qkv, *results, is_causal=True, scale=1.0)
-        return calls.max_numel
+        return int(calls.max_numel)
 
     assert largest_tensor(512) == 2 * largest_tensor(256)
 

@@ -108,12 +108,24 @@ def test_rotary_embeddings_that_depend_on_the_sequence_length(rope: dict[str, An
 
 
 def test_positions_derived_from_the_mask_must_be_explicit_with_left_padding() -> None:
-    model, (plain, padded, packed) = small_model("opt"), BATCHES
+    model, (plain, padded, _) = small_model("opt"), BATCHES
     with pytest.raises(ArgumentError, match="pad on the right, or pass position_ids"):
         sharding_error(model, [padded])
     right_padded = {name: x[1:] for name, x in padded.items()}
     explicit = padded | {"position_ids": padded["attention_mask"].cumsum(1)}
-    assert sharding_error(model, [plain, packed, right_padded, explicit]) < 1e-5
+    assert sharding_error(model, [plain, right_padded, explicit]) < 1e-5
+
+
+def test_packing_is_refused_if_the_model_does_not_separate_documents() -> None:
+    def force_mask(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
+        if kwargs["attention_mask"] is None:
+            kwargs["attention_mask"] = torch.ones_like(kwargs["input_ids"])
+        return args, kwargs
+
+    model = small_model()
+    model.model.register_forward_pre_hook(force_mask, with_kwargs=True)
+    with pytest.raises(ArgumentError, match="does not separate packed documents"):
+        sharding_error(model, [make_batch("packed")])
 
 
 @pytest.mark.matrix
