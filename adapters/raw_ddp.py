@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed as dist
-from torch.distributed import (  # type: ignore[attr-defined]  # These are public but not in __all__.
+
+# These names are public, although they are missing from __all__.
+from torch.distributed import (  # type: ignore[attr-defined]
     HashStore,
     PrefixStore,
     Store,

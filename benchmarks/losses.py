@@ -66,7 +66,7 @@ def measure_losses() -> dict[str, Times]:
     """Time every loss on this rank."""
     warnings.filterwarnings(
         "ignore", ".*is deprecated", FutureWarning
-    )  # The baseline's all_gather.
+    )  # The baseline's all_gather emits this warning.
     torch.manual_seed(dist.get_rank())
     return measure(Ring(2), (loss_job(name, size) for name in LOSSES for size in (128, 1024)))
 

@@ -264,17 +264,17 @@ def _exchange_for(group: GroupOrFunction | None, device: torch.device) -> Exchan
 
 
 def _global_ranks(group: ProcessGroup | None) -> list[int]:
-    """Return the global ranks of a group, in its own order."""
+    """Return the global ranks of a process group, ordered by group rank."""
     return [0] if group is None else dist.get_process_group_ranks(group)
 
 
 def _group_rank(exchange: Exchange, group: ProcessGroup | None, rank: int) -> int:
-    """Translate a global rank into a rank of the group."""
+    """Translate a global rank into a group rank."""
     members = _global_ranks(group or default_group())
     if rank not in members:
         shown = ", ".join(map(str, members[:16])) + ", ..." * (len(members) > 16)
         raise ArgumentError(
-            f"neighbour_exchange: expected a global rank of the group ({shown}), got {rank}"
+            f"neighbour_exchange: expected the global rank of a group member ({shown}), got {rank}"
             f" {exchange.communicator.here}; see dist.get_global_rank()"
         )
     return members.index(rank)

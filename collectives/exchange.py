@@ -161,7 +161,7 @@ class Exchange:
         topology = Mesh(mesh.shape, axes=mesh.mesh_dim_names, periodic=periodic)
         return cls(topology, adapter, **options)
 
-    # ---- binding: from the adapter's context to the communicator of the group --------------------
+    # ---- binding to the process group ------------------------------------------------------------
 
     @property
     def communicator(self) -> Communicator:
@@ -170,22 +170,23 @@ class Exchange:
             _bind_while_compiling(self.handle)
         elif self._communicator is None or not self._communicator.usable():
             self.bind()
-        return self._communicator  # type: ignore[return-value]  # bound
+        # The Exchange is bound at this point.
+        return self._communicator  # type: ignore[return-value]
 
     def bind(self) -> None:
         """Bind to the process group, unless already bound. Operations do this implicitly."""
         if self._communicator is not None and self._communicator.usable():
             return
         if self._closed:
-            raise ExchangeClosed(f"{self!r} was closed; make a new one")
+            raise ExchangeClosed(f"{self!r} was closed; create a new Exchange")
         check_settings()
         self._communicator, self.calls = None, CallCache()
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
-                f"this Exchange belongs to {self._last_size} ranks, but there is no process group"
-                " (it was destroyed, or this is a copy in another process): nothing would be"
-                " exchanged. Use it where the group is, or give the adapter alone=True"
+                f"this Exchange was bound to {self._last_size} ranks, but there is no process group"
+                " (it was destroyed, or this is a copy in another process). Initialize the"
+                " process group first, or pass alone=True to the adapter"
             )
         self._topology = _resolve(self._topology_source, context.size)
         text = repr(self._topology)
@@ -216,7 +217,7 @@ class Exchange:
     def topology(self) -> Topology:
         """The topology, instantiated for the world size."""
         self.communicator  # noqa: B018 - binds
-        return self._topology  # type: ignore[return-value]  # bound
+        return self._topology  # type: ignore[return-value]  # The Exchange is bound at this point.
 
     # ---- backward and steps ----------------------------------------------------------------------
 
@@ -286,7 +287,7 @@ class Exchange:
         flight-record folder`` or plot them with ``python -m collectives timeline folder``.
         """
         if self._closed:
-            raise ExchangeClosed(f"{self!r} was closed; take its flight record before close()")
+            raise ExchangeClosed(f"{self!r} was closed; call flight_record() before close()")
         return (self._communicator or self.communicator).flight_record()  # avoids rebinding
 
     def explain(
@@ -382,7 +383,7 @@ def _resolve(source: Topology | Callable[[int], Topology], size: int | None) -> 
         topology = source(size)
     if not isinstance(topology, Topology):
         raise TopologyError(
-            "Exchange: expected a topology or a function of the number of ranks that makes one,"
+            "Exchange: expected a topology or a function of the world size that returns one,"
             f" got {topology!r} from {source!r}"
         )
     if size is not None and topology.size != size:

@@ -39,7 +39,8 @@ class StateSpaceModel(nn.Module):
         features = pixels[..., None] / 16 * self.weight[positions] + self.bias[positions]
         update, gate = features.chunk(2, dim=2)
         decay = torch.sigmoid(gate + 4).cumprod(1)
-        states = decay * (update.tanh() / decay).cumsum(1)  # The closed form for a zero start.
+        # The closed form for a zero initial state.
+        states = decay * (update.tanh() / decay).cumsum(1)
         if self.exchange is not None:
             initial = scan_states(decay[:, -1], states[:, -1], self.exchange)
             states = states + decay * initial[:, None]

@@ -68,7 +68,7 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
     groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     group, peer = groups[rank % 2], (rank + 2) % 4
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
-    with pytest.raises(ArgumentError, match=rf"global rank of the group \({rank % 2}, "):
+    with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):
         compat.neighbour_exchange(peer, (rank + 1) % 4, torch.tensor(rank), group=group)
     comm = compat.RingComm(group)
     assert (comm.rank, comm.world_size, comm.send_rank, comm.recv_rank) == (

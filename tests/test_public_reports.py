@@ -77,7 +77,7 @@ def gradient(x: Tensor) -> float | None:
     return None if x.grad is None else float(x.grad.unique())
 
 
-# ---- values, sides, order ------------------------------------------------------------------------
+# ---- routing and message order -------------------------------------------------------------------
 
 
 @expects(lambda left, _, right: [left + 0.2, right + 0.1, 10 * (left + 1), 1000 * (right + 1)])
@@ -250,7 +250,7 @@ def selective_checkpointing_preserves_gradients(exchange: Exchange) -> object:
 
 
 class Towers(nn.Module):
-    """Two linear towers, the same on every rank."""
+    """A two-tower linear model that is initialized identically on every rank."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -362,7 +362,7 @@ def test_exception_is_reported_to_peers(rank: int, world_size: int) -> None:
 
 
 @pytest.mark.ranks(4)
-def test_ranks_are_positions_in_the_group(rank: int) -> None:
+def test_exchange_uses_group_ranks(rank: int) -> None:
     """pytorch/pytorch#140460, #118593, hpcaitech/ColossalAI#6070: group ranks were taken as global.
 
     pytorch/pytorch#75755: non-members were not rejected. Mesh axes must not create extra groups.

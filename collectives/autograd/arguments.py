@@ -176,8 +176,8 @@ def check_fill(communicator: Communicator, plan: Plan, specs: Sequence[Spec], fi
     for dtype in {spec.dtype for spec in specs}:
         if not _can_hold(dtype, fill):
             raise ArgumentError(
-                f"{plan.operation}: fill={fill!r} does not go into a tensor of {dtype}"
-                f" {communicator.here}; choose another fill, or send each data type in its own call"
+                f"{plan.operation}: fill={fill!r} cannot be represented in {dtype}"
+                f" {communicator.here}; use another fill value, or send each dtype separately"
             )
 
 

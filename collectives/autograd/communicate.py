@@ -180,7 +180,7 @@ class _ExchangeState:
         )
         gradients = drop_integers(self.call.expected, grad_outputs)
         check_not_vectorized(self.communicator, call.plan, gradients)
-        if torch.is_grad_enabled():  # create_graph=True
+        if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received
         else:

@@ -138,7 +138,7 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     return joined
 
 
-# ---- the operator --------------------------------------------------------------------------------
+# ---- custom operator -----------------------------------------------------------------------------
 
 
 def _run(

@@ -42,7 +42,7 @@ _MAX_VISITED_NODES = 1000
 
 
 class Origin(IntEnum):
-    """What the local autograd graph of a tensor leads to. The highest value takes precedence."""
+    """The kind of node that a tensor's autograd graph reaches. The highest value wins."""
 
     NOTHING = 0
     FREED_GRAPH = 1

@@ -61,7 +61,7 @@ _NULL_CONTEXT = nullcontext()
 
 
 class Communicator:
-    """Numbers, runs and monitors the exchanges of one group on this rank.
+    """Runs and monitors the exchanges of one process group, and assigns sequence numbers.
 
     Args:
         transport: The control-plane transport, or ``None`` in single-process mode.
@@ -75,8 +75,8 @@ class Communicator:
         self.sequence_number = 0
         self.order = BackwardOrder()
         self.recorder = FlightRecorder()
-        self.receiving: set[int] = set()  # storages that pending exchanges will write to
-        self.failure = ""  # why the communicator can no longer be used
+        self.receiving: set[int] = set()  # Storages that pending exchanges will write to.
+        self.failure = ""  # Why the communicator can no longer be used.
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
         self.has_device_backend = (
@@ -91,7 +91,8 @@ class Communicator:
         self._runtime_step: tuple[int, ...] = ()
         self.loop: tuple[int, ...] = ()
         self._deferred: list[tuple[Callable[[], object], str]] = []
-        self._failed_requests: list[Request] = []  # a transport may still write to their buffers
+        # These are kept alive because a transport may still write to their buffers.
+        self._failed_requests: list[Request] = []
         self._exchange_ids: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
         self._next_exchange_id = count(1)
         self._profiler: Profiler | None = None
@@ -266,7 +267,7 @@ class Communicator:
                 self._device_transport = self._open_device(host, max(timeout, backstop))
         except BaseException as error:
             if isinstance(error, CollectivesError) and self._watchdog is None:
-                self.failure = describe(error)  # the rendezvous has informed the other ranks
+                self.failure = describe(error)  # The rendezvous has informed the other ranks.
             else:
                 self.leave(f"raised {type(error).__name__}: {error}", failed=True)
             raise
@@ -392,7 +393,7 @@ class Communicator:
                 self._wait_for_ranks(host, "exit", {}, "shutdown", timeout)
         except (RuntimeError, CallTimeoutError) as error:
             cause = self._watchdog.read_cause() if self._watchdog is not None else None
-            host.abort()  # other ranks may be waiting for this one
+            host.abort()  # Other ranks may be waiting for this one.
             reason = cause.text if cause else str(error) or "timed out"
             raise PeerLost(
                 f"not all ranks reached the exit barrier {self.here}: {reason}"
@@ -418,7 +419,7 @@ class Communicator:
             self._host.close()
         self._watchdog = None
         self._failed_requests.clear()
-        self.order = BackwardOrder()  # the last token's graph refers back to this object
+        self.order = BackwardOrder()  # The last token's graph refers back to this object.
 
     def invalidate(self) -> None:
         """Mark the communicator as unusable without touching its resources, as after a fork."""

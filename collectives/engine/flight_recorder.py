@@ -76,9 +76,9 @@ def difference(local: Description, remote: Description) -> str:
     differences: list[str] = []
     for name, a, b in zip(Description._fields, local, remote, strict=True):
         if name == "grad" and not (a and b):
-            continue  # grad mode is irrelevant without differentiable tensors
+            continue  # Grad mode is irrelevant without differentiable tensors.
         if name == "tensors" and differences:
-            continue  # different calls are expected to have different tensors
+            continue  # Different calls are expected to have different tensors.
         if a != b:
             differences.append(f"{name}: {a!r} / {b!r}")
     return "; ".join(differences)
@@ -160,7 +160,8 @@ class FlightRecorder:
 
     def start(self, entry: Entry) -> Entry:
         """Record an exchange that is about to be posted."""
-        self.count += 1  # first, so that a concurrent snapshot() cannot miss an eviction
+        # Update this first, so that a concurrent snapshot() cannot miss an eviction.
+        self.count += 1
         self.entries.append(entry)
         return entry
 
@@ -284,7 +285,7 @@ class FlightRecord:
         """
         path = Path(folder) / f"{self.run or 'group'}-rank{self.rank}.json"
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_suffix(".tmp")  # readers must not see a partial file
+        temporary = path.with_suffix(".tmp")  # Readers must not see a partial file.
         temporary.write_text(self.to_json())
         return temporary.replace(path)
 
@@ -364,7 +365,8 @@ def diagnose(local: FlightRecord, remote: FlightRecord) -> Cause | None:
     if remote.may_have_evicted(waiting):
         return None
     reason = remote.exit_reason
-    if waiting.exchange_id in remote.closed and not waiting.is_backward:  # allowed after close()
+    # The backward pass is still allowed after close().
+    if waiting.exchange_id in remote.closed and not waiting.is_backward:
         reason = f"closed that Exchange after {format_count(remote.entries)}"
     if reason:
         text = f"rank {local.rank} waits in {waiting} for rank {remote.rank}, which {reason}"
@@ -374,7 +376,7 @@ def diagnose(local: FlightRecord, remote: FlightRecord) -> Cause | None:
     if other is None or local.rank not in other.peers or local.may_have_evicted(other):
         return None
     if any(other.matches(entry, remote.rank, local.rank) for entry in local.find(other.key)):
-        return None  # the remote rank is waiting for a third rank
+        return None  # The remote rank is waiting for a third rank.
     return _mismatch(local, remote, waiting, other)
 
 
@@ -426,7 +428,7 @@ def format_ranks(ranks: Sequence[int], conjunction: str = "and") -> str:
 
 def dump(record: FlightRecord) -> str:
     """Save a record after a failure. Return a line that names the file, or "" if there is none."""
-    with suppress(Exception):  # must not mask the original failure
+    with suppress(Exception):  # An error here must not mask the original failure.
         folder = flight_record_folder()
         if folder != "off":
             return f"Flight record: {record.save(folder or _default_folder())}"

@@ -1,4 +1,4 @@
-"""Verifies on the host that two ranks are in the same exchange before they post its payload.
+"""Verifies on the host that two ranks are making the same call before they send any data.
 
 All headers have the same size and tag, so a header always matches the peer's next header, whichever
 exchange that belongs to. Both ranks then see the same pair of headers and reach the same verdict.

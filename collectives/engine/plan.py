@@ -113,7 +113,7 @@ def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Pl
         if not all(0 <= r < size for r in pair):
             raise ArgumentError(
                 f"permute: pairs must hold ranks in 0..{size - 1}, got {pair} {here};"
-                " give (source, destination) pairs of topology ranks"
+                " pass (source, destination) pairs of topology ranks"
             )
     for what, ranks in (("source", [s for s, _ in pairs]), ("destination", [d for _, d in pairs])):
         repeated = sorted({r for r in ranks if ranks.count(r) > 1})

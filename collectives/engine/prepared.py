@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .communicator import Communicator
     from .plan import Plan
 
-_MAX_CACHED_CALLS = 4096  # per Exchange
+_MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange.
 
 Verify = Literal["auto", "always", "off"]
 
@@ -110,7 +110,8 @@ class PreparedCall:
         grad: bool,
         phase: str,
     ) -> None:
-        self._exchange = weakref.ref(exchange)  # avoids a cycle with the Exchange's cache
+        # A weak reference avoids a cycle with the Exchange's cache.
+        self._exchange = weakref.ref(exchange)
         self.plan, self.sent, self.expected = plan, sent, expected
         self.device, self.grad, self.phase = device, grad, phase
         communicator = exchange.communicator
@@ -182,7 +183,7 @@ class CallCache(dict[object, PreparedCall]):
 
 
 def phase_of_gradient(phase: str) -> str:
-    """Return the phase of the exchange that differentiates one in ``phase``."""
+    """Return the phase in which the gradients of an exchange in ``phase`` are sent."""
     return "backward of backward" if phase == "backward" else "backward"
 
 

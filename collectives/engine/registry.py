@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from ..runtime.context import Context
 
-_SIGNAL_GRACE = 0.4  # seconds in which an exchange may still complete after a signal
+_SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after a signal.
 
 
 class Registry:
@@ -54,7 +54,7 @@ class Registry:
                 " process group belongs to the parent. Exchange in the parent, or fork before"
                 " init_process_group()"
             )
-        if context.group is not None or context.rank == 0:  # once per simulation is enough
+        if context.group is not None or context.rank == 0:  # Once per simulation is enough.
             self.release_destroyed()
         key = id(context.transport or context.group), context.device
         if key not in self._communicators:
@@ -140,7 +140,7 @@ class Registry:
         ]
         time.sleep(_SIGNAL_GRACE)
         if same_host.is_polling(main.ident or 0):
-            return  # the handler has already run and returned
+            return  # The handler has already run and returned.
         for communicator, entry in blocked:
             if communicator.recorder.waiting is entry:
                 communicator.leave(f"was interrupted by {signal_name}", failed=True)

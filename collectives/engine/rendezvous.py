@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-PROTOCOL = 3  # the version of tags, headers and store keys
+PROTOCOL = 3  # The version of tags, headers and store keys.
 
 _IMPORT_TIME = time.monotonic()
-_PROBE_INTERVAL = 0.5  # seconds between checks for ranks that have exited
+_PROBE_INTERVAL = 0.5  # Seconds between checks for ranks that have exited.
 
 # The settings that all ranks must agree on, each with the remedy for a mismatch.
 _SETTINGS = (
@@ -176,7 +176,8 @@ class Rendezvous:
                 )
             if self._canceled.wait(interval):
                 raise PeerLost(f"rank {self._rank} was interrupted during {purpose}")
-            interval = min(1.5 * interval, max(0.05, self._size / 2000))  # limits the store's load
+            # Exponential backoff limits the load on the store.
+            interval = min(1.5 * interval, max(0.05, self._size / 2000))
             if time.monotonic() > last_probe + _PROBE_INTERVAL:
                 last_probe, exited = time.monotonic(), list(filter(self._has_exited, peers))
         return result
@@ -238,7 +239,7 @@ class Rendezvous:
         if info is None or self._differs(info, "job"):
             self._write()
         elif info.process == self._info.process and info.error:
-            raise PeerLost(info.error)  # another thread has called announce_exit()
+            raise PeerLost(info.error)  # Another thread has called announce_exit().
         elif info.nonce != self._info.nonce:
             raise ContextError(
                 f"two processes claim rank {self._rank}: {info.process} and this one {self._here};"
@@ -269,7 +270,7 @@ class Rendezvous:
         ] or [0]
 
     def _acknowledge(self, nonce: str) -> None:
-        with suppress(RuntimeError):  # rank 0 may shut the store down before the reply is sent
+        with suppress(RuntimeError):  # Rank 0 may shut the store down before the reply is sent.
             self._store.add(f"{nonce}/readers", 1)
 
     def _wait_for_readers(self, timeout: float) -> None:
@@ -318,5 +319,5 @@ def announce_exit(groups: Iterable[ProcessGroup], reason: str, stage: str = "sta
             rendezvous = Rendezvous(store, rank, group.size(), group_name=group.group_name)
             rendezvous.fail(PeerLost(f"rank {rank} {reason}"))
 
-    with suppress(CallTimeoutError, RuntimeError):  # the store may be gone
+    with suppress(CallTimeoutError, RuntimeError):  # The store may be gone.
         call_with_timeout(announce, 1.0)

@@ -210,7 +210,7 @@ class Request:
             self._fail(error)
         for buffer in self._options.out or ():
             if not buffer.is_inference():
-                increment_version(buffer)  # the transport wrote to it without telling autograd
+                increment_version(buffer)  # The transport wrote to it without telling autograd.
         for indices, mask in self._masks:
             for i, present in zip(indices, mask, strict=True):
                 if not present:

@@ -25,7 +25,8 @@ class SignalListener:
     def __init__(self, on_signal: Callable[[str], None]) -> None:
         self._on_signal = on_signal
         self._writer: socket.socket | None = None
-        self._previous_fd = -1  # signals are forwarded to it; asyncio and Jupyter rely on that
+        # Signals are forwarded to the previous descriptor, which asyncio and Jupyter rely on.
+        self._previous_fd = -1
 
     def start(self) -> None:
         """Install the wakeup descriptor, or reinstall it. Only the main thread can do so."""
@@ -47,7 +48,7 @@ class SignalListener:
         writer, self._writer = self._writer, None
         if writer is None:
             return
-        with suppress(ValueError):  # not the main thread
+        with suppress(ValueError):  # Only the main thread can set the wakeup descriptor.
             current = signal.set_wakeup_fd(-1)
             signal.set_wakeup_fd(self._previous_fd if current == writer.fileno() else current)
         writer.close()

@@ -38,10 +38,10 @@ T = TypeVar("T")
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
 _MAX_POLL_INTERVAL = 2.0
-_PUBLISH_INTERVAL = 5.0  # between flight records of a rank that is making progress
+_PUBLISH_INTERVAL = 5.0  # The interval between flight records of a rank that is making progress.
 _WARN_AFTER = (10.0, 60.0)
 _STORE_TIMEOUT = 1.5
-_LINGER = 1.5  # how long rank 0 keeps the store alive so that all ranks can read the cause
+_LINGER = 1.5  # How long rank 0 keeps the store alive so that all ranks can read the cause.
 
 
 class Watchdog:
@@ -82,11 +82,12 @@ class Watchdog:
 
     def explain(self, entry: Entry, error: BaseException, timeout: float) -> BaseException:
         """Publish a failed exchange, abort the transport, and return the exception to raise."""
-        if not isinstance(error, Exception):  # KeyboardInterrupt and SystemExit propagate unchanged
+        # KeyboardInterrupt and SystemExit propagate unchanged.
+        if not isinstance(error, Exception):
             self.abort(f"was interrupted: {type(error).__name__}")
             return error
         cause = self.read_cause() or self._report(self._classify(entry, error, timeout))
-        self._transport.abort()  # so that peers need not wait for their own timeouts
+        self._transport.abort()  # This keeps peers from waiting for their own timeouts.
         elapsed = time.monotonic() - (entry.waited or entry.started)
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self._rank else ""
         text = (
@@ -176,7 +177,7 @@ class Watchdog:
             if not self._transport.alive():
                 on_destroyed()
                 return
-            with suppress(RuntimeError, ValueError):  # without the store, timeouts still apply
+            with suppress(RuntimeError, ValueError):  # Without the store, timeouts still apply.
                 self._poll()
             interval = max(min_interval, min(_MAX_POLL_INTERVAL, self._recorder.wait_seconds / 8))
 

@@ -1,4 +1,4 @@
-"""Layers and losses over several ranks: each equals one of a single process."""
+"""Distributed layers and losses that match their single-process equivalents."""
 
 from .attention import ring_attention, zigzag
 from .layers import HaloConv1d, HaloConv2d, HaloConv3d, HaloPool2d

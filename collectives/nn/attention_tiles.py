@@ -117,7 +117,7 @@ def _band(
         stop = end if left_diagonal else min(end, keys.start + left + 1)
         first_key, end_key = keys.start, keys.stop
         if right_diagonal:
-            # A strip no taller than the band is wide keeps the two triangles from overlapping.
+            # Limiting its height to the band's width keeps the two triangles from overlapping.
             stop = min(stop, keys.stop - right, start + left + right + 1)
             end_key = start + right
             yield range(start, stop), range(end_key, stop + right), "lower"

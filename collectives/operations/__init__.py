@@ -1,4 +1,4 @@
-"""What users call: plain functions, which ``exchange.py`` lists as methods of Exchange.
+"""The public operations, defined as functions and exposed as methods of ``Exchange``.
 
 ``p2p``           shift, exchange, permute
 ``ring``          ring_pass, ring_fold, ring_scan

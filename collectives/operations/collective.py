@@ -37,7 +37,8 @@ Sizes = Sequence[SupportsIndex]
 Leaves = Sequence[Tensor]  # the leaves of one pytree
 Specs = Sequence[Spec]
 
-MAX_DIRECT_BYTES = 512 * 1024  # the total over all ranks above which the ring algorithm is used
+# The ring algorithm is used when the total size over all ranks exceeds this threshold.
+MAX_DIRECT_BYTES = 512 * 1024
 
 
 def all_gather(
@@ -324,7 +325,7 @@ def _reduce(call: _Collective, parts: Sequence[Leaves], op: Op) -> Leaves:
     """Reduce ``parts[i]`` over all ranks onto rank i, and return this rank's result."""
     specs = [_specs(part) for part in parts]
     expected = [specs[call.index]] * call.size
-    if op == "max":  # splitting the gradient among ties needs all values on one rank
+    if op == "max":  # Splitting the gradient among ties needs all values on one rank.
         received = _all_to_all(call, parts, expected, equal_shapes=_all_equal(specs))
         return [x.amax(0) for x in _stack(received)]
     if call.supports_native and _all_equal(specs):
@@ -463,7 +464,7 @@ class _Collective:
         self._operation = f"{name}({formatted})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
         self.whole_group = self.size == exchange.size
-        if tree is None:  # typically broadcast(x if rank == 0 else None, 0)
+        if tree is None:  # The usual cause is broadcast(x if rank == 0 else None, 0).
             raise self._error(
                 "expected tensors, got None", "pass a placeholder such as torch.empty_like(x)"
             )

@@ -381,7 +381,7 @@ def _check_mixing(graph: Topology) -> None:
     for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
         if abs(total - 1) > ROUNDING:
             raise TopologyError(
-                "gossip_: the weights of each rank, its own included, must sum to 1, got"
+                "gossip_: each rank's weights, including its self-weight, must sum to 1, got"
                 f" {total:g} at rank {rank}; omit self_weights=, or use graph.metropolis()"
             )
     if not graph.is_doubly_stochastic():

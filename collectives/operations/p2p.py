@@ -91,7 +91,7 @@ def shift(
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> T:
-    """Shift a pytree along an axis, so that rank ``r`` receives the one of rank ``r - offset``.
+    """Shift a pytree along an axis, so that rank ``r`` receives from rank ``r - offset``.
 
     Every rank must call this with the same offset and axis. Gradients flow back to the sender.
 

@@ -287,8 +287,8 @@ def refuse_create_graph(name: str, exchange: Exchange) -> None:
     """Raise an ArgumentError if the running backward pass uses ``create_graph=True``."""
     if torch.is_grad_enabled():
         raise ArgumentError(
-            f"{name}: cannot be differentiated twice (create_graph=True)"
-            f" {exchange.communicator.here}, because it keeps no blocks; write the loop with"
+            f"{name}: double backward is not supported (create_graph=True)"
+            f" {exchange.communicator.here}, because blocks are not saved; write the loop with"
             " ring_pass"
         )
 
@@ -550,7 +550,7 @@ class _RingBackward:
         return anchor, outputs[: len(block)], outputs[len(block) :]
 
     def restore_block(self, hop: int, local_block: list[Tensor]) -> None:
-        """Receive the block of a hop again. Hops are restored in reverse order."""
+        """Receive a hop's block again for recomputation, in reverse hop order."""
         if hop == self.num_hops - 1:
             route, arguments = self.loop.route.reverse(), f"{self.loop.arguments}, backward"
             loop = self.loop._replace(route=route, arguments=arguments)

@@ -40,7 +40,7 @@ class TreeSpec(NamedTuple):
     children: tuple[tuple[int, TreeSpec], ...] = ()
 
     def __str__(self) -> str:
-        """Return the description, or an empty string for a single tensor."""
+        """Return the structure as a string, which is empty for a single tensor."""
         return "" if self.build is None and self.size else self.description
 
 

@@ -1,4 +1,4 @@
-"""The assignment of a field's rows to ranks, and the communication that follows from it.
+"""Partitions the rows of a field across ranks, and fetches rows from other shards.
 
 The rows of a rank depend only on the global size. Tensors of equal size are therefore always
 aligned, as skip connections require, and ranks never need to exchange their shard sizes.
@@ -135,7 +135,7 @@ def take_rows(x: Tensor, dim: int, rows: range) -> Tensor:
 
 
 def _overlap(owned: range, shift: int, needed: range) -> range:
-    """Return the local indices of the rows in ``owned`` that, moved by ``shift``, are needed."""
+    """Return the local indices of the ``owned`` rows that are needed after adding ``shift``."""
     offset = owned.start + shift
     return range(max(needed.start - offset, 0), min(needed.stop - offset, len(owned)))
 

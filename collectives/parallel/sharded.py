@@ -352,7 +352,7 @@ def _batch_norm(
 
 def _group_norm(_: Function, x: ShardedField, num_groups: int, **options: Any) -> Tensor:
     _require_unsharded(x.partition, _negative_dims(x, (0, 1)))
-    # Folding the batch into the channels gives each sample statistics of its own.
+    # Folding the batch dimension into the channels gives per-sample statistics.
     folded = x.reshape(1, -1, *x.shape[2:])
     parameters = options["weight"], options["bias"]
     weight, bias = (None if p is None else p.repeat(len(x)) for p in parameters)
@@ -494,7 +494,7 @@ def _interpolate(func: Function, x: ShardedField, **options: Any) -> Tensor:
     return wrap(y.to(x.dtype), output)
 
 
-# ---- the rule of each function, by name ----------------------------------------------------------
+# ---- dispatch table ------------------------------------------------------------------------------
 
 
 def _by_name(rules: Mapping[Function, str]) -> Mapping[str, Function]:

@@ -14,7 +14,7 @@ def accelerator_kind() -> str | None:
 
 
 def with_index(device: torch.device) -> torch.device:
-    """Normalize ``device`` as tensors do: ``cuda`` gains the current index, ``cpu:0`` loses it."""
+    """Normalize ``device`` like ``Tensor.device``, where only accelerators have an index."""
     return device if has_index(device) else torch.empty(0, device=device).device
 
 

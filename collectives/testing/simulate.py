@@ -29,12 +29,12 @@ class SimulatedAdapter:
 
     @property
     def rank(self) -> int:
-        """Rank in the simulated world."""
+        """The rank within the simulation."""
         return self.transport.rank
 
     @property
     def size(self) -> int:
-        """Number of simulated ranks."""
+        """The world size of the simulation."""
         return self.transport.size
 
     def context(self) -> Context:

@@ -54,7 +54,7 @@ class Finding(NamedTuple):
     problem: bool = True
 
 
-# ---- the checks ----------------------------------------------------------------------------------
+# ---- local checks --------------------------------------------------------------------------------
 
 
 def check_launcher() -> Iterator[Finding]:

@@ -92,7 +92,7 @@ class Topology(ABC):
         matrix = self.mixing_matrix()
         if not (_sums_to_one(matrix, 0) or _sums_to_one(matrix, 1)):
             raise TopologyError(
-                "spectral_gap: the weights of each rank, its own included, must sum to 1, got"
+                "spectral_gap: each rank's weights, including its self-weight, must sum to 1, got"
                 f" {matrix.sum(axis=1)}; omit self_weights= or use graph.metropolis()"
             )
         if self.size == 1:

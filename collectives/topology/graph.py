@@ -313,7 +313,7 @@ def make_graph(
 
 
 def powers_of_two(size: int) -> list[int]:
-    """Return 1, 2, 4, ... below ``size``."""
+    """Return the powers of two that are less than ``size``."""
     return [2**k for k in range((size - 1).bit_length())]
 
 
@@ -347,7 +347,7 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     totals = [math.fsum(weights) for weights in incoming]
     if max(totals) > 1 + ROUNDING:
         raise TopologyError(
-            f"Graph: the weights of the edges to a rank must sum to at most 1, got {max(totals)} at"
-            f" rank {totals.index(max(totals))}; make them smaller, or pass self_weights="
+            f"Graph: the incoming edge weights of a rank must sum to at most 1, got {max(totals)} at"
+            f" rank {totals.index(max(totals))}; reduce them, or pass self_weights="
         )
     return tuple(max(0.0, 1 - total) for total in totals)

@@ -333,7 +333,7 @@ def _check_periodic(periodic: Periodic, names: tuple[str, ...]) -> tuple[bool, .
 
 
 def _factorizations(size: int, ndim: int, largest: int) -> Iterator[tuple[int, ...]]:
-    """Yield the non-increasing ways to write ``size`` as ``ndim`` factors up to ``largest``."""
+    """Yield non-increasing factorizations of ``size`` into ``ndim`` factors <= ``largest``."""
     if ndim == 1:
         if size <= largest:
             yield (size,)

@@ -122,7 +122,7 @@ class Schedule(Topology):
         return len(self.graphs) or None
 
     def __getitem__(self, step: SupportsIndex) -> Graph:
-        """Return the graph of a step, counted from 0."""
+        """Return the graph for a zero-based step."""
         step = check_int("Schedule", "step", step, low=0)
         if self.graphs:
             return self.graphs[step % len(self.graphs)]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 # All other tags are 31-bit hashes, which collide with these with a probability of about 1e-9.
 HEADER_TAG = 0x7FFFFFF0
 BARRIER_TAG = 0x7FFFFFF1
-PROBE_TAG = 0x7FFFFFF2  # no message is ever sent with this tag
+PROBE_TAG = 0x7FFFFFF2  # No message is ever sent with this tag.
 
 
 class Message(NamedTuple):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.distributed import ProcessGroup
 
-MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches
+MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches.
 _GROUP_DESCRIPTION = "torch-collectives"
 
 # torch 2.13 renamed these two functions and deprecated the old names.
@@ -114,7 +114,7 @@ def _post_sum(
     if source.is_complex():
         source, output = torch.view_as_real(source), torch.view_as_real(output)
     total = output
-    if output.dtype.itemsize < 4:  # NCCL rounds fp16/bf16 after each addition, and has no int16
+    if output.dtype.itemsize < 4:  # NCCL rounds fp16/bf16 after each addition, and has no int16.
         dtype = torch.float32 if output.is_floating_point() else torch.int32
         total = torch.empty_like(output, dtype=dtype)
     if name == "reduce_scatter":
@@ -154,7 +154,7 @@ class _StreamWork:
         self._work = work
 
     def wait(self, timeout: timedelta) -> None:
-        del timeout  # passing it would make NCCL block the host
+        del timeout  # Passing a timeout would make NCCL block the host.
         self._work.wait()
 
 

@@ -49,7 +49,8 @@ class HostTransport:
 
     def __init__(self, group: ProcessGroup) -> None:
         self.rank, self.size = group.rank(), group.size()
-        self._group = weakref.ref(group)  # must not keep a destroyed group's sockets open
+        # A strong reference would keep the sockets of a destroyed group open.
+        self._group = weakref.ref(group)
         self._backend: Any = None
         self._same_host: same_host.SameHost | None = None
         self._unconnected = set(range(self.size)) - {self.rank}

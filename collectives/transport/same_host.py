@@ -46,7 +46,8 @@ _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 # Special values of the address field.
 _INLINE = 0
 _ACK = 1
-_SPIN_COUNT = 20  # socket reads before sleeping in poll(), which costs more than a short wait
+# The number of socket reads before falling back to poll(), which costs more than a short spin.
+_SPIN_COUNT = 20
 
 
 class _IoVec(ctypes.Structure):
@@ -120,7 +121,8 @@ class _Connection:
     def __init__(self, peer: int, pid: int, sock: socket.socket) -> None:
         self.peer, self.pid, self.socket = peer, pid, sock
         self.closed = False
-        self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()  # did not fit the socket
+        # Outgoing data that did not fit in the socket buffer.
+        self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
         self._buffer = ctypes.create_string_buffer(_FRAME_HEADER.size + MAX_INLINE_BYTES)
         self._data = ctypes.addressof(self._buffer) + _FRAME_HEADER.size
         self._receives: list[_SocketWork] = []
@@ -165,7 +167,7 @@ class _Connection:
         except BlockingIOError:
             return False
         except ConnectionResetError:
-            return True  # the peer exited with unread data, but its own frames are still readable
+            return True  # The peer exited with unread data, but its own frames are still readable.
         if not length:
             self.closed = True
             return False
@@ -249,7 +251,7 @@ class SameHost:
         self.thread = get_ident()
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
-        """Post what this path can carry. Return the handles and the messages left for gloo."""
+        """Post the same-host messages. Return their handles and the messages left for gloo."""
         self.claim()
         works: list[Work] = []
         remaining = []
@@ -369,7 +371,7 @@ class _Connector:
     def __init__(self, store: Store, rank: int, ranks: list[int], timeout: float) -> None:
         self._store, self._rank, self._ranks, self._timeout = store, rank, ranks, timeout
         self._name = f"torch-collectives/{secrets.token_hex(16)}"
-        self._probe = ctypes.create_string_buffer(self._name.encode())  # peers try to read this
+        self._probe = ctypes.create_string_buffer(self._name.encode())  # Peers try to read this.
         self._pids: dict[int, int] = {}
         self.connections: dict[int, _Connection] = {}
 

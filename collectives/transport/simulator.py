@@ -87,7 +87,7 @@ class World:
     ) -> None:
         self.size, self.tags = size, tags
         self.stopping = False
-        self.finished = False  # all threads have exited
+        self.finished = False  # All threads have exited.
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
@@ -285,15 +285,15 @@ class World:
     def _fail(self, rank: int, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            if hasattr(error, "add_note"):  # Python 3.11
+            if hasattr(error, "add_note"):  # Exception notes require Python 3.11.
                 error.add_note(f"on rank {rank} of {self.size} of the simulation")
-        if self._error is None:  # otherwise, let each rank handle the shared error
+        if self._error is None:  # Otherwise, let each rank handle the shared error.
             self.stopping = True
 
     def _check(self, rank: int) -> None:
         if self.finished:
             raise ExchangeClosed(
-                f"simulate: an exchange after the end of the simulation (rank {rank} of"
+                f"simulate: cannot exchange after the end of the simulation (rank {rank} of"
                 f" {self.size}); exchange and call backward() inside the simulated function"
             )
         if self.stopping:

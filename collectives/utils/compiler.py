@@ -19,7 +19,7 @@ def disable_compile(function: F) -> F:
 
 
 def assume_constant_result(function: F) -> F:
-    """Apply ``torch.compiler.assume_constant_result``, preserving the signature likewise."""
+    """Apply ``torch.compiler.assume_constant_result``, preserving the type signature."""
     return cast("F", torch.compiler.assume_constant_result(function))
 
 

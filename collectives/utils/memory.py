@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import torch
 
-_MIN_BLOCK_BYTES = 2**20  # below this size, torch.empty is just as fast
+_MIN_BLOCK_BYTES = 2**20  # Below this size, torch.empty is just as fast.
 _MAX_CACHED_BYTES = 2**28
 _free_blocks: list[mmap.mmap] = []
 
@@ -30,14 +30,14 @@ def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> t
         view = memoryview(block)[:nbytes]  # released together with the storage
         weakref.finalize(view, _recycle, block).atexit = False
         return torch.frombuffer(view, dtype=dtype).view(size).data
-    _free_blocks.clear()  # return the memory to the system
+    _free_blocks.clear()  # Return the memory to the system.
     return torch.empty(size=size, dtype=dtype, device=device)
 
 
 def _find_block(nbytes: int) -> mmap.mmap:
-    for block in reversed(tuple(_free_blocks)):  # the newest may still be in the CPU cache
+    for block in reversed(tuple(_free_blocks)):  # The newest may still be in the CPU cache.
         if nbytes <= len(block) <= 1.25 * nbytes:
-            with suppress(ValueError):  # another thread took it
+            with suppress(ValueError):  # Another thread took it.
                 _free_blocks.remove(block)
                 return block
     return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)

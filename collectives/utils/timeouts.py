@@ -15,7 +15,7 @@ class CallTimeoutError(Exception):
     """A call timed out. It keeps running on its daemon thread."""
 
 
-_EXIT_TIMEOUT = 1.0  # seconds to wait for abandoned calls at interpreter exit
+_EXIT_TIMEOUT = 1.0  # Seconds to wait for abandoned calls at interpreter exit.
 _THREAD_NAME = "collectives-call"
 
 

@@ -1,4 +1,4 @@
-"""The only module that uses private PyTorch API. Each entry says why no public API serves."""
+"""All uses of private PyTorch APIs. Each one explains why there is no public alternative."""
 
 from __future__ import annotations
 

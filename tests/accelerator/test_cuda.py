@@ -1,4 +1,4 @@
-"""Behavior that only real GPUs can show: streams, fused kernels and the caching allocator."""
+"""Tests that require real GPUs: streams, fused kernels and the caching allocator."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def warmed_up(name: str = "a", timeout: float = 30) -> Exchange:
 
 
 def check_default_group_works() -> None:
-    """This also proves that no unmatched message is blocking the stream."""
+    """Run an all-reduce, which also checks that no unmatched message blocks the stream."""
     total = torch.ones(1, device=accelerator.device())
     dist.all_reduce(total)
     assert total.item() == dist.get_world_size()
@@ -157,7 +157,8 @@ def test_ctrl_c_interrupts_backward(rank: int) -> None:
         start = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
             loss.backward()
-        assert time.monotonic() - start < 4  # The promised second, plus slack for a busy machine.
+        # The guaranteed latency is 1 s. The rest is slack for a busy machine.
+        assert time.monotonic() - start < 4
     check_default_group_works()
 
 

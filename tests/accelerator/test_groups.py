@@ -1,4 +1,4 @@
-"""Exchanges over subgroups, and the ways to select a device."""
+"""Tests for exchanges over subgroups and for device selection."""
 
 from __future__ import annotations
 

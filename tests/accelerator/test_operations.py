@@ -211,7 +211,7 @@ def on_cpu(world_size: int) -> list[dict[str, tuple[Tensor, Tensor]]]:
 
 
 @accelerator.ranks(1, 2, 3)
-def test_layers_and_variants_equal_the_cpu(rank: int, on_cpu: list[dict[str, object]]) -> None:
+def test_layers_and_variants_match_cpu(rank: int, on_cpu: list[dict[str, object]]) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     for name, forward in layers_and_variants(ring).items():
         check(name, step(ring, forward, ring.device), on_cpu[rank][name])
@@ -299,9 +299,7 @@ def c10d_operators(exchange: Exchange, forward: Forward) -> set[str]:
 
 
 @accelerator.ranks(2, 4)
-def test_native_collectives_serve_whole_groups_with_equal_shapes(
-    rank: int, world_size: int
-) -> None:
+def test_whole_group_with_equal_shapes_uses_native_collectives(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     step(ring, ring.shift, ring.device)
     native = {

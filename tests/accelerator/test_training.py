@@ -1,4 +1,4 @@
-"""The demo's training on an accelerator equals the same training in one process on the CPU."""
+"""Tests that the demo trains the same on an accelerator as in a single CPU process."""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ INCONSISTENT: list[
         r"rank 1 of 2.*fabric\.launch\(\)",
     ),
     (nullcontext(), {}, lambda: RawDDPAdapter(rank=1, size=2), r"with RawDDPAdapter\(\)"),
-    # Each set_torchrun_environment process would silently run as an independent job.
+    # Each launched process would silently run as an independent job.
     (
         nullcontext(),
         TORCHRUN,

@@ -37,7 +37,7 @@ FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightn
 
 
 class _GroupEnvironment:
-    """Takes its ranks from the existing process group. It is mixed into either package's base."""
+    """A ClusterEnvironment mixin that reads the ranks from the existing process group."""
 
     creates_processes_externally = True
     main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
@@ -87,7 +87,7 @@ def compute_loss(local: Tensor, rank: int, from_left: Tensor) -> Tensor:
 
 
 def make_net(namespace: str = "lightning.pytorch", *, manual: bool = False, **hooks: Any) -> Any:
-    """Return a LightningModule that exchanges, and never calls join."""
+    """Return a LightningModule that exchanges tensors without calling ``join``."""
     base: Any = importlib.import_module(namespace).LightningModule
 
     class Net(base):  # type: ignore[misc]
@@ -147,7 +147,7 @@ def test_loss_is_joined_automatically(world_size: int) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_an_exception_on_one_rank_reaches_the_others(rank: int) -> None:
+def test_exception_propagates_to_other_ranks(rank: int) -> None:
     def on_train_batch_start(self: Any, *_: object) -> None:
         if (rank, self.global_step) == (1, 3):
             raise ValueError("bad batch")
@@ -332,9 +332,7 @@ class Gan(LightningModule):
 
 
 @pytest.mark.ranks(2, 3)
-def test_gan_with_halo_layers_is_exact_with_the_remedy_that_its_error_names(
-    rank: int, world_size: int
-) -> None:
+def test_gan_with_halo_layers_is_exact_with_suggested_fix(rank: int, world_size: int) -> None:
     gan, reference = Gan(distributed=True, join=True), Gan(distributed=False)
     noise = torch.randn(2, 1, 1, 12)
     trainer = make_runtime("Trainer", strategy="ddp_find_unused_parameters_true")

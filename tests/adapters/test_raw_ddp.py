@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed import TCPStore  # type: ignore[attr-defined]  # not listed
+from torch.distributed import TCPStore  # type: ignore[attr-defined]  # not in __all__
 from torch.nn.parallel import DistributedDataParallel
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -93,7 +93,7 @@ def test_destroyed_group_outlives_ddp_and_is_freed_later(rank: int) -> None:
 def test_torchrun_restart_ignores_stale_store_keys(
     rank: int, agent: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """pytorch/pytorch#135712, #167288: the store keeps gloo's addresses of attempt 0."""
+    """The store keeps stale gloo addresses after a restart (pytorch/pytorch#135712, #167288)."""
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": agent}
     set_torchrun_environment(monkeypatch, rank, 2, **address, TORCHELASTIC_USE_AGENT_STORE=True)
     for late in (0, 1):

@@ -94,7 +94,7 @@ def cube(exchange: Exchange, x: Tensor) -> Tensor:
 
 
 def double_backward(exchange: Exchange) -> None:
-    """pytorch/pytorch#159959, deepinv/deepinv#1088: a gradient penalty."""
+    """Compute a gradient penalty (pytorch/pytorch#159959, deepinv/deepinv#1088)."""
     x, weight = leaf(exchange), (exchange.rank + 1) % exchange.size
     first_loss = exchange.join(cube(exchange, x).sum())
     (first,) = torch.autograd.grad(first_loss, x, create_graph=True)
@@ -121,7 +121,7 @@ def functional_transforms(exchange: Exchange) -> None:
 
 
 def tensor_that_escaped_a_transform(exchange: Exchange) -> None:
-    """Such a tensor keeps a wrapper that has no storage."""
+    """A tensor that escapes from a transform keeps a wrapper that has no storage."""
     carried: list[Tensor] = []
 
     def loss(x: Tensor) -> Tensor:
@@ -144,7 +144,7 @@ def inference_mode(exchange: Exchange) -> None:
         assert not exchange.shift(weight).requires_grad
 
 
-# ---- the order in backward -----------------------------------------------------------------------
+# ---- backward order ------------------------------------------------------------------------------
 
 
 def valid_programs_do_not_raise(exchange: Exchange) -> None:

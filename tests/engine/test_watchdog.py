@@ -79,12 +79,12 @@ def test_failure_saves_flight_records(
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))
     with pytest.raises(ExchangeMismatch, match=f"Flight record: {tmp_path}"):  # noqa: PT012
-        for _ in range(world_size):  # a distant rank may complete a few exchanges first
+        for _ in range(world_size):  # A distant rank may complete a few exchanges first.
             exchange.shift(torch.ones(1, dtype=torch.int32 if rank == 1 else None))
     while len(list(tmp_path.glob("*.json"))) < world_size:
         time.sleep(0.01)
     assert "tensors: " in report(load(tmp_path))
-    if rank == 0:  # a record taken after the failure gives the same diagnosis
+    if rank == 0:  # A record taken after the failure gives the same diagnosis.
         exchange.flight_record().save(tmp_path)
         assert "tensors: " in report(load(tmp_path))
     with pytest.raises(ExchangeError, match="can no longer be used"):

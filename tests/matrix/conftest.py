@@ -1,4 +1,4 @@
-"""Fixtures of the runtime matrix."""
+"""Fixtures for the runtime compatibility tests."""
 
 from __future__ import annotations
 

@@ -263,7 +263,7 @@ def test_two_hosts_restart_after_a_rank_is_killed(hosts: Hosts, tmp_path: Path) 
     check(tmp_path, size=4, epochs=2)
 
 
-# ---- the doctor ----------------------------------------------------------------------------------
+# ---- doctor command ------------------------------------------------------------------------------
 
 DOCTOR = ("-m", "collectives", "doctor", "--timeout=40")
 

@@ -82,7 +82,7 @@ def test_two_ranks(runtime: str, feature: str) -> None:
 
 @runtimes("16-mixed with a gradient scaler, on the CPU", only=["raw"])
 @pytest.mark.ranks(3)
-def test_a_gradient_scaler_in_a_plain_script(runtime: str) -> None:
+def test_grad_scaler_in_plain_pytorch(runtime: str) -> None:
     check(runtime, Recipe(precision="16-mixed"), 3)
 
 
@@ -186,7 +186,7 @@ def test_exchanges_between_steps_match_single_process(runtime: str, feature: str
 
 
 def gossip_reference(size: int) -> list[Weights]:
-    """Train each rank's own weights in one process, and mix them by the mixing matrix."""
+    """Simulate gossip training in a single process by applying the mixing matrix."""
     recipe, mixing = Recipe(kind="gossip"), torch.from_numpy(Ring(size).mixing_matrix())
     nets = [recipe.net(StackedRanks(size)) for _ in range(size)]
     optimizers = [recipe.optimizers(net)[0] for net in nets]

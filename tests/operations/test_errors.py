@@ -103,8 +103,8 @@ INVALID_CALLS = [
     argument("timeout must be a positive", lambda e: e.shift(X, timeout=float("nan"))),
     argument("timeout must be a positive", lambda e: e.start_shift(X, timeout="3")),
     argument("fill must be a number", lambda e: e.shift(X, fill=X)),
-    argument("fill=0.5 does not go into", lambda e: e.shift(X.int(), fill=0.5)),
-    argument("fill=300 does not go into", lambda e: e.shift(X.byte(), fill=300)),
+    argument("fill=0.5 cannot be represented in", lambda e: e.shift(X.int(), fill=0.5)),
+    argument("fill=300 cannot be represented in", lambda e: e.shift(X.byte(), fill=300)),
     # buffers
     argument(r"must hold a float32\[2, 3\]", lambda e: e.shift(X, out=torch.ones(3))),
     argument(r"got float64\[2, 3\]", lambda e: e.shift(X, out=Y.double())),
@@ -161,7 +161,7 @@ INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("'always' or 'off', got 'no'", lambda: Exchange(Ring, ADAPTER, verify="no")),  # type: ignore[arg-type]
     ("finite number of seconds", lambda: Exchange(Ring, ADAPTER, timeout=float("inf"))),
     ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
-    ("that makes one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[arg-type]
+    ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[arg-type]
     ("not known yet", lambda: Exchange(Ring, ADAPTER).explain("shift")),
     ("'y', 'x'", lambda: Exchange(Mesh((1, 1), axes=("y", "x")), ADAPTER).shift(X)),
     ("which has no axes; use permute", lambda: Exchange(Graph(1, []), ADAPTER).shift(X)),

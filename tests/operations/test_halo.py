@@ -167,7 +167,7 @@ def test_forward_mode_exchanges_tangents() -> None:
 )
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_selective_checkpointing_preserves_gradients(size: int, recomputed: Any) -> None:
-    """pytorch/torchtitan#1672: a policy that saves all but some operators gave a wrong gradient."""
+    """Selective checkpointing gave a wrong gradient in pytorch/torchtitan#1672."""
 
     def policy(_: object, operator: object, *__: object, **___: object) -> CheckpointPolicy:
         again = operator in recomputed

@@ -33,7 +33,7 @@ def check(adapter: Adapter, name: str) -> None:
 @pytest.mark.parametrize("tags", [True, False], ids=["tags", "order"])
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_values_and_gradients_are_those_of_one_process(name: str, size: int, tags: bool) -> None:
+def test_values_and_gradients_match_single_process(name: str, size: int, tags: bool) -> None:
     Simulation(size, seed=size, tags=tags).run(check, name)
 
 
@@ -99,8 +99,8 @@ def ignored_by_rank_0(adapter: Adapter, operation: Operation) -> Tensor | None:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_rank_whose_loss_ignores_the_result_takes_part_in_backward(name: str, size: int) -> None:
-    """Every rank runs the same exchanges in backward, whatever its graph."""
+def test_rank_with_unused_result_participates_in_backward(name: str, size: int) -> None:
+    """Every rank runs the same backward exchanges, regardless of its autograd graph."""
     operation = OPERATIONS[name]
     inputs = [example(rank, size).requires_grad_() for rank in range(size)]
     results = [operation.reference(inputs, rank) for rank in range(size)]

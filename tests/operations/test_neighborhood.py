@@ -74,7 +74,7 @@ def test_each_edge_delivers_the_data_of_its_source(graph: Graph, tags: bool) -> 
 
 
 @pytest.mark.parametrize("mesh", MESHES, ids=repr)
-def test_on_a_mesh_alltoall_is_exchange_on_every_axis(mesh: Cartesian) -> None:
+def test_neighbor_alltoall_on_mesh_matches_per_axis_exchange(mesh: Cartesian) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(mesh, adapter)
         trees = [sample(exchange.rank, n, 2 + n) for n in range(2 * len(mesh.axes))]
@@ -102,7 +102,7 @@ def test_rank_without_outgoing_edges_receives() -> None:
 
 
 @pytest.mark.parametrize("topology", [*GRAPHS, *MESHES], ids=lambda topology: repr(topology)[:30])
-def test_allreduce_is_the_mixing_matrix_and_its_backward_the_transposed_one(
+def test_allreduce_applies_mixing_matrix_and_backward_applies_transpose(
     topology: Topology,
 ) -> None:
     def program(adapter: Adapter) -> tuple[Tensor, Tensor | None]:
@@ -149,7 +149,7 @@ def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tens
     [Ring(8), Ring(5, periodic=False), Graph.exponential(12), Graph.hypercube(8)],
     ids=repr,
 )
-def test_ranks_approach_their_mean_at_the_rate_of_the_spectral_gap(topology: Topology) -> None:
+def test_convergence_rate_matches_spectral_gap(topology: Topology) -> None:
     size, rate = topology.size, 1 - topology.spectral_gap()
     distances, values = gossip(topology, size, 5)
     assert all(b <= a * rate * (1 + 1e-9) + 1e-14 for a, b in pairwise(distances))
@@ -166,7 +166,7 @@ def test_one_peer_exponential_reaches_the_mean_after_log2_steps(size: int) -> No
     assert distances[-1] <= 1e-14
 
 
-def test_a_model_is_averaged_with_its_running_statistics() -> None:
+def test_gossip_averages_running_statistics() -> None:
     """Averaging only the parameters leaves the outputs different (TsingZ0/PFLlib#269)."""
 
     def program(adapter: Adapter) -> tuple[Tensor, float]:

@@ -290,7 +290,7 @@ def test_asynchronous_exchange(size: int, program: Callable[[Exchange], None]) -
     simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
 
 
-def test_started_exchanges_are_waited_for_in_any_order() -> None:
+def test_async_exchanges_can_be_waited_on_out_of_order() -> None:
     def program(adapter: Adapter) -> list[float]:
         exchange = Exchange(Ring, adapter)
         with torch.no_grad():

@@ -1,4 +1,4 @@
-"""Loops over the blocks of all ranks: ring_pass, ring_fold, ring_scan."""
+"""Tests for ring_pass, ring_fold and ring_scan."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def assert_equal(found: object, expected: object) -> None:
     torch.testing.assert_close(found, expected, rtol=1e-12, atol=1e-12)
 
 
-# ---- values and gradients, against one process ---------------------------------------------------
+# ---- comparison with a single process ------------------------------------------------------------
 
 CASES = [
     (Ring(size, periodic=periodic), "ring") for size in SIZES for periodic in (True, False)
@@ -138,7 +138,7 @@ def siglip_loss(exchange: Exchange, image: Tensor, text: Tensor, scale: Tensor) 
 
 
 @pytest.mark.ranks(*SIZES, timeout=60)
-def test_siglip_under_ddp_has_the_gradient_of_one_process(rank: int, world_size: int) -> None:
+def test_siglip_ddp_gradient_matches_single_process(rank: int, world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     data, mine = random(0, 3 * world_size, 5).detach(), slice(3 * rank, 3 * rank + 3)
     torch.manual_seed(0)
@@ -156,7 +156,7 @@ def test_siglip_under_ddp_has_the_gradient_of_one_process(rank: int, world_size:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_causal_ring_attention_equals_one_process(size: int) -> None:
+def test_causal_ring_attention_matches_single_process(size: int) -> None:
     whole = q, k, v = [random(seed, 2, 4 * size, 3) for seed in range(3)]
 
     def program(adapter: Adapter) -> list[Tensor]:
@@ -211,7 +211,7 @@ def test_arguments_and_captured_tensors_get_gradients(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_backward_draws_the_same_random_numbers(size: int) -> None:
+def test_backward_restores_rng_state(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         drop = functional.dropout
@@ -239,7 +239,7 @@ def test_differing_recomputation_raises(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_backward_runs_under_the_autocast_of_forward(size: int) -> None:
+def test_backward_restores_autocast_state(size: int) -> None:
     def program(adapter: Adapter) -> list[torch.dtype]:
         exchange, layer, seen = Exchange(Ring, adapter), nn.Linear(4, 4), []
 
@@ -300,7 +300,7 @@ def test_inside_a_checkpoint_and_inside_torch_func(how: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_ranks_without_a_gradient_or_a_loss_take_part(size: int) -> None:
+def test_ranks_without_gradient_or_loss_participate_in_backward(size: int) -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
         x = torch.ones(2, requires_grad=exchange.rank > 0)
@@ -391,7 +391,7 @@ def test_fp16_partial_sums_do_not_overflow() -> None:
         assert found.flatten().tolist() == [40000, 3, 40000]
 
 
-# ---- leaving early -------------------------------------------------------------------------------
+# ---- early exit ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", SIZES)

@@ -33,7 +33,7 @@ def batches(rank: int) -> list[int | None]:
 @pytest.mark.parametrize("sized", [(True,), (False,), (True, False)], ids=str)
 @pytest.mark.parametrize("when", ["first", "last"])
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7])
-def test_all_ranks_make_the_same_number_of_steps(
+def test_all_ranks_run_the_same_number_of_steps(
     size: int, when: When, sized: tuple[bool, ...]
 ) -> None:
     def program(adapter: Adapter) -> list[int | None]:
@@ -53,7 +53,7 @@ def test_all_ranks_make_the_same_number_of_steps(
 
 
 @pytest.mark.parametrize("sized", [True, False])
-def test_ranks_agree_once_for_the_loop_or_before_each_step(sized: bool) -> None:
+def test_step_count_is_synchronized_per_loop_or_per_step(sized: bool) -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Ring, adapter)
         steps = even_steps(range(4) if sized else iter(range(4)), exchange)
@@ -70,12 +70,12 @@ class Stream(IterableDataset[int]):
         return iter(range(4))
 
 
-def test_a_loader_over_a_stream_has_no_length() -> None:
+def test_iterable_dataset_loader_has_no_length() -> None:
     stream: Iterable[torch.Tensor] = DataLoader(Stream())
     assert len(list(even_steps(stream, Exchange(Ring, RawDDPAdapter(alone=True))))) == 4
 
 
-def test_all_ranks_may_leave_at_the_same_step() -> None:
+def test_all_ranks_may_break_at_the_same_step() -> None:
     def program(adapter: Adapter) -> float:
         """Each rank finalizes the abandoned iterator at a different step of the next loop."""
         exchange = Exchange(Ring, adapter)

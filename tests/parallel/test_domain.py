@@ -103,7 +103,7 @@ class LocalMean(nn.Module):
 
 
 @pytest.mark.parametrize("layer", [nn.Flatten, LocalMean])
-def test_refusal_names_the_module_and_a_working_remedy(layer: type[nn.Module]) -> None:
+def test_unsupported_module_error_suggests_a_working_fix(layer: type[nn.Module]) -> None:
     model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.Sequential(nn.Tanh(), layer())).double()
     with pytest.raises(ArgumentError, match=rf"module '1.1' \({layer.__name__}\) cannot be split"):
         convert(model, Exchange(Ring, RawDDPAdapter()))

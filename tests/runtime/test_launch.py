@@ -146,7 +146,7 @@ def test_invalid_address_raises(environ: dict[str, str], text: str) -> None:
         ("cuda", 2, None, "expected a local rank below 2.*got None"),
     ],
 )
-def test_a_process_takes_the_device_of_its_local_rank(
+def test_device_is_selected_by_local_rank(
     kind: str | None,
     count: int,
     local_rank: int | None,

@@ -88,7 +88,7 @@ class Hosts:
 
 
 def enter(name: str) -> None:
-    """Move this thread, and all threads and processes that it starts, into a host."""
+    """Move this thread and its future children into the network namespace of a host."""
     with Path("/run/netns", name).open() as place:
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.setns(place.fileno(), _CLONE_NEWNET) != 0:

@@ -16,7 +16,7 @@ from collectives.testing import simulate
 
 Batch = dict[str, Tensor]
 
-# Each value, with the names that different configuration classes use for such an option.
+# Each value is paired with the option names that different configuration classes use for it.
 _SMALL_CONFIG = [
     (128, "vocab_size vocab_size_per_layer_input"),
     (32, "hidden_size n_embd d_model word_embed_proj_dim lru_width"),

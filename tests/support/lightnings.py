@@ -140,7 +140,7 @@ def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
 
 
 def make_fabric(recipe: Recipe, **overrides: Any) -> Fabric:
-    """Return a Fabric that is not launched yet."""
+    """Return a Fabric that has not been launched yet."""
     # Fabric's "64-true" would cast the outputs to the default dtype, float32.
     precision = "32-true" if recipe.precision == "64-true" else recipe.precision
     return Fabric(precision=precision, **device_options(FabricDDP, recipe, overrides))  # type: ignore[arg-type]

@@ -281,7 +281,8 @@ def test_ctrl_c_stops_waiting_and_busy_ranks() -> None:
         while True:
             pass
 
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # Off in background jobs.
+    # SIGINT is ignored in background jobs.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
             simulate(3, program)

@@ -176,7 +176,7 @@ def test_unresolvable_master_addr_fails_immediately(monkeypatch: pytest.MonkeyPa
         job.run()
 
 
-# ---- the commands --------------------------------------------------------------------------------
+# ---- command line --------------------------------------------------------------------------------
 
 
 def start(name: str = "doctor", **environ: str) -> subprocess.Popen[str]:

@@ -30,7 +30,7 @@ rings = st.builds(Ring, st.integers(1, MAX_SIZE), periodic=st.booleans())
 
 @st.composite
 def meshes(draw: st.DrawFn) -> Mesh:
-    """Meshes of one to four axes and up to 24 ranks."""
+    """Generate meshes with one to four axes and up to 24 ranks."""
     shape: list[int] = []
     for _ in range(draw(st.integers(1, 4))):
         shape.append(draw(st.integers(1, MAX_SIZE // math.prod(shape))))
@@ -41,7 +41,7 @@ def meshes(draw: st.DrawFn) -> Mesh:
 
 @st.composite
 def graphs(draw: st.DrawFn, *, weighted: bool = False) -> Graph:
-    """Graphs with repeated edges and loops."""
+    """Generate graphs that may have parallel edges and self-loops."""
     size = draw(st.integers(1, MAX_SIZE))
     rank = st.integers(0, size - 1)
     edges = draw(st.lists(st.tuples(rank, rank), max_size=40))

@@ -73,7 +73,8 @@ def test_permanent_outage_fails_both_hosts(end: str, hosts: Hosts, rank: int) ->
             try:
                 run_exchanges(exchange, 5)
             finally:
-                assert time.monotonic() - start < 4 + 3 + 2.5  # timeout, guarantee and slack
+                # This is the sum of the timeout, the guaranteed error latency and some slack.
+                assert time.monotonic() - start < 4 + 3 + 2.5
 
     with pytest.raises((ExchangeTimeout, PeerLost), match=rf"\(rank {rank} of 4\)"):
         exchange_until_it_fails()

@@ -85,7 +85,7 @@ def test_messages_match_by_tag_in_any_order(size: int) -> None:
         99,
         70 << 20 if size == 2 else 1 << 20,
     ]
-    tags = [0, 1, 2, 3, 4, 5, 5, 2**31 - 1]  # two with the same tag arrive in order
+    tags = [0, 1, 2, 3, 4, 5, 5, 2**31 - 1]  # Messages with the same tag arrive in order.
 
     def program(rank: int, host: SameHost) -> None:
         pairs = [(peer, index) for index in range(8) for peer in host.connections]
@@ -129,7 +129,7 @@ def test_sender_runs_ahead_until_the_socket_is_full() -> None:
 def test_wait_advances_other_groups() -> None:
     def program(rank: int, first: SameHost, second: SameHost) -> None:
         x, y = data(LARGE, rank), data(4, rank)
-        if rank == 0:  # waits in the second group, while rank 1 waits in the first
+        if rank == 0:  # This rank waits in the second group while rank 1 waits in the first.
             earlier = receive(first, 1, x)
             wait(receive(second, 1, y))
             wait(earlier)
@@ -171,7 +171,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> No
         host = connect(store, 1, range(2), 20)
         assert host is not None
         wait(send(host, 0, data(4)))
-        worker = os.fork()  # as a DataLoader does
+        worker = os.fork()  # Fork a child, as a DataLoader does.
         if worker:
             pids.set("worker", str(worker))
         time.sleep(60)
@@ -183,7 +183,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> No
     os.waitpid(child, 0)
     try:
         result = data(4, 0)
-        wait(receive(host, 1, result))  # messages sent before the kill still arrive
+        wait(receive(host, 1, result))  # Messages sent before the kill still arrive.
         assert result.tolist() == [7] * 4
         for start in (send, receive):
             with pytest.raises(ConnectionLostError, match="rank 1"):

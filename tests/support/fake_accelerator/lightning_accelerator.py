@@ -1,4 +1,4 @@
-"""The fake device as an accelerator of Lightning and Fabric."""
+"""A Lightning and Fabric ``Accelerator`` for the fake device."""
 
 from __future__ import annotations
 
