@@ -190,7 +190,8 @@ class Exchange:
             )
         self._topology = _resolve(self._topology_source, context.size)
         text = repr(self._topology)
-        digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"  # abbreviates large graphs
+        # Abbreviate the repr of a large graph.
+        digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"
         self.identity = self.identity._replace(topology=text if len(text) < 1000 else digest)
         self._communicator = registry.get(context)
         self._last_size = context.size
@@ -288,7 +289,8 @@ class Exchange:
         """
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; call flight_record() before close()")
-        return (self._communicator or self.communicator).flight_record()  # avoids rebinding
+        # Use the existing communicator to avoid rebinding.
+        return (self._communicator or self.communicator).flight_record()
 
     def explain(
         self,

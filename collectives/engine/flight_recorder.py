@@ -150,7 +150,7 @@ class FlightRecorder:
 
     def __init__(self) -> None:
         self.entries: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
-        self.count = 0  # includes evicted entries
+        self.count = 0  # The count includes evicted entries.
         self.thread: threading.Thread | None = None
         self._waiting: Entry | None = None
 

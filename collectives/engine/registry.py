@@ -146,7 +146,7 @@ class Registry:
                 communicator.leave(f"was interrupted by {signal_name}", failed=True)
 
     def _at_exit(self) -> None:
-        error = getattr(sys, "last_value", None)  # set by an uncaught exception
+        error = getattr(sys, "last_value", None)  # An uncaught exception sets this.
         for communicator in list(self._communicators.values()):
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)

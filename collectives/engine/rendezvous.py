@@ -75,7 +75,8 @@ class _PeerInfo(NamedTuple):
     settings: Mapping[str, str]
     group_name: str
     boot_id: str
-    written: float = 0.0  # time.monotonic(), comparable only between equal boot IDs
+    # A time.monotonic() value, which is comparable only if the boot IDs are equal.
+    written: float = 0.0
     leader_nonce: str = ""
     error_type: str = ""
     error: str = ""

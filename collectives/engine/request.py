@@ -55,7 +55,8 @@ class Request:
         self._headers: HeaderCheck | None = None
         self._header_seconds = 0.0
         self._unpack: list[tuple[Bucket, Tensor]] = []
-        self._masks: list[tuple[Sequence[int], bytearray]] = []  # result indices, and presence
+        # Each entry pairs result indices with their presence mask.
+        self._masks: list[tuple[Sequence[int], bytearray]] = []
         # Multiplying by an odd constant maps distinct sequence numbers to distinct tags.
         step = step_digest(entry.description.step, entry.description.loop)
         self._salt = entry.sequence_number * 0x9E3779B1 ^ step

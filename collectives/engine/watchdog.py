@@ -70,7 +70,7 @@ class Watchdog:
         self._closed: tuple[int, ...] = ()
         # The stalled entry, entry count and time of the last published record.
         self._published: tuple[Entry | None, int, float] = (None, 0, 0.0)
-        self._warnings = 0  # logged for the current stall
+        self._warnings = 0  # The number of warnings logged for the current stall.
         self.cause: Cause | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(

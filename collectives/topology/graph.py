@@ -347,7 +347,7 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     totals = [math.fsum(weights) for weights in incoming]
     if max(totals) > 1 + ROUNDING:
         raise TopologyError(
-            f"Graph: the incoming edge weights of a rank must sum to at most 1, got {max(totals)} at"
+            f"Graph: the incoming weights of a rank must sum to at most 1, got {max(totals)} at"
             f" rank {totals.index(max(totals))}; reduce them, or pass self_weights="
         )
     return tuple(max(0.0, 1 - total) for total in totals)

@@ -82,7 +82,7 @@ class _SocketWork:
 
     def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor, tag: int) -> None:
         self.host, self.connection, self.tag, self.done = host, connection, tag, False
-        self.tensor = tensor  # keeps the memory alive
+        self.tensor = tensor  # This reference keeps the memory alive.
         self.address, self.size = tensor.data_ptr(), tensor.nbytes
 
     def wait(self, timeout: timedelta) -> None:
@@ -431,7 +431,8 @@ class _Connector:
 
     def _add(self, rank: int, sock: socket.socket) -> None:
         sock.settimeout(0)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)  # capped by the kernel
+        # The kernel may cap the requested buffer size.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
         self.connections[rank] = _Connection(rank, self._pids[rank], sock)
 
 

@@ -27,7 +27,7 @@ def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> t
         return torch.empty(size=size, dtype=dtype, device=device)
     with suppress(OSError):  # out of memory
         block = _find_block(nbytes)
-        view = memoryview(block)[:nbytes]  # released together with the storage
+        view = memoryview(block)[:nbytes]  # This view is released together with the storage.
         weakref.finalize(view, _recycle, block).atexit = False
         return torch.frombuffer(view, dtype=dtype).view(size).data
     _free_blocks.clear()  # Return the memory to the system.

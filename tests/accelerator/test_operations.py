@@ -53,7 +53,7 @@ def check_operations(ring: Exchange, device: torch.device) -> None:
 
 
 @accelerator.ranks(1, 2, 3, 5)
-def test_operations_equal_one_process() -> None:
+def test_operations_match_single_process() -> None:
     check_operations(Exchange(Ring, RawDDPAdapter()), accelerator.device())
 
 
@@ -243,7 +243,7 @@ def test_hundreds_of_messages_in_one_exchange(rank: int) -> None:
 
 
 @accelerator.ranks(2)
-def test_dtypes_that_nccl_lacks(rank: int) -> None:
+def test_dtypes_unsupported_by_nccl(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     for dtype in (torch.int16, torch.uint16, torch.complex64):
         x = torch.full((2,), rank + 1, dtype=dtype, device=ring.device)

@@ -69,7 +69,7 @@ def check(result: Result) -> None:
 
 @pytest.mark.parametrize("train", [train_lightning, train_fabric, train_torchrun])
 @accelerator.ranks(2, 3, group=False)
-def test_demo_equals_one_process(
+def test_demo_matches_single_process(
     world_size: int, train: Callable[[int], Result], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demo, "STEPS", STEPS)

@@ -113,7 +113,7 @@ def make_net(namespace: str = "lightning.pytorch", *, manual: bool = False, **ho
     return type("Net", (Net,), hooks)()
 
 
-def trained_in_one_process(size: int, accumulated: int) -> nn.Module:
+def train_single_process(size: int, accumulated: int) -> nn.Module:
     nets = Nets()
     optimizer = torch.optim.SGD(nets.parameters(), 0.1)
     for number, (x,) in enumerate([*batches()] * 2):
@@ -141,7 +141,7 @@ def test_loss_is_joined_automatically(world_size: int) -> None:
     for name, options in CONFIGURATIONS.items():
         net, trainer = make_net(manual="manual" in name), make_runtime("Trainer", **options)
         trainer.fit(net, batches())
-        expected = trained_in_one_process(world_size, trainer.accumulate_grad_batches).state_dict()
+        expected = train_single_process(world_size, trainer.accumulate_grad_batches).state_dict()
         atol = 0.02 if name == "bf16" else 1e-6
         torch.testing.assert_close(net.nets.state_dict(), expected, atol=atol, rtol=0, msg=name)
 
@@ -297,7 +297,7 @@ def test_skipped_batch_is_freed_and_does_not_affect_training(world_size: int) ->
     data = [[torch.full((2, 4), torch.nan)], *batches()]
     make_runtime("Trainer").fit(net, as_loader(data))
     assert len(skipped) == 2
-    expected = trained_in_one_process(world_size, 1)
+    expected = train_single_process(world_size, 1)
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
 
 
@@ -388,7 +388,7 @@ def test_fabric_and_raw_ddp_match_single_process(namespace: str, world_size: int
             backward(exchange.join(loss))
             optimizer.step()
             optimizer.zero_grad()
-        expected = trained_in_one_process(world_size, 1)
+        expected = train_single_process(world_size, 1)
         for one, other in zip(nets.parameters(), expected.parameters(), strict=True):
             torch.testing.assert_close(one, other)
 
@@ -419,4 +419,4 @@ def test_training_on_an_accelerator_resumes_after_sigterm(tmp_path: Path) -> Non
         fit(make_net(on_train_epoch_end=lambda _: signal.raise_signal(signal.SIGTERM)))
     resumed = make_net()
     fit(resumed, ckpt_path=tmp_path / "on_exception.ckpt")
-    torch.testing.assert_close(resumed.nets.state_dict(), trained_in_one_process(2, 1).state_dict())
+    torch.testing.assert_close(resumed.nets.state_dict(), train_single_process(2, 1).state_dict())

@@ -119,11 +119,11 @@ def test_closed_exchange_fails_only_forward_exchanges() -> None:
     assert "closed that Exchange after 4" in verdict(record(1, before, entry(1, 5)), closed)
     assert (
         verdict(record(1, before, entry(1, 5, exchange_id=2)), closed) == ""
-    )  # may be a straggler
+    )  # The peer may be a straggler.
     assert verdict(record(1, before, entry(1, 4, phase="backward")), closed) == ""
 
 
-def test_evicted_entries_prove_nothing() -> None:
+def test_evicted_entries_are_not_a_mismatch() -> None:
     local = record(1, entry(1, 4, done=True), entry(1, 4, phase="backward"))
     ahead = record(2, entry(2, 90, done=True), waits=False, exit_reason="ended after 90 exchanges")
     assert verdict(local, ahead) != ""

@@ -15,7 +15,7 @@ from .table import FAULTS
 
 
 def serve_pytest() -> None:
-    """Read (name, transport) pairs from stdin, and print the problems of each as a JSON line."""
+    """Read (name, transport) pairs from stdin, and print each run's failed checks as JSON."""
     by_name = {fault.name: fault for fault in FAULTS}
     cases = [(by_name[name], transport) for name, transport in json.load(sys.stdin)]
     for run in run_faults(cases, quick=True):

@@ -328,7 +328,7 @@ def broadcast(worker: Worker, group: dist.ProcessGroup | None = None) -> None:
     flag.item()
 
 
-def step_with_handler_on_new_group(worker: Worker) -> None:
+def step_with_sigterm_broadcast_on_new_group(worker: Worker) -> None:
     if worker.step == 0:
         on_sigterm(partial(broadcast, group=dist.new_group()))(worker)
     step(worker)
@@ -398,7 +398,7 @@ PROCESSES = (
           peer_lost("rank 1"), BROADCAST_FAILS, external_store=True,
           not_applicable=BLOCKED_IN_NCCL),
     Fault("SIGTERM handler blocks on another group",
-          loop(terminate, normal=step_with_handler_on_new_group, enter=True),
+          loop(terminate, normal=step_with_sigterm_broadcast_on_new_group, enter=True),
           peer_lost("rank 1"), BROADCAST_FAILS, external_store=True,
           not_applicable=BLOCKED_IN_NCCL),
     Fault("SIGTERM handler blocks at startup", chain(on_sigterm(broadcast), at_startup(terminate)),

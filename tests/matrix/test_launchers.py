@@ -51,7 +51,7 @@ def environment(folder: Path, variables: Mapping[str, object]) -> dict[str, str]
 
 
 @contextlib.contextmanager
-def started(folder: Path, start: Command, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def launch_process(folder: Path, start: Command, log: Path) -> Iterator[subprocess.Popen[bytes]]:
     command, variables = start
     with log.open("w") as output:
         process = subprocess.Popen(
@@ -76,7 +76,7 @@ def run(folder: Path, *starts: Command) -> str:
     logs = [folder / f"log-{number}" for number in range(len(starts))]
     with contextlib.ExitStack() as stack:
         processes = [
-            stack.enter_context(started(folder, start, log))
+            stack.enter_context(launch_process(folder, start, log))
             for start, log in zip(starts, logs, strict=True)
         ]
         deadline = time.monotonic() + TIMEOUT
@@ -270,11 +270,11 @@ DOCTOR = ("-m", "collectives", "doctor", "--timeout=40")
 
 @pytest.mark.matrix
 @pytest.mark.cell("doctor", "raw")
-def test_the_doctor_under_torchrun(tmp_path: Path) -> None:
+def test_doctor_under_torchrun(tmp_path: Path) -> None:
     assert "doctor: no problems" in run(tmp_path, ([*TORCHRUN, *DOCTOR], {}))
 
 
 @pytest.mark.matrix
 @pytest.mark.cell("doctor", "raw")
-def test_the_doctor_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
+def test_doctor_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
     assert "doctor: no problems" in run(tmp_path, *on_both_hosts(hosts, *DOCTOR))

@@ -116,7 +116,7 @@ def all_operations(adapter: Adapter, topology: Topology, axis: str | None) -> Re
     return found
 
 
-def on_one_process(topology: Topology, axis: str | None) -> list[Results]:
+def single_process_reference(topology: Topology, axis: str | None) -> list[Results]:
     """Return each rank's expected result, and the gradient of the summed losses."""
     found: list[Results] = [{} for _ in range(topology.size)]
     for name, (_, reference) in OPERATIONS.items():
@@ -140,7 +140,9 @@ def test_values_and_gradients_match_a_single_process(
 ) -> None:
     simulation = Simulation(topology.size, seed=1, tags=tags)
     found = simulation.run(all_operations, topology, axis)
-    torch.testing.assert_close(found, on_one_process(topology, axis), rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(
+        found, single_process_reference(topology, axis), rtol=1e-12, atol=1e-12
+    )
     for rank, local in enumerate(found):
         first = found[participants(topology, rank, axis)[0]]
         assert all(map(torch.equal, local["all_reduce"], first["all_reduce"]))
@@ -244,7 +246,7 @@ def test_results_do_not_alias_and_nothing_is_saved_for_backward(size: int) -> No
         assert len({y.untyped_storage().data_ptr() for y in (x, *results)}) == 6
         return sum(kept)
 
-    assert max(simulate(size, program)) <= 8  # the divisor of the mean
+    assert max(simulate(size, program)) <= 8  # Only the divisor of the mean is saved.
 
 
 @pytest.mark.usefixtures("algorithm")

@@ -47,7 +47,7 @@ def test_values_and_gradients_on_real_ranks(
         check(RawDDPAdapter(), name)
 
 
-def results_are_new(adapter: Adapter, operation: Operation) -> None:
+def results_do_not_alias_inputs(adapter: Adapter, operation: Operation) -> None:
     ring = Exchange(Ring, adapter)
     x = example(ring.rank, ring.size)
     before, y = x.clone(), operation.call(ring, x)
@@ -59,7 +59,7 @@ def results_are_new(adapter: Adapter, operation: Operation) -> None:
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_results_never_share_memory_with_the_input(name: str, size: int) -> None:
     """This must also hold on a single rank, where nothing is sent."""
-    Simulation(size).run(results_are_new, OPERATIONS[name])
+    Simulation(size).run(results_do_not_alias_inputs, OPERATIONS[name])
 
 
 @pytest.mark.parametrize("name", ["shift", "exchange", "neighbor_allreduce", "halo_exchange"])

@@ -99,7 +99,9 @@ def total(
 @pytest.mark.parametrize(("mesh", "axis"), CASES, ids=repr)
 @pytest.mark.parametrize("how", ["pass", "fold", "scan"])
 @pytest.mark.parametrize("skip", [False, True])
-def test_each_loop_equals_one_process(mesh: Ring | Mesh, axis: str, how: str, skip: bool) -> None:
+def test_each_loop_matches_single_process(
+    mesh: Ring | Mesh, axis: str, how: str, skip: bool
+) -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(mesh, adapter)
         block, weight = random(exchange.rank, 3, 2), random(exchange.rank + 9, 2, 4)

@@ -95,7 +95,7 @@ def test_unreachable_address_is_reported(monkeypatch: pytest.MonkeyPatch) -> Non
     ]
 
 
-def test_low_resources_are_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_low_resource_limits_warn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, 4096))
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=2**26))

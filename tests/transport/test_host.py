@@ -114,7 +114,8 @@ def test_large_groups_connect_only_to_the_peers_they_use(monkeypatch: pytest.Mon
     before = count_sockets()
     dist.barrier()
     assert exchange.all_reduce(torch.ones(())) == 6
-    assert count_sockets() == before + 3  # the ranks that are not neighbors
+    # The three new sockets connect to the ranks that are not neighbors.
+    assert count_sockets() == before + 3
 
 
 def count_sockets() -> int:

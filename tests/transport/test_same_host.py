@@ -111,7 +111,7 @@ def test_sender_runs_ahead_until_the_socket_is_full() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
             works = [send(host, 1, data(10_000, tag % 251), tag) for tag in range(500)]
-            assert not works[0]  # completed before the receive was posted
+            assert not works[0]  # The send completed before the receive was posted.
             assert works[-1]
             ahead.set()
             for work in works:
@@ -239,6 +239,6 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
             intruder.recv(100)
 
 
-def test_environment_variable_disables_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_disables_same_host_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
     assert host_identity() == ""
