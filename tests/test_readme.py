@@ -73,7 +73,7 @@ def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.matrix
 def test_pretrained_snippet_runs_as_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A local directory with the model's name replaces the download with a tiny random model."""
+    """Avoid the download by saving a tiny random model under the pretrained model's name."""
     transformers = importlib.import_module("transformers")
     monkeypatch.chdir(tmp_path)
     config = transformers.LlamaConfig(vocab_size=512, hidden_size=64, num_hidden_layers=1)

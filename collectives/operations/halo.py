@@ -271,7 +271,7 @@ def _plan_halos(
 
 
 def sharded_axes(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> dict[int, int]:
-    """Validate ``dims`` and return the index of the mesh axis for each dimension, sorted."""
+    """Validate ``dims`` and map each dimension, in ascending order, to its mesh axis index."""
     named = _normalize_keys(x, dims)
     axes = {dim: exchange.topology.axis_index(named[dim], operation) for dim in sorted(named)}
     if not axes or len(set(axes.values())) < len(dims):

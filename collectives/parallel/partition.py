@@ -141,7 +141,7 @@ def _overlap(owned: range, shift: int, needed: range) -> range:
 
 
 def _match_format(halo: Tensor, x: Tensor) -> Tensor:
-    """Give a halo the memory format of ``x``; ``cat`` keeps channels-last only if all agree."""
+    """Convert a halo to the memory format of ``x``, so that ``cat`` preserves channels-last."""
     if x.dim() not in (4, 5) or x.stride(1) != 1:
         return halo
     return halo.to(memory_format=torch.channels_last if x.dim() == 4 else torch.channels_last_3d)

@@ -24,7 +24,7 @@ def data(size: int = 2) -> Tensor:
     return torch.full((size,), 1.0 + dist.get_rank(), device=accelerator.device())
 
 
-def warmed_up(name: str = "a", timeout: float = 30) -> Exchange:
+def make_warmed_up_ring(name: str = "a", timeout: float = 30) -> Exchange:
     """Return a ring that has already run forward and backward with the shapes of these tests."""
     ring = Exchange(Ring, RawDDPAdapter(), name=name)
     dist.barrier()
@@ -72,7 +72,7 @@ def other_reduction(a: Exchange, _: Exchange, deviate: bool) -> None:
 )
 @accelerator.ranks(2)
 def test_mismatch_raises(rank: int, program: Callable[[Exchange, Exchange, bool], None]) -> None:
-    a, b = warmed_up("a"), warmed_up("b")
+    a, b = make_warmed_up_ring("a"), make_warmed_up_ring("b")
     with pytest.raises(ExchangeMismatch):
         program(a, b, rank == 1)
     check_default_group_works()
@@ -84,7 +84,7 @@ def test_mismatch_blocks_no_stream_on_distant_ranks(
     rank: int, operation: Callable[[Exchange, Tensor], Tensor]
 ) -> None:
     """Ranks 0 and 4 agree with both of their neighbors, so they may post their payloads."""
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     expected = operation(ring, data()).tolist()
 
     def train() -> None:
@@ -99,7 +99,7 @@ def test_mismatch_blocks_no_stream_on_distant_ranks(
 @pytest.mark.parametrize("size", [2, 1], ids=["known shape", "new shape"])
 @accelerator.ranks(2)
 def test_peer_exception_is_reported_with_its_cause(rank: int, size: int) -> None:
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     if rank == 1:
         with pytest.raises(MemoryError), ring:
             raise MemoryError("out of memory")
@@ -111,14 +111,14 @@ def test_peer_exception_is_reported_with_its_cause(rank: int, size: int) -> None
 
 @accelerator.ranks(2)
 def test_call_can_extend_the_timeout(rank: int) -> None:
-    ring = warmed_up(timeout=3)
+    ring = make_warmed_up_ring(timeout=3)
     time.sleep(3.5 * rank)
     assert ring.shift(data(), timeout=60).tolist() == [2 - rank] * 2
 
 
 @accelerator.ranks(2)
 def test_call_can_shorten_the_timeout(rank: int) -> None:
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     if rank == 0:
         start = time.monotonic()
         with pytest.raises(ExchangeTimeout):
@@ -129,7 +129,7 @@ def test_call_can_shorten_the_timeout(rank: int) -> None:
 
 @accelerator.ranks(2)
 def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     post, delayed = dist.batch_isend_irecv, []
 
     def post_late(batch: list[dist.P2POp]) -> list[dist.Work]:
@@ -150,7 +150,7 @@ def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.Monke
 def test_ctrl_c_interrupts_backward(rank: int) -> None:
     """Backward waits in the device's autograd thread, where Python runs no signal handlers."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     loss = ring.join(ring.shift(data().requires_grad_()).sum())
     if rank == 0:
         threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
@@ -164,7 +164,7 @@ def test_ctrl_c_interrupts_backward(rank: int) -> None:
 
 @accelerator.ranks(2)
 def test_error_in_backward_names_the_forward_call_site(rank: int) -> None:
-    ring = warmed_up()
+    ring = make_warmed_up_ring()
     y, line = ring.shift(data().requires_grad_()), inspect.stack(0)[0].lineno
     dist.barrier()
     if rank == 1:

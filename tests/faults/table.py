@@ -101,7 +101,7 @@ def exit_when_done(worker: Worker) -> None:
 
 
 def shift_along_chain(worker: Worker) -> None:
-    """Shift on an open ring, where rank 0, which hosts the store, finishes first."""
+    """Shift on a non-periodic ring, so that rank 0 (the store host) finishes first."""
     worker.new_exchange(partial(Ring, periodic=False)).shift(worker.payloads()[0]).cpu()
 
 

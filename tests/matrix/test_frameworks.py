@@ -60,7 +60,7 @@ def all_stages(make: Make) -> list[Any]:
     return [*losses, *run.predict(module)]
 
 
-def stopped_early(make: Make) -> list[Any]:
+def fit_with_early_stopping(make: Make) -> list[Any]:
     callback = EarlyStopping("loss", patience=1)
     module, run = make(callbacks=[callback], max_epochs=20, limit_val_batches=2)
     run.fit(module)
@@ -68,7 +68,7 @@ def stopped_early(make: Make) -> list[Any]:
     return [callback.stopped_epoch, *full_weights(module).values()]
 
 
-def averaged(make: Make) -> list[Any]:
+def fit_with_weight_averaging(make: Make) -> list[Any]:
     actual: list[Any] = []
     for callback in (EMAWeightAveraging(decay=0.5), StochasticWeightAveraging(0.1, 1)):
         module, run = make(callbacks=[callback], max_epochs=4)
@@ -91,8 +91,8 @@ def alternating_trainers(make: Make) -> list[Any]:
 
 TRAINERS: list[tuple[Callable[[Make], list[Any]], list[str]]] = [
     (all_stages, ["fit, validate, test, predict with one Trainer", "sanity check"]),
-    (stopped_early, ["EarlyStopping callback"]),
-    (averaged, ["EMA and SWA callbacks"]),
+    (fit_with_early_stopping, ["EarlyStopping callback"]),
+    (fit_with_weight_averaging, ["EMA and SWA callbacks"]),
     (alternating_trainers, ["two Trainers alternating in one process"]),
 ]
 

@@ -180,7 +180,7 @@ def test_resumed_loader_may_yield_fewer_batches_than_its_length() -> None:
 
 
 @accelerator.ranks(2, 3)
-def test_agreement_does_not_synchronize_the_device(rank: int) -> None:
+def test_even_steps_does_not_synchronize_the_device(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(1, device=accelerator.device()))
     with accelerator.host_syncs() as syncs:
