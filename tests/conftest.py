@@ -9,6 +9,9 @@ import pytest
 import torch.distributed as dist
 from hypothesis import settings
 
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+
 pytest_plugins = ["collectives.testing.plugin", "pytester", "tests.support.accelerator"]
 
 settings.register_profile("deterministic", deadline=None, derandomize=True)
@@ -17,6 +20,12 @@ settings.load_profile("deterministic")
 os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # Expected failures should not write files.
 # TCPStore does a reverse DNS lookup per client, which takes 5 s if the resolver is unreachable.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+
+
+@pytest.fixture(autouse=True)
+def reset_single_process_communicator() -> None:
+    """Keep the unjoined exchanges of one test out of the backward pass of the next."""
+    Exchange(Ring, RawDDPAdapter(device="cpu", alone=True)).communicator.invalidate()
 
 
 @pytest.fixture(autouse=True)

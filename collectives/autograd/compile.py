@@ -172,7 +172,9 @@ def _run(
     entry, received = exchange.communicator.run(call, tensors, options)
     received = zeros_for_absent(call.device, call.expected, received)
     if not backward and token is not None and not inside_backward():
-        order.open_chain().add(entry, needs_gradient=False)
+        chain = order.open_chain()
+        chain.add(entry, needs_gradient=False)
+        chain.keep_alive(exchange)
     with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
         new_sequence_number = torch.tensor([entry.sequence_number], device="cpu")
         return [torch.empty(0, device="cpu"), new_sequence_number, *received]

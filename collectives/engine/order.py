@@ -41,6 +41,11 @@ class Chain:
         self.sequence_numbers: set[int] = set()
         self.outstanding: dict[int, Entry] = {}
         self.backward_started = False
+        self._kept_alive: set[object] = set()
+
+    def keep_alive(self, exchange: object) -> None:
+        """Hold an Exchange for the backward pass, since a compiled graph stores only its handle."""
+        self._kept_alive.add(exchange)
 
     def add(self, entry: Entry, *, needs_gradient: bool) -> None:
         """Append an exchange, given whether any of its inputs needs a gradient."""

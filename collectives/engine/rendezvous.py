@@ -239,7 +239,7 @@ class Rendezvous:
         info = self._read(self._rank)
         if info is None or self._differs(info, "job"):
             self._write()
-        elif info.process == self._info.process and info.error:
+        elif info.process == self._info.process and info.error_type == PeerLost.__name__:
             raise PeerLost(info.error)  # Another thread has called announce_exit().
         elif info.nonce != self._info.nonce:
             raise ContextError(

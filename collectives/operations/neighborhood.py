@@ -285,7 +285,7 @@ def gossip_(
 @disable_compile
 def consensus_distance(
     self: Exchange, params: Module | Iterable[Tensor], *, timeout: float | None = None
-) -> float:
+) -> Tensor:
     """Return the root mean square distance of the ranks' parameters from their mean.
 
     This is ``sqrt(mean_i(|x_i - mean_j(x_j)|**2))``, where ``x_i`` is the flattened parameter
@@ -293,7 +293,7 @@ def consensus_distance(
     if all ranks hold the same parameters.
 
     Every rank must call this with the same shapes in the same order. It sends about one copy of the
-    parameters and synchronizes the device to return a float, so use it for occasional logging.
+    parameters, so use it for occasional logging. The result is a scalar tensor without a gradient.
 
     Args:
         params: See :func:`gossip_`.
@@ -307,7 +307,7 @@ def consensus_distance(
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     params = [torch.tensor([3.0, 4.0]) * exchange.rank]  # the mean is [3, 4]
-        ...     return round(exchange.consensus_distance(params), 6)
+        ...     return round(exchange.consensus_distance(params).item(), 6)
         >>> simulate(3, program)  # the square root of (25 + 0 + 25) / 3
         [4.082483, 4.082483, 4.082483]
     """
@@ -321,7 +321,7 @@ def consensus_distance(
             values = shards.to(torch.promote_types(shards.dtype, torch.float64)).view(self.size, -1)
             offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
             squares += (offsets - offsets.mean(0)).abs().square().sum()
-        return math.sqrt(self.all_gather(squares, shapes="same", timeout=timeout).mean().item())
+        return self.all_gather(squares, shapes="same", timeout=timeout).mean().sqrt()
 
 
 def _group_by_dtype(

@@ -228,7 +228,6 @@ def test_steady_state_steps_do_not_synchronize_the_host() -> None:
             step(ring, forward, ring.device)
         with accelerator.host_syncs() as found[name]:
             step(ring, forward, ring.device)
-    assert len(found.pop("consensus_distance")) == 1  # This diagnostic returns a Python float.
     assert {name: syncs for name, syncs in found.items() if syncs} == {}
 
 

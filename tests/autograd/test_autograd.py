@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import warnings
 from collections.abc import Callable
@@ -400,3 +401,13 @@ def test_operator_does_not_evaluate_its_string_argument() -> None:
 
 def test_operator_is_excluded_from_cuda_graphs() -> None:
     assert torch.Tag.cudagraph_unsafe in torch.ops.collectives.communicate.default.tags
+
+
+def test_compiled_backward_outlives_its_exchange_object() -> None:
+    x = torch.ones(2, requires_grad=True)
+    shift = torch.compile(lambda exchange: exchange.shift(x), backend="aot_eager", fullgraph=True)
+    y = shift(Exchange(Ring, RawDDPAdapter(alone=True)))
+    torch.compiler.reset()
+    gc.collect()
+    y.sum().backward()
+    torch.testing.assert_close(x.grad, torch.ones(2))

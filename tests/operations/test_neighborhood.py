@@ -133,10 +133,10 @@ def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tens
     def program(adapter: Adapter) -> tuple[list[float], Tensor]:
         exchange = Exchange(topology, adapter)
         params = [sample(exchange.rank, 0, 6).view(3, 2).t(), sample(exchange.rank, 1)]
-        found = [exchange.consensus_distance(params)]
+        found = [exchange.consensus_distance(params).item()]
         for step in range(steps):
             exchange.gossip_(params, step)
-            found.append(exchange.consensus_distance(params))
+            found.append(exchange.consensus_distance(params).item())
         return found, params[1]
 
     distances, values = zip(*simulate(size, program), strict=True)
