@@ -17,7 +17,7 @@ from ..nn import ring_attention, zigzag
 from ..operations.ring import check_periodic
 from ..utils.compiler import disable_compile
 from .context_attention import IMPLEMENTATION, ShardedMask, is_set, register, unsupported
-from .context_checks import ModelTraits, check_config, probe
+from .context_checks import ModelTraits, check_config, check_peft, probe
 from .data import check_fsdp_mesh, check_same_sample, is_replicated
 
 if TYPE_CHECKING:
@@ -29,6 +29,8 @@ M = TypeVar("M", bound=nn.Module)
 _IGNORE_INDEX = -100
 _BATCH_KEYS = ("input_ids", "labels", "attention_mask", "position_ids")
 _OPTIONS = ("num_items_in_batch", "output_hidden_states", "return_dict", "use_cache")
+# Other arguments have no effect if they are None, False or zero. These have other defaults.
+_DEFAULTS = (("ignore_index", _IGNORE_INDEX), ("is_causal", True))
 _STATIC_ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 
 
@@ -86,6 +88,7 @@ def context_parallel(model: M, exchange: Exchange, *, axis: Axis = None) -> M:
     if isinstance(base.forward, _ShardedForward):
         raise ArgumentError("context_parallel: the model is already converted; convert it once")
     check_config(base)
+    check_peft(model)
     register()
     base.set_attn_implementation(IMPLEMENTATION)
     if base.config._attn_implementation != IMPLEMENTATION:  # private transformers API
@@ -150,6 +153,7 @@ class _ShardedForward:
         rank, size = mesh.coords(exchange.rank)[index], mesh.shape[index]
         if self.traits is None:
             check_config(self.model)
+            check_peft(self.model)
             check_fsdp_mesh(self.model, self.exchange, self.axis, "context_parallel")
             self.traits = probe(self.model, self.__wrapped__, tokens.device, rank)
         document_ids = self._document_ids(self._copy_to_host_and_compare(batch), self.traits)
@@ -184,10 +188,14 @@ class _ShardedForward:
 
     def _get_batch(self, kwargs: dict[str, Any]) -> dict[str, Tensor]:
         """Return the per-token arguments as int64 tensors of the same shape and device."""
+        defaults = dict(_DEFAULTS)
         for name, value in kwargs.items():
-            if name not in _BATCH_KEYS + _OPTIONS and is_set(value):
+            has_effect = value not in (None, defaults[name]) if name in defaults else is_set(value)
+            if name not in _BATCH_KEYS + _OPTIONS and has_effect:
                 raise self._invalid(f"the argument {name} is not supported", "remove it")
         batch = {name: kwargs[name] for name in _BATCH_KEYS if kwargs.get(name) is not None}
+        if "position_ids" in batch and batch["position_ids"].is_floating_point():
+            raise self._invalid("position_ids must be integers", "scale them with rope_parameters")
         shapes = {name: tuple(x.shape) for name, x in batch.items()}
         shape = shapes.get("input_ids", ())
         if shapes.get("position_ids") == (1, *shape[1:]):

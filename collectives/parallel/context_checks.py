@@ -55,6 +55,14 @@ def check_config(model: Any) -> None:
         raise unsupported(name, "it does not support scaled_dot_product_attention")
 
 
+def check_peft(model: nn.Module) -> None:
+    """Refuse PEFT methods that do not treat all tokens alike."""
+    for name, config in getattr(model, "peft_config", {}).items():
+        if config.is_prompt_learning or getattr(config, "alora_invocation_tokens", None):
+            reason = "prompt learning and activated LoRA depend on the full sequence"
+            raise unsupported(f"the PEFT adapter {name!r}", reason, "use plain LoRA")
+
+
 def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: int) -> ModelTraits:
     """Run the model on a few tokens, and raise ``ArgumentError`` if it cannot be sharded."""
     positions = torch.arange(_PROBE_LENGTH, device=device)[None]

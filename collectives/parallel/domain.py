@@ -47,7 +47,8 @@ def domain_parallel(
 
     All of these ranks obtain the same loss. The **mean** of their parameter gradients, which DDP
     computes, is the single-process gradient. During training they also adopt the random state of
-    the first of them, so that they agree on stochastic depth and channel dropout.
+    the first of them, so that they agree on stochastic depth and channel dropout. A plain input
+    that requires grad gets the single-process gradient on every rank, at the cost of an all-reduce.
 
     This function does not communicate, so it can be called before the ranks are launched.
 
@@ -169,12 +170,30 @@ class _ShardInput:
         x, is_training = leaves[inputs[0]], model.training or torch.is_grad_enabled()
         self.training_batches += is_training
         check = x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES
-        x = leaves[inputs[0]] = shard(x, self.exchange, self.dims, check=check)
+        leaves = self._replicate(leaves, check=check)
+        x = leaves[inputs[0]] = shard(leaves[inputs[0]], self.exchange, self.dims, check=False)
         if check and isinstance(x, ShardedField):
             self._check_weights(model)
         if is_training and isinstance(x, ShardedField):
             _share_random_state(x.partition, x.device)
         return pytree.tree_unflatten(leaves, spec)
+
+    def _replicate(self, leaves: list[Any], *, check: bool) -> list[Any]:
+        """Compare the full-size arguments across ranks, and make their gradients complete."""
+        mesh, _ = find_axis(self.exchange.topology, 0, "domain_parallel")
+        axes = tuple(a for a in self.dims.values() if len(mesh.along(a, self.exchange.rank)) > 1)
+        full = {
+            i: x
+            for i, x in enumerate(leaves)
+            if isinstance(x, Tensor) and not isinstance(x, ShardedField)
+        }
+        if check and axes and full:
+            check_same_sample(list(full.values()), self.exchange, axes, "domain_parallel")
+        # The mean of equal tensors is an identity whose backward averages, as DDP does for weights.
+        averaged = {i: x for i, x in full.items() if x.requires_grad and torch.is_grad_enabled()}
+        for axis in axes if averaged else ():
+            averaged = self.exchange.all_reduce(averaged, "mean", axis=axis)
+        return [averaged.get(i, x) for i, x in enumerate(leaves)]
 
     def _check_weights(self, model: nn.Module) -> None:
         """Raise if gradients are not averaged over the ranks that split a sample."""

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Any, cast
+from typing import Any, SupportsIndex, cast
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -132,7 +132,8 @@ def _require_unsharded(partition: Partition, dims: Sequence[int]) -> None:
 
 def _negative_dims(x: Tensor, dim: Any) -> list[int]:
     """Normalize the ``dim`` argument of a reduction, which defaults to all dimensions."""
-    dims = [dim] if type(dim) is int else dim if isinstance(dim, Sequence) else []
+    is_index = isinstance(dim, SupportsIndex) and not isinstance(dim, bool)  # std(False) has none.
+    dims = [dim] if is_index else dim if isinstance(dim, Sequence) else []
     return [range(-x.dim(), 0)[d] for d in dims or range(x.dim())]
 
 
@@ -194,7 +195,9 @@ def _dropout(_: Function, x: ShardedField, p: float, *, training: bool, inplace:
     if not training or p == 0:
         return x
     # Shards need independent masks, but the default generators of the ranks must stay in step.
-    seed = int(torch.randint(2**31, (), device="cpu")) + x.partition.exchange.rank
+    seed = int(torch.randint(2**31, (), device="cpu"))
+    for split in x.partition.splits.values():  # Ranks that hold the same rows get the same mask.
+        seed = seed * len(split.ranks) + split.position
     generator = torch.Generator(x.device).manual_seed(seed)
     keep = torch.empty_like(x, dtype=torch.bool).bernoulli_(1 - p, generator=generator)
     masked = x.mul_(keep) if inplace else x * keep
@@ -267,6 +270,8 @@ def _after_reduction(x: ShardedField, dims: Sequence[int], result: Tensor) -> Te
 
 def _along_dim(func: Function, x: ShardedField, *args: Any, **kwargs: Any) -> Any:
     """Run an operation such as ``softmax`` along dimensions that are not sharded."""
+    if args and isinstance(args[0], Tensor):
+        raise _UnsupportedError("expected a dimension, got a tensor")
     dims = _negative_dims(x, kwargs.get("dim", args[0] if args else None))
     _require_unsharded(x.partition, dims)
     return pytree.tree_map(partial(_after_reduction, x, dims), func(x, *args, **kwargs))
@@ -274,7 +279,7 @@ def _along_dim(func: Function, x: ShardedField, *args: Any, **kwargs: Any) -> An
 
 def _along_last_dims(func: Function, x: ShardedField, *args: Any, **kwargs: Any) -> Tensor:
     _require_unsharded(x.partition, range(-1 if func is F.linear else -len(args[0]), 0))
-    return wrap(func(x, *args, **kwargs), x.partition)
+    return _after_reduction(x, [-1], func(x, *args, **kwargs))  # A 1-D weight removes a dimension.
 
 
 def _sum_or_mean(
@@ -475,6 +480,11 @@ def _interpolate(func: Function, x: ShardedField, **options: Any) -> Tensor:
         options_1d = options | {name: _at(options[name], dim) for name in ("size", "scale_factor")}
         options_1d["mode"] = "linear" if is_linear else options["mode"]
         sources[dim] = func(indices[None, None], **options_1d).flatten().clamp(max=len(indices) - 1)
+        # At these two sizes, some of torch's 2-D and 3-D kernels ignore scale_factor.
+        ratio = len(sources[dim]) / len(indices)
+        is_ambiguous = options["mode"] == "nearest" and x.dim() > 3 and ratio in (1, 2)
+        if is_ambiguous and not sources[dim].equal(indices.repeat_interleave(int(ratio))):
+            raise _UnsupportedError("this scale_factor requires recompute_scale_factor=True")
     output = x.partition.resized({dim: len(source) for dim, source in sources.items()})
     if output.has_empty_shards():
         return cast("Tensor", func(x.partition.gather(to_local(x)), **options))

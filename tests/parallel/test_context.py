@@ -86,6 +86,17 @@ def test_lora() -> None:
     assert simulate(2, program) == [6, 6]
 
 
+def test_peft_methods_that_depend_on_the_full_sequence_are_refused() -> None:
+    from peft import LoraConfig, PrefixTuningConfig, get_peft_model
+
+    for config in (
+        LoraConfig(task_type="CAUSAL_LM", alora_invocation_tokens=[1, 2]),
+        PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2),
+    ):
+        with pytest.raises(ArgumentError, match="use plain LoRA"):
+            sharding_error(get_peft_model(small_model(), config), BATCHES)
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_bf16(dtype: torch.dtype) -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -202,6 +213,9 @@ def test_invalid_calls_are_rejected() -> None:
                 context_parallel(other, exchange)
         for batch, message in [
             (plain | {"token_type_ids": plain["labels"]}, "token_type_ids is not supported"),
+            (plain | {"ignore_index": 0}, "ignore_index is not supported"),
+            (plain | {"is_causal": False}, "is_causal is not supported"),
+            (plain | {"position_ids": torch.arange(41)[None] / 4}, "must be integers"),
             (plain | {"attention_mask": torch.ones(2, 1, 41, 41)}, "4-D mask"),
             (packed | {"attention_mask": torch.ones(2, 41)}, "omit attention_mask"),
             (padded | {"labels": plain["labels"]}, "predictions made from padding"),

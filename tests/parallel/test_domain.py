@@ -127,6 +127,8 @@ def test_invalid_inputs_raise() -> None:
         model = convert(nn.ReLU(), exchange)
         with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
             model(EXAMPLE + exchange.rank)
+        with pytest.raises(ExchangeMismatch, match="different samples"):
+            model(EXAMPLE, timestep=torch.tensor(exchange.rank))
         with pytest.raises(ArgumentError, match="expected a 4-D input"):
             model(EXAMPLE[0])
         with pytest.raises(ArgumentError, match="at least one row per rank"):
@@ -136,6 +138,28 @@ def test_invalid_inputs_raise() -> None:
         assert torch.equal(gather(model(shard(EXAMPLE, exchange, {2: 0}))), EXAMPLE.relu())
 
     simulate(3, program)
+
+
+@pytest.mark.parametrize("shape", [(3,), (2, 2)], ids=str)
+def test_input_gradient_and_gradient_penalty(shape: tuple[int, ...]) -> None:
+    original = nn.Sequential(nn.Conv2d(3, 2, 3), nn.Tanh()).double()
+
+    def penalize(model: nn.Module) -> tuple[Tensor, Tensor]:
+        x = EXAMPLE.double().requires_grad_()
+        (grad,) = torch.autograd.grad(model(x).sum(), x, create_graph=True)
+        (grad.norm() - 1).square().backward()
+        return grad.detach(), flat_gradients(model)
+
+    def program(adapter: Adapter) -> tuple[Tensor, Tensor]:
+        exchange, model = Exchange(Mesh(shape), adapter), copy.deepcopy(original)
+        domain_parallel(
+            model, exchange, dims=dict(enumerate(range(len(shape)), 2)), example=EXAMPLE
+        )
+        input_grad, weight_grad = penalize(model)
+        return input_grad, exchange.all_reduce(weight_grad, "mean")
+
+    results = simulate(Mesh(shape).size, program)
+    torch.testing.assert_close(results, [penalize(original)] * len(results))
 
 
 def test_unused_output_leaves_gradients_none() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -104,6 +105,8 @@ SUPPORTED: dict[str, Function] = {
     "activations": lambda x: F.hardswish(F.silu(F.gelu(F.prelu(x, CHANNELS)), inplace=True)),
     "global shape": lambda x: x * x.shape[2] / x.numel() + torch.arange(x.size(-1)),
     "channels last": lambda x: F.linear(F.layer_norm(x.permute(0, 2, 3, 1), [4]), noise(3, 4)),
+    "linear with a vector": lambda x: F.linear(x.permute(0, 2, 3, 1), CHANNELS).mean(1),
+    "numpy dimension": lambda x: x - x.mean(np.int64(2), keepdim=True),
     "channel shuffle": lambda x: x.view(2, 2, 2, 7, 5).transpose(1, 2).flatten(1, 2),
     "channel slices": lambda x: torch.cat([x[:, 1:], x.chunk(2, 1)[0], FIELD], 1),
     "channel reductions": lambda x: x.softmax(1).max(1).values + x.var(dim=1) + x.sum(1),
@@ -137,6 +140,7 @@ UNSUPPORTED: dict[str, Function] = {
     "__getitem__": lambda x: x[:, :, 1:],
     "softmax": lambda x: x.softmax(2),
     "std": lambda x: x.std(),
+    "max": lambda x: x.max(FIELD),
     "roll": lambda x: x.roll(1, 2),
     "fft_rfft2": torch.fft.rfft2,
     "cat": lambda x: torch.cat([x, x], 2),
@@ -155,6 +159,24 @@ UNSUPPORTED: dict[str, Function] = {
 def test_unsupported_operations_raise(name: str) -> None:
     with pytest.raises(ArgumentError, match=rf"cannot apply {name} to .*rank . of 2.*gather"):
         run(UNSUPPORTED[name], FIELD, (2,))
+
+
+@pytest.mark.parametrize("scale", [1.1, 2.1])
+def test_scale_factors_on_which_the_kernels_of_torch_disagree(scale: float) -> None:
+    resize = partial(F.interpolate, scale_factor=scale)
+    with pytest.raises(ArgumentError, match="recompute_scale_factor=True"):
+        run(resize, FIELD, (2,))
+    check(partial(resize, recompute_scale_factor=True), FIELD, (2,))
+
+
+def test_ranks_that_hold_the_same_rows_share_a_dropout_mask() -> None:
+    def program(adapter: Adapter) -> Tensor:
+        rows = shard(FIELD, Exchange(Mesh((2, 2)), adapter), {2: 0, 3: 1}).mean(3)
+        torch.manual_seed(0)
+        return gather(F.dropout(rows))
+
+    first, *others = simulate(4, program)
+    torch.testing.assert_close(others, [first] * 3)
 
 
 SUMS: dict[str, Function] = {
