@@ -12,7 +12,12 @@ import torch
 from torch import Tensor
 
 from ..engine.prepared import Options, prepare_call
-from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
+from ..utils.torch_internals import (
+    forward_ad_active,
+    fsdp2_in_use,
+    transforms_active,
+    will_run_backward,
+)
 from . import compile as compiled
 from . import transforms
 from .arguments import (
@@ -21,6 +26,7 @@ from .arguments import (
     make_call,
     none_for_integers,
     send_tangents,
+    zeros_for_absent,
 )
 from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
@@ -148,6 +154,7 @@ class _ExchangeState:
 
     entry: Entry
     _request: Request
+    _result_used: bool
     _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
 
     def __init__(self, call: PreparedCall, options: Options) -> None:
@@ -180,6 +187,7 @@ class _ExchangeState:
         )
         gradients = drop_integers(self.call.expected, grad_outputs)
         check_not_vectorized(self.communicator, call.plan, gradients)
+        self._result_used = any(grad is not None for grad in gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received
@@ -190,7 +198,13 @@ class _ExchangeState:
         """Wait for the gradients of the sent tensors and return them."""
         wait = self._wait_for_gradients
         del self._wait_for_gradients  # The graph must not keep the gradients alive.
-        return none_for_integers(self.call.sent, wait())
+        gradients = wait()
+        present = [grad is not None for grad in gradients]
+        # FSDP2 reduces only the gradients that exist, and mixes up parameters if those differ
+        # between ranks, as they would at an open end of a ring or in a broadcast.
+        if not all(present) and (self._result_used or any(present)) and fsdp2_in_use():
+            gradients = zeros_for_absent(self.call.device, self.call.gradient.expected, gradients)
+        return none_for_integers(self.call.sent, gradients)
 
     def _as_outputs(self, results: Sequence[Tensor]) -> Sequence[Tensor]:
         # Aliasing keeps autograd from attaching a grad_fn to the user's out= buffers.

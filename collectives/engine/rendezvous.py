@@ -80,6 +80,7 @@ class _PeerInfo(NamedTuple):
     leader_nonce: str = ""
     error_type: str = ""
     error: str = ""
+    attempt: int = 0  # counts from 1, and increases with each consecutive failure of the process
 
 
 class Rendezvous:
@@ -249,6 +250,8 @@ class Rendezvous:
 
     def _check_error(self, rank: int, info: _PeerInfo) -> None:
         """Raise the error of another rank, unless it may belong to an earlier rendezvous."""
+        if info.attempt < self._info.attempt:
+            return  # this rank failed in that attempt too, and is now retrying
         written_since_import = info.boot_id == self._info.boot_id and info.written > _IMPORT_TIME
         current = info != self._first_seen[rank] or (
             written_since_import and info.group_name == self._info.group_name
@@ -281,7 +284,17 @@ class Rendezvous:
         while self._store.add(key, 0) < self._size - 1 and time.monotonic() < deadline:
             time.sleep(0.005)
 
+    def _failed_attempts(self) -> int:
+        """Return how many times in a row this process has failed to join this group."""
+        last = self._read(self._rank)
+        if last is None or not last.error or last.written < _IMPORT_TIME:
+            return 0
+        same = (last.process, last.group_name) == (self._info.process, self._info.group_name)
+        return last.attempt if same else 0
+
     def _write(self) -> None:
+        if not self._info.attempt:
+            self._info = self._info._replace(attempt=self._failed_attempts() + 1)
         self._store.set(str(self._rank), json.dumps(self._info._replace(written=time.monotonic())))
 
     def _read(self, rank: int) -> _PeerInfo | None:

@@ -322,7 +322,9 @@ class _ReduceBlocks(torch.autograd.Function):
         image, text, scale, bias, local, *stats = ctx.link.begin_backward(ctx)
         has_grad = any(grad is not None for grad in grads)
         needs_text_grad = ctx.needs_input_grad[-3]
-        flags = loss._gather_ints("backward", has_grad, needs_text_grad)
+        # Only the local loss uses the first statistic. With verify="off", the others receive zeros
+        # from their peers even if no rank uses its loss.
+        flags = loss._gather_ints("backward", grads[0] is not None, needs_text_grad)
         any_has_grad, any_needs_text_grad = map(any, flags)
         if not any_has_grad:
             return (None,) * len(ctx.needs_input_grad)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 from torch.autograd import forward_ad
+from torch.distributed._composable_state import _module_state_mapping
 from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
@@ -141,3 +142,11 @@ def new_gloo_backend(
     options = gloo._Options()
     options._devices, options._timeout = [device], timeout
     return gloo(store, rank, size, options)
+
+
+def fsdp2_in_use() -> bool:
+    """Return whether ``fully_shard`` has been applied to a module of this process.
+
+    There is no public list of sharded modules, and autograd sees their parameters as plain tensors.
+    """
+    return any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)

@@ -72,6 +72,24 @@ def test_announced_exit_fails_only_one_rendezvous() -> None:
     assert all(isinstance(result, RendezvousResult) for result in join(store, 3, [2, 0, 1]))
 
 
+def test_retry_after_all_ranks_raised_ignores_their_errors() -> None:
+    store = HashStore()
+    for rank in range(2):
+        Rendezvous(store, rank, 2).fail(PeerLost(f"rank {rank} raised MemoryError"))
+    with ThreadPoolExecutor(1) as pool:
+        early = pool.submit(Rendezvous(store, 0, 2).run, 20)
+        time.sleep(0.1)  # Rank 0 polls while the error of rank 1 is still in the store.
+        assert Rendezvous(store, 1, 2).run(20) == early.result()
+
+
+def test_error_during_a_retry_is_reported() -> None:
+    store = HashStore()
+    for rank, message in [(0, "first"), (1, "first"), (1, "second")]:
+        Rendezvous(store, rank, 2).fail(PeerLost(message))
+    with pytest.raises(PeerLost, match="second"):
+        Rendezvous(store, 0, 2).run(20)
+
+
 def test_error_from_before_a_restart_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     store = HashStore()
     Rendezvous(store, 0, 2).fail(PeerLost("rank 0 raised ValueError"))
