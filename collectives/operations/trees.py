@@ -85,7 +85,8 @@ def _flatten_node(
     kind = type(node)
     is_namedtuple = isinstance(node, tuple) and hasattr(kind, "_make")
     if is_namedtuple or kind in pytree.SUPPORTED_NODES:
-        registered = pytree.SUPPORTED_NODES[namedtuple if is_namedtuple else kind]
+        registry_key: Any = namedtuple if is_namedtuple else kind
+        registered = pytree.SUPPORTED_NODES[registry_key]
         values, context = registered.flatten_fn(node)
         keys, static = [], ""
         if kind in (dict, OrderedDict, defaultdict):

@@ -30,7 +30,7 @@ def normalize(
     Returns:
         The normalized shard, and the global mean and biased variance of shape ``(C,)``.
     """
-    local_mean, local_var, proxy = _Moments.apply(x)
+    local_mean, local_var, proxy = _Moments.apply(x)  # type: ignore[no-untyped-call]
     share = math.prod(x.shape[dim] / split.size for dim, split in partition.splits.items())
     # Use float64 because the variance is recovered as E[x^2] - E[x]^2, which cancels digits.
     moments = torch.stack([local_mean.double(), local_var + local_mean.double().square()])
@@ -40,7 +40,7 @@ def normalize(
     center = mean.detach().to(proxy.dtype)
     scale = (var + eps).rsqrt() * (1 if weight is None else weight)
     shift = (center - mean) * scale + (0 if bias is None else bias)
-    y = _Affine.apply(x, proxy, center, scale.to(proxy.dtype), shift.to(proxy.dtype))
+    y = _Affine.apply(x, proxy, center, scale.to(proxy.dtype), shift.to(proxy.dtype))  # type: ignore[no-untyped-call]
     return y, mean.detach(), var.detach()
 
 

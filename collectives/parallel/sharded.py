@@ -50,7 +50,7 @@ class ShardedField(Tensor):
                 args = pytree.tree_map_only(cls, to_local, args)
             return func(*args, **(kwargs or {}))
         # The base implementation calls its first argument with subclass dispatch disabled.
-        return Tensor.__torch_function__(_dispatch, (), (func, args, dict(kwargs or {})))
+        return Tensor.__torch_function__(_dispatch, (), (func, args, dict(kwargs or {})))  # type: ignore[no-untyped-call]
 
 
 def to_local(x: Tensor) -> Tensor:

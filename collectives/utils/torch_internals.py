@@ -35,7 +35,7 @@ def will_run_backward(node: Node | None) -> bool:
 
     ``ctx.needs_input_grad`` does not account for the ``inputs`` of ``torch.autograd.grad``.
     """
-    return node is not None and torch._C._will_engine_execute_node(node)  # type: ignore[attr-defined]
+    return node is not None and torch._C._will_engine_execute_node(node)
 
 
 def saved_tensors_freed(node: Node | None) -> bool:

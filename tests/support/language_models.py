@@ -40,7 +40,7 @@ def small_config(model_type: str, **overrides: Any) -> Any:
 
     config_class = CONFIG_MAPPING[model_type]
     accepted = inspect.signature(config_class).parameters
-    options: dict[str, object] = {
+    options: dict[str, Any] = {
         name: value for value, names in _SMALL_CONFIG for name in names.split() if name in accepted
     }
     options |= {name: 0.0 for name in accepted if "dropout" in name or name.endswith("drop")}
