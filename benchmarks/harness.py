@@ -47,7 +47,7 @@ def _run_rank(
     store = (folder / "store").as_uri()
     dist.init_process_group("gloo", store, timedelta(minutes=10), world_size, rank)
     (folder / str(rank)).write_bytes(pickle.dumps(function(*args)))
-    dist.barrier()
+    dist.monitored_barrier()  # Unlike barrier(), it leaves no worker thread running at exit.
     dist.destroy_process_group()
 
 

@@ -16,11 +16,12 @@ import torch.distributed as dist
 from ..errors import ContextError
 from ..transport import same_host
 from ..transport.host import HostTransport
+from ..utils.timeouts import join_threads
 from ..utils.torch_internals import process_groups
 from .communicator import Communicator
 from .rendezvous import announce_exit
 from .signals import SignalListener
-from .watchdog import describe
+from .watchdog import WATCHDOG_THREAD, describe
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -151,6 +152,7 @@ class Registry:
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)
             communicator.release("exited")
+        join_threads(WATCHDOG_THREAD, 3.0)  # one may still be releasing a destroyed group
         self._signals.stop()
 
     def _after_fork(self) -> None:

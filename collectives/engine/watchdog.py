@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
+WATCHDOG_THREAD = "collectives-watchdog"
+
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
 _MAX_POLL_INTERVAL = 2.0
@@ -74,7 +76,7 @@ class Watchdog:
         self.cause: Cause | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(
-            target=self._watch, args=(on_destroyed,), name="collectives-watchdog", daemon=True
+            target=self._watch, args=(on_destroyed,), name=WATCHDOG_THREAD, daemon=True
         )
         self._thread.start()
 

@@ -58,12 +58,15 @@ def call_with_timeout(
     return results[0]
 
 
-def _join_threads() -> None:
-    # A thread that returns from C++ during interpreter shutdown would abort the process.
-    end = time.monotonic() + _EXIT_TIMEOUT
+def join_threads(name: str, timeout: float) -> None:
+    """Wait up to ``timeout`` seconds for all threads with the given name.
+
+    A daemon thread that returns from C++ during interpreter shutdown aborts the process.
+    """
+    deadline = time.monotonic() + timeout
     for thread in threading.enumerate():
-        if thread.name == _THREAD_NAME:
-            thread.join(max(0.0, end - time.monotonic()))
+        if thread.name == name and thread.is_alive():
+            thread.join(max(0.0, deadline - time.monotonic()))
 
 
-atexit.register(_join_threads)
+atexit.register(join_threads, _THREAD_NAME, _EXIT_TIMEOUT)

@@ -19,8 +19,10 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine.registry import registry
 from collectives.engine.signals import SignalListener
+from collectives.engine.watchdog import WATCHDOG_THREAD
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
+from collectives.transport.host import HostTransport
 
 
 def count_descriptors_and_threads() -> int:
@@ -38,6 +40,22 @@ def test_destroyed_groups_leak_no_descriptors_or_threads() -> None:
         dist.barrier()
         dist.destroy_process_group(group)
     assert min(counts[-3:]) <= counts[1]
+
+
+@pytest.mark.ranks(2)
+def test_exit_waits_for_a_release_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    closing = threading.Event()
+
+    def slow_close(_: HostTransport) -> None:
+        closing.set()
+        time.sleep(0.5)
+
+    monkeypatch.setattr(HostTransport, "close", slow_close)
+    Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
+    dist.destroy_process_group()
+    assert closing.wait(20)
+    registry._at_exit()
+    assert WATCHDOG_THREAD not in [thread.name for thread in threading.enumerate()]
 
 
 def test_finished_simulations_are_released() -> None:
