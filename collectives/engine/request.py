@@ -95,7 +95,10 @@ class Request:
         else:
             results = list(options.out)
         for i, j in call.messages.copies:
-            results[j].copy_(self._inputs[i])
+            source, result = self._inputs[i], results[j]
+            if source.dtype.itemsize == 1:  # copy_() does not support every packed dtype
+                source, result = source.view(torch.uint8), result.view(torch.uint8)
+            result.copy_(source)
         for j in call.messages.fills:
             # Some dtypes, such as float4, support zero_() but not fill_().
             results[j].fill_(options.fill) if options.fill else results[j].zero_()

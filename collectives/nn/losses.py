@@ -158,7 +158,8 @@ class _ContrastiveLoss(nn.Module, ABC):
         """Gather each value from all ranks on the host, without synchronizing the device."""
         key = f"{self!r}: {label}"  # Ranks with different dictionary keys raise a mismatch.
         local = {key: torch.tensor([values], dtype=torch.int64, device="cpu")}
-        return self.exchange.all_gather(local, axis=self.axis, shapes="same")[key].T.tolist()
+        gathered = self.exchange.all_gather(local, axis=self.axis, shapes="same")[key]
+        return [[int(n) for n in row] for row in gathered.T]  # tolist() can fail under torch.func.
 
     def _remote_blocks(
         self, batch: _GlobalBatch, image: Tensor, text: Tensor, scale: Tensor, bias: Tensor

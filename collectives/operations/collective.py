@@ -470,7 +470,7 @@ class _Collective:
             )
         self.leaves: list[Tensor] = []
         self._tree_spec = flatten(tree, self.leaves, self._operation)
-        self._tree = str(self._tree_spec)
+        self._tree = self._tree_spec.signature
         eager = not torch.compiler.is_compiling()
         if eager:
             self.leaves = [checked(communicator, self._operation, x) for x in self.leaves]

@@ -418,7 +418,9 @@ def _flatten_call(
     buffers = None
     if out is not None:
         buffers, out_specs = _flatten_each(operation, out)
-        required, actual = ([s.description for s in specs] for specs in (receive_specs, out_specs))
+        required, actual = (
+            [s.signature or "*" for s in specs] for specs in (receive_specs, out_specs)
+        )
         if actual != required:
             raise ArgumentError(
                 f"{operation}: out= must have the same structure as the result: expected"
@@ -437,7 +439,7 @@ def _per_leaf(transfers: Sequence[Transfer], specs: Sequence[TreeSpec]) -> tuple
     """Expand one transfer per pytree into one transfer per tensor."""
     expanded: list[Transfer] = []
     for transfer, spec in zip(transfers, specs, strict=True):
-        expanded += _leaf_transfers(transfer, str(spec), spec.size)
+        expanded += _leaf_transfers(transfer, spec.signature, spec.size)
     return tuple(expanded)
 
 
@@ -478,7 +480,7 @@ def _discover_shapes(
         if transfer.peer is None:
             specs.append(Spec(tuple(template.shape), template.dtype))
         else:
-            code, ndim, *shape = encoded.tolist()
+            code, ndim, *shape = map(int, encoded)  # tolist() can fail under torch.func.
             specs.append(Spec(tuple(shape[:ndim]), _DTYPES[code]))
     return specs
 

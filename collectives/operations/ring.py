@@ -497,11 +497,12 @@ class _Body:
         outputs: list[Tensor] = []
         spec = flatten(result, outputs, f"{operation}: the result of fn {here}")
         self.result_spec = self.result_spec or spec
-        if str(spec) != str(self.result_spec):
+        if spec.signature != self.result_spec.signature:
             reference = "as the initial carry" if carry else "for every block"
             raise ArgumentError(
                 f"{operation}: fn must return the same pytree structure {reference} {here}:"
-                f" expected {str(self.result_spec) or 'a tensor'}, got {str(spec) or 'a tensor'}"
+                f" expected {self.result_spec.signature or 'a tensor'},"
+                f" got {spec.signature or 'a tensor'}"
             )
         return outputs
 

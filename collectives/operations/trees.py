@@ -25,23 +25,20 @@ _Builder = Callable[[list[Any]], Any]
 
 
 class TreeSpec(NamedTuple):
-    """The structure of a pytree. Two pytrees match if ``str()`` of their specs is equal.
+    """The structure of a pytree. Two pytrees match if their signatures are equal.
 
     Args:
-        description: The container types, keys and static data, independent of key order.
+        signature: The container types, keys and static data, independent of key order. It is
+            empty for a single tensor.
         size: The number of tensors.
         build: Creates the root container from its children. ``None`` for a tensor or ``None``.
         children: The position and spec of each child, in the order in which they are sent.
     """
 
-    description: str
+    signature: str
     size: int
     build: _Builder | None = None
     children: tuple[tuple[int, TreeSpec], ...] = ()
-
-    def __str__(self) -> str:
-        """Return the structure as a string, which is empty for a single tensor."""
-        return "" if self.build is None and self.size else self.description
 
 
 def flatten(
@@ -54,7 +51,7 @@ def flatten(
     """
     if isinstance(tree, Tensor):
         leaves.append(tree)
-        return TreeSpec("*", 1)
+        return TreeSpec("", 1)
     if tree is None:
         return TreeSpec("None", 0)
     if len(path) > _MAX_DEPTH:
@@ -65,9 +62,10 @@ def flatten(
     for i in order:
         child = flatten(values[i], leaves, operation, (*path, f"[{keys[i] if keys else i}]"))
         children.append((i, child))
-        entries.append(f"{keys[i]}: {child.description}" if keys else child.description)
-    description = f"{type(tree).__name__}{static}({', '.join(entries)})"
-    return TreeSpec(description, sum([child.size for _, child in children]), build, tuple(children))
+        entry = child.signature or "*"
+        entries.append(f"{keys[i]}: {entry}" if keys else entry)
+    signature = f"{type(tree).__name__}{static}({', '.join(entries)})"
+    return TreeSpec(signature, sum([child.size for _, child in children]), build, tuple(children))
 
 
 def unflatten(spec: TreeSpec, leaves: Iterator[Tensor]) -> Any:
@@ -83,7 +81,9 @@ def _flatten_node(
 ) -> tuple[list[Any], list[str], str, _Builder]:
     """Return a container's children, their keys (if any), its static data, and its builder."""
     kind = type(node)
-    is_namedtuple = isinstance(node, tuple) and hasattr(kind, "_make")
+    is_namedtuple = (
+        isinstance(node, tuple) and kind not in pytree.SUPPORTED_NODES and hasattr(node, "_fields")
+    )
     if is_namedtuple or kind in pytree.SUPPORTED_NODES:
         registry_key: Any = namedtuple if is_namedtuple else kind
         registered = pytree.SUPPORTED_NODES[registry_key]
@@ -98,7 +98,7 @@ def _flatten_node(
         names = list(node)
         values, keys = list(node.values()), [repr(name) for name in names]
         return values, keys, "", lambda new: kind(dict(zip(names, new, strict=True)))
-    if isinstance(node, tuple | list):
+    if isinstance(node, (tuple, list)):
         return list(node), [], "", kind
     if is_dataclass(kind) and all(field.init for field in fields(node)):
         names = [field.name for field in fields(node)]
@@ -117,11 +117,11 @@ def _describe(context: Any) -> str:
     Opaque objects are described by their type only, because their ``repr`` may contain a memory
     address or a device index that legitimately differs between ranks.
     """
-    if context is None or isinstance(context, str | bytes | int | float | Enum | torch.dtype):
+    if context is None or isinstance(context, (str, bytes, int, float, Enum, torch.dtype)):
         return repr(context)
-    if isinstance(context, tuple | list):
+    if isinstance(context, (tuple, list)):
         return f"({', '.join([_describe(item) for item in context])})"
-    if isinstance(context, Mapping | set | frozenset):
+    if isinstance(context, (Mapping, set, frozenset)):
         items = context.items() if isinstance(context, Mapping) else context
         return f"{{{', '.join(sorted([_describe(item) for item in items]))}}}"
     if is_dataclass(type(context)):

@@ -141,7 +141,8 @@ DATA, TENSOR = "data_parallel", "tensor_parallel"  # Lightning's mesh dimension 
 
 def shard(net: nn.Module, mesh: DeviceMesh) -> nn.Module:
     by_columns = ColwiseParallel(output_layouts=Replicate())
-    parallelize_module(net, mesh[TENSOR], {"encoder": by_columns, "head": by_columns})
+    # In torch 2.9, full_tensor() is wrong if the head's two rows are sharded over all four ranks.
+    parallelize_module(net, mesh[TENSOR], {"encoder": by_columns})
     fully_shard(net, mesh=mesh[DATA])
     return net
 

@@ -262,9 +262,15 @@ def test_autocast_on_one_rank_only(runtime: str, rank: int) -> None:
 # ---- forked and spawned ranks --------------------------------------------------------------------
 
 
+def allow_nested_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let Lightning fork CPU ranks from this forked process, which it refuses on a CUDA build."""
+    monkeypatch.setattr(torch.cuda, "_is_in_bad_fork", lambda: False)
+
+
 @runtimes("ddp_fork, ddp_notebook", slow=("fabric", "raw"))
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_forked_ranks_return_their_weights(runtime: str) -> None:
+def test_forked_ranks_return_their_weights(runtime: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_nested_fork(monkeypatch)
     for strategy in ["ddp_fork"] if runtime == "raw" else ["ddp_fork", "ddp_notebook"]:
         assert_weights_close(
             train(runtime, Recipe(), devices=2, strategy=strategy), reference(Recipe(), 2)
@@ -292,7 +298,10 @@ def shape_of(saved: object) -> object:
 
 @runtimes("checkpoint has no exchange state and resumes on 1, 2 or 3 ranks", slow=("fabric", "raw"))
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_checkpoint_is_independent_of_world_size(runtime: str, tmp_path: Path) -> None:
+def test_checkpoint_is_independent_of_world_size(
+    runtime: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allow_nested_fork(monkeypatch)
     ranks = {size: {"devices": size, "strategy": "ddp_fork"} for size in (1, 2, 3)}
     paths = {size: tmp_path / f"{size}.ckpt" for size in ranks}
     for size, path in paths.items():
