@@ -211,7 +211,7 @@ def test_invalid_calls_are_rejected() -> None:
         for other, message in [(nn.Identity(), "expected a causal"), (model, "already converted")]:
             with pytest.raises(ArgumentError, match=message):
                 context_parallel(other, exchange)
-        for batch, message in [
+        cases: list[tuple[dict[str, Any], str]] = [
             (plain | {"token_type_ids": plain["labels"]}, "token_type_ids is not supported"),
             (plain | {"ignore_index": 0}, "ignore_index is not supported"),
             (plain | {"is_causal": False}, "is_causal is not supported"),
@@ -219,7 +219,8 @@ def test_invalid_calls_are_rejected() -> None:
             (plain | {"attention_mask": torch.ones(2, 1, 41, 41)}, "4-D mask"),
             (packed | {"attention_mask": torch.ones(2, 41)}, "omit attention_mask"),
             (padded | {"labels": plain["labels"]}, "predictions made from padding"),
-        ]:
+        ]
+        for batch, message in cases:
             with pytest.raises(ArgumentError, match=message):
                 model(**batch)
         with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
