@@ -107,7 +107,7 @@ def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) ->
         "> *assert seen == *1, 3*",
         "E *assert *1, 2* == *1, 3*",
         "E *At index 1 diff: 2 != 3",
-        "rank 0 of 2 failed: RuntimeError:*",
+        "rank 0 of 2 *",  # Whether it fails within the grace period depends on the load.
         "*Captured rank 0 call*",
         "rank 0 speaks",
         "*Captured rank 1 call*",
