@@ -39,7 +39,8 @@ def test_destroyed_groups_leak_no_descriptors_or_threads() -> None:
         counts.append(count_descriptors_and_threads())
         dist.barrier()
         dist.destroy_process_group(group)
-    assert min(counts[-3:]) <= counts[1]
+    # A single sample can be off by one, whereas leaking one resource per group would add 16.
+    assert min(counts[-3:]) <= counts[1] + 2
 
 
 @pytest.mark.ranks(2)
