@@ -17,6 +17,7 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 import warnings
 from contextlib import suppress
 from datetime import timedelta
@@ -159,10 +160,17 @@ def _run(control: Connection, item: pytest.Function, job: Job, folder: Path) -> 
                 os.waitpid(pid, 0)
         for connection in ranks:
             connection.close()
-    unfinished = Outcome("running", time.monotonic())
-    return [
-        outcomes.get(r, unfinished)._replace(output=_output(folder, r)) for r in range(job.size)
-    ]
+    for rank in set(range(job.size)) - set(outcomes):
+        outcomes[rank] = _unfinished_outcome(folder, rank)
+    return [outcomes[rank]._replace(output=_output(folder, rank)) for rank in range(job.size)]
+
+
+def _unfinished_outcome(folder: Path, rank: int) -> Outcome:
+    """Return the outcome of a killed rank, which may have been formatting its failure report."""
+    try:
+        return cast("Outcome", pickle.loads((folder / f"failure-{rank}").read_bytes()))
+    except (FileNotFoundError, EOFError, pickle.UnpicklingError):
+        return Outcome("running", time.monotonic())
 
 
 def _output(folder: Path, rank: int) -> str:
@@ -225,10 +233,12 @@ def _call(item: pytest.Function, job: Job, rank: int, folder: Path) -> Outcome:
     except pytest.skip.Exception as skip:
         return Outcome("skipped", time.monotonic(), str(skip))
     except BaseException as error:  # noqa: BLE001 - The error is reported to pytest.
-        timestamp = time.monotonic()
         headline = f"{type(error).__name__}: {error}".partition("\n")[0]
-        text = str(item.repr_failure(pytest.ExceptionInfo.from_exception(error)))
-        return Outcome("failed", timestamp, headline, text)
+        outcome = Outcome("failed", time.monotonic(), headline, traceback.format_exc())
+        # pytest's report parses every source file in the traceback, which can take seconds.
+        (folder / f"failure-{rank}").write_bytes(pickle.dumps(outcome))
+        report = item.repr_failure(pytest.ExceptionInfo.from_exception(error))
+        return outcome._replace(text=str(report))
     return Outcome("passed", time.monotonic())
 
 

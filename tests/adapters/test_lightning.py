@@ -32,20 +32,9 @@ from collectives import Adapter, Exchange, Ring, even_steps
 from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.nn import HaloConv1d
 from tests.support import accelerator
+from tests.support.lightnings import GroupRanks
 
 FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
-
-
-class _GroupEnvironment:
-    """A ClusterEnvironment mixin that reads the ranks from the existing process group."""
-
-    creates_processes_externally = True
-    main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
-    detect = staticmethod(lambda: True)
-    world_size = staticmethod(dist.get_world_size)
-    global_rank = local_rank = staticmethod(dist.get_rank)
-    node_rank = staticmethod(lambda: 0)
-    set_world_size = set_global_rank = staticmethod(lambda number: None)
 
 
 def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
@@ -53,7 +42,7 @@ def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any
     path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
     base: Any = importlib.import_module(path).ClusterEnvironment
     size = dist.get_world_size()
-    plugin = type("GroupEnvironment", (_GroupEnvironment, base), {})()
+    plugin = type("GroupEnvironment", (GroupRanks, base), {})()
     options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
     options["accelerator"] = "cpu"
     if kind == "Fabric":

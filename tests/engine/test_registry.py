@@ -31,16 +31,22 @@ def count_descriptors_and_threads() -> int:
 
 @pytest.mark.ranks(2, 3, timeout=90)
 def test_destroyed_groups_leak_no_descriptors_or_threads() -> None:
-    counts = []
-    for _ in range(20):
+    def use_a_new_group() -> None:
         group = dist.new_group()
         with Exchange(Ring, RawDDPAdapter(group)) as exchange:
             exchange.shift(torch.ones(1, requires_grad=True))
-        counts.append(count_descriptors_and_threads())
         dist.barrier()
         dist.destroy_process_group(group)
-    # A single sample can be off by one, whereas leaking one resource per group would add 16.
-    assert min(counts[-3:]) <= counts[1] + 2
+
+    Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))  # Start the process-wide signal listener.
+    baseline = count_descriptors_and_threads()
+    for _ in range(20):
+        use_a_new_group()
+    # The watchdog releases the last group, and Linux lists a thread for a moment after join().
+    deadline = time.monotonic() + 20
+    while (count := count_descriptors_and_threads()) > baseline and time.monotonic() < deadline:
+        time.sleep(0.05)
+    assert count <= baseline
 
 
 @pytest.mark.ranks(2)

@@ -510,7 +510,7 @@ def many_groups(worker: Worker) -> None:
     for _ in range(3):
         exchange_once(worker, worker.index, 2)
     baseline = resources()
-    for _ in range(30):
+    for _ in range(100):
         exchange_once(worker, worker.index, 2)
     assert_no_growth(baseline, "files", "threads")
 
@@ -525,7 +525,7 @@ JOBS = (
     Fault("restart with stale store keys", restart, overrides={0: None, 1: None},
           external_store=True),
     Fault("no leak in 2,000 exchanges", many_exchanges, size=2, time_limit=120),
-    Fault("no leak in 30 groups", many_groups, size=2, time_limit=120),
+    Fault("no leak in 100 groups", many_groups, size=2, time_limit=120),
 )  # fmt: skip
 
 FAULTS = (*DELAYS, *MISMATCHES, *LOSSES, *PROCESSES, *JOBS)

@@ -35,8 +35,8 @@ from .recipe import (
 _Base: Any = ClusterEnvironment
 
 
-class GroupEnvironment(_Base):  # type: ignore[misc]
-    """A cluster environment that takes its ranks from the test's existing process group."""
+class GroupRanks:
+    """A ClusterEnvironment mixin that reads the ranks from the test's existing process group."""
 
     creates_processes_externally = True
     main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
@@ -45,6 +45,10 @@ class GroupEnvironment(_Base):  # type: ignore[misc]
     global_rank = local_rank = staticmethod(dist.get_rank)
     node_rank = staticmethod(lambda: 0)
     set_world_size = set_global_rank = staticmethod(lambda _: None)
+
+
+class GroupEnvironment(GroupRanks, _Base):  # type: ignore[misc]
+    """The cluster environment for the ``lightning`` package."""
 
 
 def device_options(

@@ -85,6 +85,8 @@ def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) ->
     @pytest.mark.ranks(2)
     def test_assert(rank):
         print("rank", rank, "speaks")
+        if rank == 0:  # Formatting this rank's report outlasts the grace period.
+            pytest.Function.repr_failure = lambda *_: time.sleep(60)
         dist.barrier()
         if rank == 1:
             seen = [1, 2]
@@ -107,7 +109,7 @@ def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) ->
         "> *assert seen == *1, 3*",
         "E *assert *1, 2* == *1, 3*",
         "E *At index 1 diff: 2 != 3",
-        "rank 0 of 2 *",  # Whether it fails within the grace period depends on the load.
+        "rank 0 of 2 failed: RuntimeError:*",
         "*Captured rank 0 call*",
         "rank 0 speaks",
         "*Captured rank 1 call*",
