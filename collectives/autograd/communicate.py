@@ -12,12 +12,7 @@ import torch
 from torch import Tensor
 
 from ..engine.prepared import Options, prepare_call
-from ..utils.torch_internals import (
-    forward_ad_active,
-    fsdp2_in_use,
-    transforms_active,
-    will_run_backward,
-)
+from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
 from . import compile as compiled
 from . import transforms
 from .arguments import (
@@ -26,8 +21,8 @@ from .arguments import (
     make_call,
     none_for_integers,
     send_tangents,
-    zeros_for_absent,
 )
+from .sharded_parameters import materialize_sharded_grads
 from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
 if TYPE_CHECKING:
@@ -154,7 +149,6 @@ class _ExchangeState:
 
     entry: Entry
     _request: Request
-    _result_used: bool
     _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
 
     def __init__(self, call: PreparedCall, options: Options) -> None:
@@ -187,23 +181,19 @@ class _ExchangeState:
         )
         gradients = drop_integers(self.call.expected, grad_outputs)
         check_not_vectorized(self.communicator, call.plan, gradients)
-        self._result_used = any(grad is not None for grad in gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received
         else:
             self._wait_for_gradients = self.communicator.start(call, gradients, options).wait
 
-    def finish_backward(self) -> list[Tensor | None]:
+    def finish_backward(self, ctx: Any) -> list[Tensor | None]:
         """Wait for the gradients of the sent tensors and return them."""
         wait = self._wait_for_gradients
         del self._wait_for_gradients  # The graph must not keep the gradients alive.
         gradients = wait()
-        present = [grad is not None for grad in gradients]
-        # FSDP2 reduces only the gradients that exist, and mixes up parameters if those differ
-        # between ranks, as they would at an open end of a ring or in a broadcast.
-        if not all(present) and (self._result_used or any(present)) and fsdp2_in_use():
-            gradients = zeros_for_absent(self.call.device, self.call.gradient.expected, gradients)
+        if any(grad is None for grad in gradients):
+            materialize_sharded_grads(ctx)
         return none_for_integers(self.call.sent, gradients)
 
     def _as_outputs(self, results: Sequence[Tensor]) -> Sequence[Tensor]:
@@ -224,7 +214,7 @@ class _Communicate(torch.autograd.Function):
         token, _ = ctx.link.begin_backward_with_token(ctx)
         ctx.state.start_backward(token, grad_outputs)
         # In a double backward, an input may be None, for which autograd accepts no gradient.
-        gradients = zip(ctx.state.finish_backward(), ctx.needs_input_grad[3:], strict=True)
+        gradients = zip(ctx.state.finish_backward(ctx), ctx.needs_input_grad[3:], strict=True)
         return None, None, None, *[grad if needed else None for grad, needed in gradients]
 
     @staticmethod
@@ -247,7 +237,7 @@ class _Start(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor | None) -> tuple[Any, ...]:
-        return None, *ctx.state.finish_backward()
+        return None, *ctx.state.finish_backward(ctx)
 
 
 class _Wait(torch.autograd.Function):
@@ -267,5 +257,5 @@ class _Wait(torch.autograd.Function):
         token, _ = ctx.link.begin_backward_with_token(ctx)
         ctx.state.start_backward(token, grad_outputs)
         if not will_run_backward(ctx.start_node):
-            ctx.state.finish_backward()
+            ctx.state.finish_backward(ctx)
         return (None,) * len(ctx.needs_input_grad)

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ..autograd.communicate import start_gradient_exchange
+from ..autograd.sharded_parameters import materialize_sharded_grads
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec
 from ..engine.plan import find_axis
@@ -311,4 +312,6 @@ class _RingAttention(torch.autograd.Function):
     @disable_compile
     def backward(ctx: Any, _token: None, grad: Tensor | None) -> tuple[Tensor | None, ...]:
         refuse_create_graph("ring_attention", ctx.ring.exchange)
+        if grad is None:
+            materialize_sharded_grads(ctx)
         return None, None, None, *ctx.ring.backward(grad, *ctx.link.begin_backward(ctx))

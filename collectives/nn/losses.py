@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
+from ..autograd.sharded_parameters import materialize_sharded_grads
 from ..autograd.token import apply_ordered
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
@@ -358,6 +359,7 @@ class _ReduceBlocks(torch.autograd.Function):
         if pending is not None:
             grad_text += pending.wait()
         if not has_grad:  # The losses of the other ranks depend only on this rank's texts.
+            materialize_sharded_grads(ctx)
             return None, None, None, None, None, scale * grad_text, None, None
         grad_scale = (grad_image * image).sum()
         return None, None, None, None, scale * grad_image, scale * grad_text, grad_scale, grad_bias

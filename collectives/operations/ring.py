@@ -20,6 +20,7 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from ..autograd.arguments import checked, common_device, drop_integers, none_for_integers
 from ..autograd.communicate import start_gradient_exchange
+from ..autograd.sharded_parameters import materialize_sharded_grads
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
@@ -642,9 +643,14 @@ class _Boundary(torch.autograd.Function):
         refuse_create_graph(ring.loop.operation, ring.loop.exchange)
         local_block = ctx.link.begin_backward(ctx)
         grad_block = ring.step(ctx.hop, grads[: ctx.num_leaves], local_block)
+        grad_state = grads[ctx.num_leaves :]
+        # The gradient of a block reaches its owner only at the first boundary.
+        returned = [*grad_block, *grad_state] if ctx.hop == 0 else grad_state
+        if any(grad is None for grad in returned):
+            materialize_sharded_grads(ctx)
         if not will_run_backward(ctx.previous):
             ring.finish(ctx.hop)
-        return *[None] * 6, *grad_block, *grads[ctx.num_leaves :]
+        return *[None] * 6, *grad_block, *grad_state
 
 
 def _accumulation_dtype(dtype: torch.dtype) -> torch.dtype:

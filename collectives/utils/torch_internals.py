@@ -144,9 +144,14 @@ def new_gloo_backend(
     return gloo(store, rank, size, options)
 
 
-def fsdp2_in_use() -> bool:
-    """Return whether ``fully_shard`` has been applied to a module of this process.
+def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
+    """Return whether FSDP or DeepSpeed ZeRO may reduce the gradient of a leaf in the graph.
 
-    There is no public list of sharded modules, and autograd sees their parameters as plain tensors.
+    None of them has a public marker. FSDP2 does not mark its unsharded parameters at all, so every
+    parameter counts once ``fully_shard`` has been applied to a module of this process.
     """
-    return any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
+    return (
+        hasattr(parameter, "_is_flat_param")  # FSDP1
+        or hasattr(parameter, "_hp_mapping")  # ZeRO stages 1 and 2; stage 3 materializes zeros
+        or any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
+    )

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import weakref
 
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
@@ -180,35 +176,3 @@ def test_unused_clip_loss_gives_no_gradient_without_verification() -> None:
         return x.grad
 
     assert simulate(2, program) == [None, None]
-
-
-class TwoHeads(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.first, self.second = nn.Linear(4, 4), nn.Linear(4, 4)
-
-    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        return self.first(x), self.second(x)
-
-
-@pytest.mark.ranks(2)
-def test_fsdp2_with_gradients_that_reach_only_one_rank(rank: int) -> None:
-    """Only the first head of rank 0 and the second head of rank 1 contribute to the loss."""
-    exchange = Exchange(Ring(2, periodic=False), RawDDPAdapter())
-    torch.manual_seed(0)
-    reference, x = TwoHeads(), torch.randn(2, 3, 4)
-    model = copy.deepcopy(reference)
-    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
-    (reference.first(x[0]).square() + reference.second(x[1]).square()).sum().backward()
-    for broadcast in (False, True):
-        model.zero_grad()
-        a, b = model(x[rank])
-        exchange.shift(a * torch.nan)  # An unused exchange must still contribute nothing.
-        if broadcast:
-            a, b = exchange.broadcast(a, 0), exchange.broadcast(b, 1)
-        else:
-            a, b = exchange.exchange(to_right=a, to_left=b)
-        exchange.join((a.square() + b.square()).sum() * (1 if broadcast else 2)).backward()
-        for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
-            assert isinstance(actual.grad, DTensor)
-            torch.testing.assert_close(actual.grad.full_tensor(), expected.grad)

@@ -24,7 +24,7 @@ from lightning.pytorch.profilers import AdvancedProfiler, PyTorchProfiler, Simpl
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.profiler import ProfilerActivity, profile
@@ -209,8 +209,6 @@ REFUSED = [
     unsupported(FSDP1, "lightning", PLAIN, "The strategy `fsdp` requires a GPU accelerator",
            strategy="fsdp"),
     unsupported(FSDP1, "fabric", PLAIN, "FSDP is only available on GPU", strategy="fsdp"),
-    unsupported(FSDP1, "raw", PLAIN, "FSDP needs a non-CPU accelerator device",
-           wrap=FullyShardedDataParallel),
     *(unsupported(DEEPSPEED, runtime, PLAIN,
              "The DeepSpeed strategy is only supported on CUDA GPUs", strategy="deepspeed")
       for runtime in ("lightning", "fabric")),

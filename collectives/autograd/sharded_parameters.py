@@ -1,0 +1,48 @@
+"""Gives sharded parameters a gradient on every rank.
+
+An exchange can return a gradient to some ranks only, as in a broadcast or at the end of an open
+ring. DDP handles that. FSDP and DeepSpeed ZeRO reduce only the gradients that exist locally, so
+they would hang, or silently sum the gradients of different parameters.
+
+Such parameters therefore get zeros instead of ``None``. The zeros are added at the parameter rather
+than at the exchange, where a non-finite derivative in between would turn them into NaN.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..utils.torch_internals import is_sharded_parameter
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_VISITED = "collectives.visited"
+
+
+def materialize_sharded_grads(ctx: Any) -> None:
+    """Give the sharded parameters upstream of a node a zero gradient if no other reaches them.
+
+    Call this from a ``backward`` that may return ``None`` where other ranks return a gradient.
+    Repeated calls visit each node of the graph only once.
+    """
+    stack = [ctx]
+    while stack:
+        for node, _ in stack.pop().next_functions:
+            if node is None or _VISITED in node.metadata:
+                continue
+            node.metadata[_VISITED] = True
+            stack.append(node)
+            leaf = getattr(node, "variable", None)
+            if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
+                node.register_prehook(partial(_fill_absent_grad, leaf))
+
+
+def _fill_absent_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
+    # A hook may not replace None with a tensor. The hooks that reduce .grad run after this one.
+    if gradients[0] is None and parameter.grad is None and parameter.requires_grad:
+        parameter.grad = torch.zeros_like(parameter)

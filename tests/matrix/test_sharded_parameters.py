@@ -1,0 +1,154 @@
+"""Sharded data parallelism matches one process when a gradient reaches only some ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.distributed.tensor import DTensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from tests.support.operations import OPERATIONS, Operation, example
+
+
+class TwoHeads(nn.Module):
+    """The heads have equal sizes, so confusing their gradients would raise no error."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.trunk, self.first, self.second = (nn.Linear(3, 3) for _ in range(3))
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        hidden = self.trunk(x.float()).tanh()
+        return self.first(hidden), self.second(hidden)
+
+
+def fsdp2(*, nested: bool = False) -> TwoHeads:
+    model, mesh = TwoHeads(), init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in [*model.children(), model] if nested else [model]:
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def full_gradients(model: nn.Module) -> Iterable[Tensor]:
+    for parameter in model.parameters():
+        assert isinstance(parameter.grad, DTensor)
+        yield parameter.grad.full_tensor()
+
+
+def one_sided_loss(exchange: Exchange, model: nn.Module, operation: Operation) -> Tensor:
+    """Rank 0 uses only the first head's result, rank 1 only the second's, and others neither."""
+    heads = model(example(exchange.rank, exchange.size))
+    results = [operation.call(exchange, head) for head in heads]
+    loss = results[exchange.rank].square().mean() if exchange.rank < 2 else torch.zeros(())
+    return exchange.join(loss)
+
+
+def reference_gradients(operation: Operation, size: int) -> list[Tensor]:
+    model = TwoHeads()
+    heads = zip(*(model(example(rank, size)) for rank in range(size)), strict=True)
+    losses = [operation.reference(list(xs), rank).square().mean() for rank, xs in enumerate(heads)]
+    return list(torch.autograd.grad(torch.stack(losses).sum() / size, list(model.parameters())))
+
+
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.ranks(2, 3)
+def test_fsdp2_with_every_operation(nested: bool) -> None:
+    exchange, model = Exchange(Ring, RawDDPAdapter()), fsdp2(nested=nested)
+    for name, operation in OPERATIONS.items():
+        model.zero_grad()
+        one_sided_loss(exchange, model, operation).backward()
+        expected = reference_gradients(operation, exchange.size)
+        torch.testing.assert_close({name: list(full_gradients(model))}, {name: expected})
+
+
+# In these calls, `a` stays on its rank, and only `b` is sent.
+LOCAL_INPUTS: dict[str, Callable[[Exchange, Tensor, Tensor], Tensor]] = {
+    "query": lambda e, a, b: ring_attention(a[None, None], b[None, None], b[None, None], e),
+    "ClipLoss": lambda e, a, b: ClipLoss(e)(a, b, 1.0),
+    "SigLipLoss": lambda e, a, b: SigLipLoss(e)(a, b, 1.0, 0.0),
+    "captured": lambda e, a, b: e.ring_fold(lambda _, block: a * block, b),
+    "carry": lambda e, a, b: e.ring_scan(lambda _, carry, block: carry * block, a, b),
+}
+
+
+@pytest.mark.ranks(3)
+def test_fsdp2_with_inputs_that_are_not_sent(rank: int) -> None:
+    exchange, sharded = Exchange(Ring, RawDDPAdapter()), fsdp2()
+    replicated = nn.parallel.DistributedDataParallel(TwoHeads())
+    for name, call in LOCAL_INPUTS.items():
+        for model in (sharded, replicated):
+            model.zero_grad()
+            result = call(exchange, *model(example(rank, 3)))
+            exchange.join(result.sum() if rank == 0 else torch.zeros(())).backward()
+        expected = [parameter.grad for parameter in replicated.parameters()]
+        torch.testing.assert_close({name: list(full_gradients(sharded))}, {name: expected})
+
+
+@pytest.mark.ranks(2)
+def test_fsdp2_on_an_open_ring_ignores_non_finite_unused_branches(rank: int) -> None:
+    exchange, model = Exchange(Ring(2, periodic=False), RawDDPAdapter()), fsdp2()
+    a, b = model(example(rank, 2))
+    exchange.shift(a * torch.nan)
+    # The outward-facing tensor of each rank has no destination.
+    a, b = (a * torch.nan, b) if rank == 0 else (a, b * torch.nan)
+    from_left, from_right = exchange.exchange(to_left=a, to_right=b)
+    exchange.join((from_left + from_right).square().mean()).backward()
+    expected = reference_gradients(OPERATIONS["shift"], 2)
+    torch.testing.assert_close(list(full_gradients(model)), expected)
+
+
+@pytest.mark.cell("FSDP1 on the CPU (not tested on GPUs)", "raw")
+@pytest.mark.parametrize("use_orig_params", [False, True])
+@pytest.mark.ranks(2, 3)
+def test_fsdp1(use_orig_params: bool) -> None:
+    exchange, operation = Exchange(Ring, RawDDPAdapter()), OPERATIONS["shift"]
+    model = FullyShardedDataParallel(
+        TwoHeads(),
+        auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
+        device_id=torch.device("cpu"),
+        use_orig_params=use_orig_params,
+    )
+    for _ in range(2):
+        (one_sided_loss(exchange, model, operation) / 2).backward()
+    torch.optim.SGD(model.parameters(), lr=1).step()
+    with FullyShardedDataParallel.summon_full_params(model):
+        assert_took_one_step(model, operation)
+
+
+@pytest.mark.matrix
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("stage", [1, 2, 3])
+@pytest.mark.ranks(2, 3, timeout=180)
+def test_deepspeed(stage: int, rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", str(rank))
+    deepspeed = pytest.importorskip("deepspeed", reason="`make matrix` installs it")
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It takes minutes to compile.
+    exchange, operation, model = Exchange(Ring, RawDDPAdapter()), OPERATIONS["shift"], TwoHeads()
+    config = {
+        "train_micro_batch_size_per_gpu": 1,
+        "gradient_clipping": 0,
+        "zero_optimization": {"stage": stage},
+        "zero_allow_untested_optimizer": True,
+    }
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+    engine.backward(one_sided_loss(exchange, engine, operation))
+    engine.step()
+    with deepspeed.zero.GatheredParameters(list(model.parameters())):
+        assert_took_one_step(model, operation)
+
+
+def assert_took_one_step(model: nn.Module, operation: Operation) -> None:
+    pairs = zip(TwoHeads().parameters(), model.parameters(), strict=True)
+    updates = [before - after for before, after in pairs]
+    torch.testing.assert_close(updates, reference_gradients(operation, dist.get_world_size()))
