@@ -1,10 +1,10 @@
 """Makes exchanges differentiable.
 
-``communicate``         runs an exchange in eager mode, and is the entry point for all operations.
-``compile``             provides the custom operators for ``torch.compile``.
-``transforms``          supports ``torch.func``.
-``token``               orders the autograd nodes that communicate.
-``join``                makes a loss depend on all exchanges.
-``sharded_parameters``  keeps absent gradients from desynchronizing FSDP and DeepSpeed.
-``arguments``           validates tensors and options.
+``communicate``  runs an exchange in eager mode, and is the entry point for all operations.
+``compile``      provides the custom operators for ``torch.compile``.
+``transforms``   supports ``torch.func``.
+``token``        orders the autograd nodes that communicate.
+``join``         makes a loss depend on all exchanges.
+``absent``       prepares the upstream graph for gradients that are ``None``.
+``arguments``    validates tensors and options.
 """

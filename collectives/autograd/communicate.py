@@ -15,6 +15,7 @@ from ..engine.prepared import Options, prepare_call
 from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
 from . import compile as compiled
 from . import transforms
+from .absent import propagate_absence
 from .arguments import (
     check_not_vectorized,
     drop_integers,
@@ -22,7 +23,6 @@ from .arguments import (
     none_for_integers,
     send_tangents,
 )
-from .sharded_parameters import materialize_sharded_grads
 from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
 if TYPE_CHECKING:
@@ -193,7 +193,7 @@ class _ExchangeState:
         del self._wait_for_gradients  # The graph must not keep the gradients alive.
         gradients = wait()
         if any(grad is None for grad in gradients):
-            materialize_sharded_grads(ctx)
+            propagate_absence(ctx)
         return none_for_integers(self.call.sent, gradients)
 
     def _as_outputs(self, results: Sequence[Tensor]) -> Sequence[Tensor]:

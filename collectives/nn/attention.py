@@ -17,14 +17,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
-from ..autograd.sharded_parameters import materialize_sharded_grads
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
 from ..operations.ring import Route, check_periodic, refuse_create_graph
 from ..utils.compiler import disable_compile
+from ..utils.precision import upcast
 from .attention_kernels import Kernel, select_kernel
 from .attention_tiles import Tile, plan_tiles
 
@@ -56,7 +57,7 @@ def ring_attention(
     Each rank holds a shard of the sequence. Key and value blocks are passed around the ring while
     the previous block is being processed, so memory is linear in the shard length. No mask is
     materialized, and masked regions are skipped. Partial results and gradients are accumulated in
-    at least float32.
+    at least float32. CUDA's fused kernels round each block's contribution to the input dtype first.
 
     Every rank must call this function with the same options. Gradients flow to query, key and
     value; ``join`` is needed only if some rank's loss does not depend on the result. Double
@@ -86,7 +87,7 @@ def ring_attention(
 
     Raises:
         ArgumentError: Shapes, dtypes or options are invalid, or the axis is not periodic.
-        ExchangeError: Communication failed.
+        ExchangeError: Communication failed, or the ranks passed different options.
 
     Example:
         >>> def program(adapter):
@@ -135,7 +136,9 @@ def ring_attention(
     qkv = [x if x.stride(3) == 1 else x.contiguous() for x in (query, key, value)]
     scale = query.size(3) ** -0.5 if scale is None else scale
     tiles_by_source = dict(zip(ranks, tiles, strict=True))
-    ring = _Ring(exchange, axis, route, shapes, tiles_by_source, select_kernel(*qkv), scale)
+    options = f"is_causal={bool(is_causal)}, {window_size=}, zigzag={bool(zigzag)}, {scale=:.9g}"
+    kernel = select_kernel(*qkv)
+    ring = _Ring(exchange, axis, route, shapes, tiles_by_source, kernel, scale, options)
     (output,) = apply_ordered(_RingAttention, exchange.communicator, ring, *qkv)
     return cast("Tensor", output)
 
@@ -217,9 +220,10 @@ class _Ring(NamedTuple):
     tiles: dict[int, list[Tile]]
     kernel: Kernel
     scale: float
+    options: str
 
     def forward(self, query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the attention output and the log-sum-exp of the scores."""
+        """Return the attention output, in the kernel's dtype, and the log-sum-exp of the scores."""
         dtype = torch.promote_types(query.dtype, torch.float32)
         if query.size(3) == value.size(3):
             # Keeping the query's memory layout lets the caller merge the heads without a copy.
@@ -235,7 +239,7 @@ class _Ring(NamedTuple):
                 weight = (tile_lse - lse[rows]).sigmoid()  # This is exp(tile_lse - merged lse).
                 output[rows].lerp_(tile_output.to(dtype), weight.unsqueeze(3))
                 lse[rows] = lse[rows].logaddexp(tile_lse)
-        return output.to(query.dtype), lse
+        return output if self.kernel.upcast else output.to(query.dtype), lse
 
     def backward(self, grad: Tensor | None, *saved: Tensor) -> list[Tensor | None]:
         """Return the gradients of query, key and value. Without ``grad``, only relay gradients."""
@@ -275,13 +279,18 @@ class _Ring(NamedTuple):
 
     def _blocks(self, query: Tensor, *kv: Tensor) -> Iterator[tuple[Sequence[Tensor], list[Tile]]]:
         """Yield the key and value of each rank, starting with this one, and their tiles."""
-        for source, block in self.exchange.ring_pass(kv, axis=self.axis, shapes=self.shapes):
+        # Dictionary keys are compared between ranks, so differing options raise a mismatch.
+        local = {f"ring_attention({self.options})": kv}
+        for source, tree in self.exchange.ring_pass(local, axis=self.axis, shapes=self.shapes):
+            (block,) = tree.values()
             yield block, self.tiles[source] if query.numel() and block[0].numel() else []
 
     def _run(
         self, kernel: Callable[..., Sequence[Tensor]], tile: Tile, *inputs: Tensor
     ) -> Sequence[Tensor]:
         """Run a forward or backward kernel under the mask of a tile."""
+        if self.kernel.upcast:
+            inputs = tuple(upcast(x) for x in inputs)
         with torch.autocast(inputs[0].device.type, enabled=False):
             if tile.mask != "upper":
                 return kernel(*inputs, is_causal=tile.mask == "lower", scale=self.scale)
@@ -306,12 +315,12 @@ class _RingAttention(torch.autograd.Function):
     def forward(ctx: Any, link: Link, _token: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
         ctx.ring = ring
         output, lse = ring.forward(*qkv)
-        return link.finish_forward(ctx, [output], save=[*qkv, output, lse])
+        return link.finish_forward(ctx, [output.to(qkv[0].dtype)], save=[*qkv, output, lse])
 
     @staticmethod
     @disable_compile
     def backward(ctx: Any, _token: None, grad: Tensor | None) -> tuple[Tensor | None, ...]:
         refuse_create_graph("ring_attention", ctx.ring.exchange)
         if grad is None:
-            materialize_sharded_grads(ctx)
+            propagate_absence(ctx)
         return None, None, None, *ctx.ring.backward(grad, *ctx.link.begin_backward(ctx))

@@ -26,17 +26,22 @@ _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of 
 
 
 class Kernel(NamedTuple):
-    """A forward function and its backward. Both take ``is_causal`` and ``scale`` by keyword."""
+    """A forward function and its backward. Both take ``is_causal`` and ``scale`` by keyword.
+
+    With ``upcast``, fp16 and bf16 inputs are converted to float32 first. Otherwise the kernel
+    rounds the results of each tile to their dtype, which loses accuracy where tiles cancel.
+    """
 
     forward: Callable[..., Sequence[Tensor]]
     backward: Callable[..., Sequence[Tensor]]
+    upcast: bool = False
 
 
 def select_kernel(query: Tensor, key: Tensor, value: Tensor) -> Kernel:
     """Return a fused kernel if one supports the inputs, and the unfused kernel otherwise."""
     if query.is_cpu and query.size(3) == value.size(3):
         forward, backward = sdpa_operators("cpu")
-        return Kernel(forward, partial(backward, dropout_p=0.0))
+        return Kernel(forward, partial(backward, dropout_p=0.0), upcast=True)
     if query.is_cuda:
         params = cuda.SDPAParams(query.narrow(1, 0, key.size(1)), key, value, None, 0, False, False)  # noqa: FBT003
         # Unlike scaled_dot_product_attention, the flash operator does not pad the head dimension.
@@ -44,7 +49,7 @@ def select_kernel(query: Tensor, key: Tensor, value: Tensor) -> Kernel:
             return Kernel(_flash_forward, _flash_backward)
         if cuda.can_use_efficient_attention(params):
             return Kernel(_efficient_forward, _efficient_backward)
-    return Kernel(_unfused_forward, _unfused_backward)
+    return Kernel(_unfused_forward, _unfused_backward, upcast=True)
 
 
 def _flash_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
@@ -97,7 +102,7 @@ def _efficient_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequ
 
 
 def _unfused_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
-    query, key, value = (x.to(torch.promote_types(x.dtype, torch.float32)) for x in qkv)
+    query, key, value = qkv
     outputs, lses = [], []
     for _, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
         outputs.append(scores.softmax(3) @ value)
@@ -106,9 +111,7 @@ def _unfused_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Te
 
 
 def _unfused_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
-    grad, query, key, value, output, lse = (
-        x.to(torch.promote_types(x.dtype, torch.float32)) for x in tensors
-    )
+    grad, query, key, value, output, lse = tensors
     grad_query, grad_key, grad_value = (torch.zeros_like(x) for x in (query, key, value))
     delta = (grad * output).sum(3, keepdim=True)
     for rows, scores in _chunked_scores(query * scale, key, is_causal=is_causal):

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
-from ..autograd.sharded_parameters import materialize_sharded_grads
+from ..autograd.absent import propagate_absence
 from ..autograd.token import apply_ordered
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
@@ -188,8 +188,9 @@ class SigLipLoss(_ContrastiveLoss):
 
     Example:
         >>> def program(adapter):
-        ...     loss = SigLipLoss(Exchange(Ring, adapter))
-        ...     features = torch.eye(4).chunk(2)[adapter.rank]
+        ...     exchange = Exchange(Ring, adapter)
+        ...     loss = SigLipLoss(exchange)
+        ...     features = torch.eye(4).chunk(2)[exchange.rank]
         ...     return round(loss(features, features, logit_scale=10.0, logit_bias=-5.0).item(), 4)
         >>> simulate(2, program)
         [0.0269, 0.0269]
@@ -234,8 +235,9 @@ class ClipLoss(_ContrastiveLoss):
 
     Example:
         >>> def program(adapter):
-        ...     loss = ClipLoss(Exchange(Ring, adapter))
-        ...     features = torch.eye(4).chunk(2)[adapter.rank]
+        ...     exchange = Exchange(Ring, adapter)
+        ...     loss = ClipLoss(exchange)
+        ...     features = torch.eye(4).chunk(2)[exchange.rank]
         ...     return round(loss(features, features, logit_scale=2.0).item(), 4)
         >>> simulate(2, program)
         [0.3408, 0.3408]
@@ -323,6 +325,8 @@ class _ReduceBlocks(torch.autograd.Function):
         refuse_create_graph(type(loss).__name__, loss.exchange)
         image, text, scale, bias, local, *stats = ctx.link.begin_backward(ctx)
         has_grad = any(grad is not None for grad in grads)
+        if grads[0] is None:
+            propagate_absence(ctx)
         needs_text_grad = ctx.needs_input_grad[-3]
         # Only the local loss uses the first statistic. With verify="off", the others receive zeros
         # from their peers even if no rank uses its loss.
@@ -359,7 +363,6 @@ class _ReduceBlocks(torch.autograd.Function):
         if pending is not None:
             grad_text += pending.wait()
         if not has_grad:  # The losses of the other ranks depend only on this rank's texts.
-            materialize_sharded_grads(ctx)
             return None, None, None, None, None, scale * grad_text, None, None
         grad_scale = (grad_image * image).sum()
         return None, None, None, None, scale * grad_image, scale * grad_text, grad_scale, grad_bias

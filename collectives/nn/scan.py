@@ -8,7 +8,7 @@ import torch
 
 from ..engine.plan import Plan, Transfer, find_axis
 from ..operations.p2p import send_trees
-from ..utils.precision import upcast
+from ..utils.precision import upcast, with_dtypes
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -57,6 +57,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     position = ranks.index(exchange.rank)
     initial = torch.zeros_like(decay * state)
     dtype = initial.dtype
+    options = with_dtypes(f"axis={mesh.axes[index]!r}", [decay, state])
     decay, state, initial = upcast(decay), upcast(state), upcast(initial)
     # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`.
     gain = torch.ones_like(decay)
@@ -64,7 +65,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     while distance < len(ranks):
         source = ranks[position - distance] if position >= distance else None
         target = ranks[position + distance] if position + distance < len(ranks) else None
-        arguments = f"distance={distance}, axis={mesh.axes[index]!r}"
+        arguments = f"distance={distance}, {options}"
         plan = Plan("scan_states", (Transfer(target),), (Transfer(source),), arguments)
         outgoing = (decay * gain, decay * initial + state)
         ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])

@@ -22,7 +22,7 @@ from ..autograd.communicate import communicate
 from ..engine.messages import STANDARD_DTYPES, Spec, differentiable
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
-from ..utils.precision import HALF_DTYPES, fan_out, upcast
+from ..utils.precision import HALF_DTYPES, fan_out, upcast, with_dtypes
 from ..utils.torch_internals import transforms_active
 from .trees import flatten, unflatten
 
@@ -471,6 +471,8 @@ class _Collective:
         self.leaves: list[Tensor] = []
         self._tree_spec = flatten(tree, self.leaves, self._operation)
         self._tree = self._tree_spec.signature
+        if "op" in arguments:
+            self._arguments = with_dtypes(formatted, self.leaves)
         eager = not torch.compiler.is_compiling()
         if eager:
             self.leaves = [checked(communicator, self._operation, x) for x in self.leaves]

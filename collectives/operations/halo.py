@@ -16,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer
 from ..errors import ArgumentError
+from ..utils.precision import upcast
 from ..utils.torch_internals import forward_ad_active, transforms_active
 
 if TYPE_CHECKING:
@@ -94,8 +95,7 @@ def halo_exchange(
     if out is not None:
         _check_out(self, x, halos, out)
     if _is_recording():
-        for halo in halos:
-            x = torch.cat(exchange_edges(self, x, halo, timeout=timeout), halo.dim)
+        x = _pad_differentiably(self, x, halos, timeout)
         return x if out is None else out.detach().copy_(x)
     # Writing into a single buffer copies the shard once instead of once per dimension.
     if out is None:
@@ -161,13 +161,36 @@ def halo_reduce(
     return y.to(dtype)
 
 
+def _pad_differentiably(
+    exchange: Exchange, x: Tensor, halos: Sequence[Halo], timeout: float | None
+) -> Tensor:
+    """Pad ``x`` so that the backward pass rounds fp16 and bf16 gradients only once."""
+    dtype, (*earlier, last) = x.dtype, halos
+    # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
+    in_several_halos = earlier or last.mirrored or last.before + last.after > x.shape[last.dim]
+    if in_several_halos and torch.is_grad_enabled():
+        x = upcast(x)
+    for halo in earlier:
+        x = torch.cat(exchange_edges(exchange, x, halo, timeout=timeout), halo.dim)
+    # The gradients of the last halos are not sums yet, so they need no extra precision.
+    pieces = exchange_edges(exchange, x, last, dtype=dtype, timeout=timeout)
+    return torch.cat([piece.to(dtype) for piece in pieces], last.dim)
+
+
 def exchange_edges(
-    exchange: Exchange, x: Tensor, halo: Halo, *, fill: float = 0, timeout: float | None = None
+    exchange: Exchange,
+    x: Tensor,
+    halo: Halo,
+    *,
+    fill: float = 0,
+    dtype: torch.dtype | None = None,
+    timeout: float | None = None,
 ) -> list[Tensor]:
     """Exchange halos along one dimension and return the pieces of the padded shard.
 
     The first and last pieces are the halos, which hold ``fill`` where there is no neighbor. The
-    pieces between them are views that together cover ``x``.
+    pieces between them are views that together cover ``x``. The edges are sent as ``dtype``, which
+    defaults to that of ``x``.
     """
     dim, interior = halo.dim, x.shape[halo.dim] - halo.before - halo.after
     if interior >= 0:
@@ -178,6 +201,7 @@ def exchange_edges(
         parts = (x,)
         edges = [x.narrow(dim, 0, halo.after), x.narrow(dim, interior + halo.after, halo.before)]
     if halo.before or halo.after:
+        edges = edges if dtype is None else [edge.to(dtype) for edge in edges]
         edges = list(communicate(exchange, halo.plan, edges, fill=fill, timeout=timeout))
     for side, start, rows in halo.mirrored:
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.

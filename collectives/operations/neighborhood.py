@@ -27,7 +27,7 @@ from ..topology import Schedule
 from ..topology.base import ROUNDING
 from ..topology.mesh import Cartesian
 from ..utils.compiler import assume_constant_result, disable_compile
-from ..utils.precision import fan_out, upcast
+from ..utils.precision import fan_out, upcast, with_dtypes
 from .p2p import send_trees
 from .trees import flatten, unflatten
 
@@ -189,6 +189,7 @@ def neighbor_allreduce(
     leaves: list[Tensor] = []
     spec = flatten(tree, leaves, plan.operation)
     _check_floating(self, plan.operation, leaves)
+    plan = Plan(plan.name, plan.sends, plan.receives, with_dtypes(plan.arguments, leaves))
     sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
     received: list[Tensor] = []
     flatten(
@@ -244,7 +245,8 @@ def gossip_(
 
     Args:
         params: A module, or an iterable of floating-point or complex tensors. For a module,
-            floating-point buffers such as batch norm statistics are averaged as well.
+            floating-point buffers such as batch norm statistics are averaged as well, and the
+            names of the tensors must also match between ranks.
         step: Selects the graph of a Schedule. Other topologies ignore it.
         timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
@@ -270,7 +272,7 @@ def gossip_(
     """
     with torch.no_grad():
         groups = _group_by_dtype(self, "gossip_", params)
-        plan, weights = _plan_step(self, "gossip_", step, _shape_signature(groups))
+        plan, weights = _plan_step(self, "gossip_", step, _signature(params, groups))
         _check_mixing(_graph_at("gossip_", self.topology, step))
         buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
         received = _send_to_all(self, plan, buckets, timeout)
@@ -315,7 +317,7 @@ def consensus_distance(
         groups = _group_by_dtype(self, "consensus_distance", params)
         buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
         # Dictionary keys are compared between ranks, so differing shapes raise a mismatch.
-        key = f"consensus_distance({_shape_signature(groups)})"
+        key = f"consensus_distance({_signature(params, groups)})"
         squares = buckets[0].new_zeros(1, dtype=torch.float64)
         for shards in self.all_to_all({key: buckets}, shapes="same", timeout=timeout)[key]:
             values = shards.to(torch.promote_types(shards.dtype, torch.float64)).view(self.size, -1)
@@ -367,12 +369,15 @@ def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
         raise ArgumentError(f"{operation}: {problem} {self.communicator.here}")
 
 
-def _shape_signature(groups: Sequence[Sequence[Tensor]]) -> str:
-    """Summarize the dtypes and shapes of the parameters for comparison between ranks."""
+def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
+    """Summarize the names, dtypes and shapes of the parameters for comparison between ranks."""
     tensors = [x for group in groups for x in group]
-    digest = zlib.crc32(repr([(x.dtype, tuple(x.shape)) for x in tensors]).encode())
+    names = []
+    if isinstance(params, Module):
+        names = [name for name, _ in (*params.named_parameters(), *params.named_buffers())]
+    digest = zlib.crc32(repr((names, [(x.dtype, tuple(x.shape)) for x in tensors])).encode())
     elements = sum(x.numel() for x in tensors)
-    return f"tensors={len(tensors)}, elements={elements}, shapes={digest:08x}"
+    return f"tensors={len(tensors)}, elements={elements}, names_and_shapes={digest:08x}"
 
 
 @lru_cache(maxsize=64)

@@ -18,16 +18,16 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
+from ..autograd.absent import propagate_absence
 from ..autograd.arguments import checked, common_device, drop_integers, none_for_integers
 from ..autograd.communicate import start_gradient_exchange
-from ..autograd.sharded_parameters import materialize_sharded_grads
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
-from ..utils.precision import HALF_DTYPES, upcast
+from ..utils.precision import HALF_DTYPES, no_autocast_cache, upcast
 from ..utils.torch_internals import (
     forward_ad_active,
     inside_backward,
@@ -482,7 +482,8 @@ class _Body:
         versions = [tensor_version(x) for x in tensors]
         sequence_number = self._communicator.sequence_number
         source = self._loop.route.source(hop)
-        result = self._fn(source, *carry, unflatten(self._block_spec, iter(block)), *remaining)
+        with no_autocast_cache():
+            result = self._fn(source, *carry, unflatten(self._block_spec, iter(block)), *remaining)
         if self._communicator.sequence_number != sequence_number:
             raise ArgumentError(
                 f"{operation}: fn must not exchange tensors {here}, because it is recomputed in"
@@ -647,7 +648,7 @@ class _Boundary(torch.autograd.Function):
         # The gradient of a block reaches its owner only at the first boundary.
         returned = [*grad_block, *grad_state] if ctx.hop == 0 else grad_state
         if any(grad is None for grad in returned):
-            materialize_sharded_grads(ctx)
+            propagate_absence(ctx)
         if not will_run_backward(ctx.previous):
             ring.finish(ctx.hop)
         return *[None] * 6, *grad_block, *grad_state

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from ..autograd.communicate import communicate
 from ..engine.plan import Plan, Transfer
@@ -61,9 +61,10 @@ def even_steps(
 
     All ranks must iterate, with the same ``when``. If all loaders have a length, the ranks agree on
     the number of steps when the loop starts, and ``len()`` returns that number. Before the first
-    loop, ``len()`` is itself a collective call. If a loader has no length or can resume in
-    mid-epoch (it has ``load_state_dict``), the ranks agree before every step. An agreement takes
-    ``ceil(log2(world_size))`` small CPU exchanges and does not synchronize the device.
+    loop, ``len()`` is itself a collective call. If a loader has no length, reads an
+    ``IterableDataset`` or can resume in mid-epoch (it has ``load_state_dict``), the ranks agree
+    before every step. An agreement takes ``ceil(log2(world_size))`` small CPU exchanges and does
+    not synchronize the device.
 
     Break out of the loop on all ranks at the same step, or on none. To stop all ranks on a
     condition that only one of them observes, end that rank's iterator::
@@ -83,7 +84,8 @@ def even_steps(
         An iterable over the batches that also has the attributes of ``loader``.
 
     Raises:
-        ArgumentError: If ``len(loader)`` does not match the number of batches that it yields.
+        ArgumentError: If ``len(loader)`` does not match the number of batches that it yields, or
+            if ``loader`` is a Lightning ``CombinedLoader``.
         ExchangeError: If another rank fails or breaks out of its loop.
 
     Example:
@@ -104,6 +106,11 @@ def even_steps(
         raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
     if timeout is not None:
         check_timeout(timeout)
+    if any(base.__name__ == "CombinedLoader" for base in type(loader).__mro__):
+        raise ArgumentError(
+            "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
+            " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
+        )
     wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
     return wrap(loader, exchange, when, timeout)
 
@@ -168,7 +175,9 @@ class _EvenSteps:
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = iter(self.__wrapped__)
-        if self._num_steps == _UNSIZED or hasattr(self, "load_state_dict"):
+        # DataLoader only estimates the length of an IterableDataset.
+        is_stream = isinstance(getattr(self, "dataset", None), IterableDataset)
+        if self._num_steps == _UNSIZED or is_stream or hasattr(self, "load_state_dict"):
             return self._track_steps(self._iterate_unsized(batches))
         return self._track_steps(self._iterate_sized(batches, self._num_steps))
 
@@ -211,7 +220,7 @@ class _EvenSteps:
     def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
         message = (
             f"even_steps: len(loader) is {length}, but the loader yielded {actual} batches"
-            f" {self._exchange.communicator.here}. Correct its __len__, or pass iter(loader) so"
+            f" {self._exchange.communicator.here}. Correct its __len__, or remove it so"
             " that the ranks agree before every step"
         )
         if self._exchange.size > 1:
@@ -241,7 +250,8 @@ class _EvenSteps:
         except ExchangeError as error:
             raise type(error)(
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
-                " same step. Before the first loop, len() must also be called on all ranks."
+                " same step. Before the first loop, len() must also be called on all ranks. To"
+                " read batches on one rank only, iterate over the unwrapped loader."
             ) from error
         smallest, largest = int(bounds[0]), -int(bounds[1])
         return smallest if self._when == "first" or smallest == _UNSIZED else largest

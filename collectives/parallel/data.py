@@ -76,29 +76,34 @@ def distributed_sampler(
 
 
 def is_replicated(
-    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis]
+    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis], options: str = ""
 ) -> bool:
     """Return whether all ranks along ``axes`` hold bitwise identical tensors.
 
     Every rank must call this function. Checksums are computed on the host, so each tensor on an
-    accelerator costs one device-to-host synchronization.
+    accelerator costs one device-to-host synchronization. Different ``options`` raise
+    ``ExchangeMismatch``.
     """
     checksum = zlib.crc32(repr([(x.shape, x.dtype) for x in tensors]).encode())
     for tensor in tensors:
         flat = tensor.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
         checksum = zlib.crc32(flat.view(torch.uint8).numpy().data, checksum)
-    checksums = torch.tensor([checksum], device="cpu")
+    checksums = {options: torch.tensor([checksum], device="cpu")}
     with torch.no_grad():
         for axis in _as_axes(axes):
             checksums = exchange.all_gather(checksums, axis=axis, shapes="same")
-    return bool((checksums == checksum).all())
+    return bool((checksums[options] == checksum).all())
 
 
 def check_same_sample(
-    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis], operation: str
+    tensors: Sequence[Tensor],
+    exchange: Exchange,
+    axes: Axis | Sequence[Axis],
+    operation: str,
+    options: str = "",
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
-    if not is_replicated(tensors, exchange, axes):
+    if not is_replicated(tensors, exchange, axes, options):
         raise ExchangeMismatch(
             f"{operation}: the ranks that split a sample hold different samples"
             f" {exchange.communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"

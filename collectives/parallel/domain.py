@@ -135,7 +135,8 @@ def shard(x: Tensor, exchange: Exchange, dims: Dims, *, check: bool = True) -> T
             f" {tuple(x.shape)} {exchange.communicator.here}; use a larger input or fewer ranks"
         )
     if check and splits:
-        check_same_sample([x], exchange, tuple(dims.values()), "domain_parallel")
+        options = _describe_dims(dims)
+        check_same_sample([x], exchange, tuple(dims.values()), "domain_parallel", options)
     for dim, split in splits.items():
         x = take_rows(x, dim, split.local_rows())
     return wrap(x.clone(), partition)
@@ -188,7 +189,8 @@ class _ShardInput:
             if isinstance(x, Tensor) and not isinstance(x, ShardedField)
         }
         if check and axes and full:
-            check_same_sample(list(full.values()), self.exchange, axes, "domain_parallel")
+            options = _describe_dims(self.dims)
+            check_same_sample(list(full.values()), self.exchange, axes, "domain_parallel", options)
         # The mean of equal tensors is an identity whose backward averages, as DDP does for weights.
         averaged = {i: x for i, x in full.items() if x.requires_grad and torch.is_grad_enabled()}
         for axis in axes if averaged else ():
@@ -208,6 +210,10 @@ class _ShardInput:
                 f" {self.exchange.communicator.here}; initialize them identically, and average the"
                 " gradients over all ranks with DDP or FSDP2"
             )
+
+
+def _describe_dims(dims: Dims) -> str:
+    return f"dims={dict(sorted(dims.items()))}"
 
 
 def _share_random_state(partition: Partition, device: torch.device) -> None:

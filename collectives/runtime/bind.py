@@ -262,8 +262,8 @@ def _check_single_process(reported: Context, hint: str, here: str) -> None:
     if reason:
         raise ContextError(
             f"no process group: {reason}, but the {reported.source} runs each process as an"
-            f" independent job {here}. {hint}. If independent jobs are intended, pass alone=True to"
-            " the adapter"
+            f" independent job {here}. {hint}. If independent jobs are intended, use a separate"
+            " Exchange for them, and pass alone=True to its adapter"
         )
 
 

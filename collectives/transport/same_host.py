@@ -243,7 +243,8 @@ class SameHost:
     def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
         self.connections, self._remote_reads = connections, remote_reads
         self.thread = 0
-        weakref.finalize(self, _close, connections).atexit = False
+        # The finalizer must not hold the connections, whose pending works refer to this object.
+        weakref.finalize(self, _close, _sockets(connections)).atexit = False
         _instances[id(self)] = self
 
     def claim(self) -> None:
@@ -304,15 +305,19 @@ def is_polling(thread: int) -> bool:
     return frame is not None and frame.f_code is progress.__code__
 
 
-def _close(connections: dict[int, _Connection]) -> None:
-    for connection in connections.values():
-        connection.socket.close()
+def _sockets(connections: dict[int, _Connection]) -> list[socket.socket]:
+    return [connection.socket for connection in connections.values()]
+
+
+def _close(sockets: list[socket.socket]) -> None:
+    for sock in sockets:
+        sock.close()
 
 
 def _close_inherited() -> None:
     """Close the sockets in a forked child, so that peers notice when the parent exits."""
     for host in list(_instances.values()):
-        _close(host.connections)
+        _close(_sockets(host.connections))
     _instances.clear()
 
 
@@ -360,7 +365,7 @@ def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> 
             readable = connector.all_gather("connect", lambda: connector.connect(endpoints))
             connector.all_gather("accept", connector.accept)
         except ConnectionRefusedError:
-            _close(connector.connections)
+            _close(_sockets(connector.connections))
             return None
     return SameHost(connector.connections, remote_reads=all(readable))
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor
 
@@ -11,6 +14,25 @@ HALF_DTYPES = (torch.float16, torch.bfloat16)
 def upcast(x: Tensor) -> Tensor:
     """Convert an fp16 or bf16 tensor to float32, and return any other tensor unchanged."""
     return x.float() if x.dtype in HALF_DTYPES else x
+
+
+def with_dtypes(arguments: str, tensors: Sequence[Tensor]) -> str:
+    """Add the dtypes to the arguments that ranks compare, if :func:`upcast` would hide them."""
+    if not any(x.dtype in HALF_DTYPES for x in tensors):
+        return arguments
+    dtypes = "/".join(sorted({str(x.dtype) for x in tensors}))
+    return f"{arguments}, dtype={dtypes}" if arguments else f"dtype={dtypes}"
+
+
+@contextmanager
+def no_autocast_cache() -> Iterator[None]:
+    """Make autocast cast a weight at each use, so that its gradients are summed in float32."""
+    enabled = torch.is_autocast_cache_enabled()
+    torch.set_autocast_cache_enabled(False)
+    try:
+        yield
+    finally:
+        torch.set_autocast_cache_enabled(enabled)
 
 
 def fan_out(x: Tensor, count: int) -> tuple[Tensor, ...]:

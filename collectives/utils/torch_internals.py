@@ -60,6 +60,15 @@ def _saved_tensor_attributes(node_type: type) -> tuple[str, ...]:
     return tuple(name for name in dir(node_type) if name.startswith("_raw_saved_"))
 
 
+def is_hook_node(node: Node) -> bool:
+    """Return whether a node is an identity that module backward hooks or FSDP2 have inserted.
+
+    Both autograd Functions are defined in private modules.
+    """
+    name = type(node).__name__
+    return name in ("BackwardHookFunctionBackward", "RegisterPostBackwardFunctionBackward")
+
+
 def forward_ad_active() -> bool:
     """Return whether a ``forward_ad.dual_level`` is open.
 

@@ -21,15 +21,23 @@ from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, even_steps
-from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.errors import (
+    ArgumentError,
+    ContextError,
+    ExchangeError,
+    ExchangeMismatch,
+    PeerLost,
+)
 from collectives.nn import HaloConv1d
 from tests.support import accelerator
 from tests.support.lightnings import GroupRanks
@@ -288,6 +296,27 @@ def test_skipped_batch_is_freed_and_does_not_affect_training(world_size: int) ->
     assert len(skipped) == 2
     expected = train_single_process(world_size, 1)
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
+
+
+@pytest.mark.ranks(2, 3)
+def test_joined_loss_can_be_replaced_in_automatic_optimization(world_size: int) -> None:
+    """A reentrant checkpoint would turn the absent gradient into zeros, and those into NaN."""
+    net = make_net()
+
+    def training_step(batch: list[Tensor]) -> Any:
+        local, remote = checkpoint(net.nets, batch[0].clone().requires_grad_(), use_reentrant=True)
+        loss = net.exchange.join(compute_loss(local, net.exchange.rank, net.exchange.shift(remote)))
+        return loss if loss.isfinite() else 0 * sum(p.sum() for p in net.parameters())
+
+    net.training_step = training_step
+    make_runtime("Trainer").fit(net, as_loader([[torch.full((2, 4), torch.nan)], *batches()]))
+    expected = train_single_process(world_size, 1)
+    torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
+
+
+def test_even_steps_rejects_a_combined_loader() -> None:
+    with pytest.raises(ArgumentError, match="Wrap each DataLoader"):
+        even_steps(CombinedLoader([batches()]), make_net().exchange)
 
 
 class Gan(LightningModule):

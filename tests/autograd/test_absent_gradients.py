@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from typing import Any
 
 import pytest
 import torch
@@ -72,6 +73,16 @@ def unused_results(exchange: Exchange) -> None:
         assert unused.grad is None, name
 
 
+def unused_results_behind_a_module_hook(exchange: Exchange) -> None:
+    module = nn.Tanh()
+    module.register_full_backward_hook(lambda *_: None)
+    for name, call in CALLS.items():
+        unused = example(exchange.rank, exchange.size).to(exchange.device).requires_grad_()
+        call(exchange, module(unused * torch.nan))
+        exchange.join(parameter(exchange).sum()).backward()
+        assert unused.grad is None, name
+
+
 def halo_conv(exchange: Exchange, seed: int) -> nn.Conv1d:
     layer = HaloConv1d(1, 1, 3, padding=1, exchange=exchange, dims={2: "ring"}).double()
     layer.load_state_dict(conv(seed).state_dict())
@@ -121,6 +132,7 @@ SCENARIOS = [
     metric_with_an_infinite_derivative,
     loss_logged_after_backward,
     unused_results,
+    unused_results_behind_a_module_hook,
     gan_with_either_remedy,
 ]
 
@@ -176,3 +188,36 @@ def test_unused_clip_loss_gives_no_gradient_without_verification() -> None:
         return x.grad
 
     assert simulate(2, program) == [None, None]
+
+
+class LateTerm(nn.Module):
+    """Exchanges ``late`` in every step, but uses the result only if it is given a weight."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        super().__init__()
+        self.exchange = exchange
+        self.always, self.late = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
+
+    def forward(self, weight: float | None) -> Tensor:
+        term = self.exchange.shift(self.late * self.exchange.rank)
+        return self.exchange.join(self.always + (0 if weight is None else weight * term))
+
+
+@pytest.mark.parametrize(
+    ("options", "first_weight", "first_gradient"),
+    [
+        ({}, None, [0]),
+        ({"find_unused_parameters": True}, None, None),
+        ({"static_graph": True}, 0, [0]),
+    ],
+)
+@pytest.mark.ranks(2, 3)
+def test_ddp_with_a_loss_term_that_starts_later(
+    options: dict[str, Any], first_weight: float | None, first_gradient: list[float] | None
+) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = nn.parallel.DistributedDataParallel(LateTerm(exchange), **options)
+    for weight, expected in [(first_weight, first_gradient), (2, [exchange.size - 1])]:
+        model.zero_grad()
+        exchange.join(model(weight)).backward()
+        torch.testing.assert_close(gradient(model.module.late), expected, check_dtype=False)

@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 import weakref
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -29,22 +30,26 @@ def count_descriptors_and_threads() -> int:
     return sum(len(list(Path("/proc/self", kind).iterdir())) for kind in ("fd", "task"))
 
 
+@pytest.mark.parametrize("mismatch", [False, True])
 @pytest.mark.ranks(2, 3, timeout=90)
-def test_destroyed_groups_leak_no_descriptors_or_threads() -> None:
+def test_destroyed_groups_leak_no_descriptors_or_threads(rank: int, mismatch: bool) -> None:
     def use_a_new_group() -> None:
         group = dist.new_group()
-        with Exchange(Ring, RawDDPAdapter(group)) as exchange:
-            exchange.shift(torch.ones(1, requires_grad=True))
+        outcome = pytest.raises(ExchangeMismatch) if mismatch else nullcontext()
+        with outcome, Exchange(Ring, RawDDPAdapter(group)) as exchange:
+            exchange.shift(torch.ones(1 + rank * mismatch, requires_grad=True))
         dist.barrier()
         dist.destroy_process_group(group)
 
     Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))  # Start the process-wide signal listener.
     baseline = count_descriptors_and_threads()
-    for _ in range(20):
+    for _ in range(2 if mismatch else 20):
         use_a_new_group()
     # The watchdog releases the last group, and Linux lists a thread for a moment after join().
     deadline = time.monotonic() + 20
     while (count := count_descriptors_and_threads()) > baseline and time.monotonic() < deadline:
+        if mismatch:
+            gc.collect()  # Tracebacks form reference cycles.
         time.sleep(0.05)
     assert count <= baseline
 

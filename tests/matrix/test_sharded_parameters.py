@@ -18,6 +18,8 @@ from collectives import Exchange, Ring
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
 from tests.support.operations import OPERATIONS, Operation, example
 
+FSDP2 = pytest.mark.cell("FSDP2, results that only some ranks use", "raw")
+
 
 class TwoHeads(nn.Module):
     """The heads have equal sizes, so confusing their gradients would raise no error."""
@@ -60,6 +62,7 @@ def reference_gradients(operation: Operation, size: int) -> list[Tensor]:
     return list(torch.autograd.grad(torch.stack(losses).sum() / size, list(model.parameters())))
 
 
+@FSDP2
 @pytest.mark.parametrize("nested", [False, True])
 @pytest.mark.ranks(2, 3)
 def test_fsdp2_with_every_operation(nested: bool) -> None:
@@ -81,6 +84,7 @@ LOCAL_INPUTS: dict[str, Callable[[Exchange, Tensor, Tensor], Tensor]] = {
 }
 
 
+@FSDP2
 @pytest.mark.ranks(3)
 def test_fsdp2_with_inputs_that_are_not_sent(rank: int) -> None:
     exchange, sharded = Exchange(Ring, RawDDPAdapter()), fsdp2()
@@ -94,6 +98,7 @@ def test_fsdp2_with_inputs_that_are_not_sent(rank: int) -> None:
         torch.testing.assert_close({name: list(full_gradients(sharded))}, {name: expected})
 
 
+@FSDP2
 @pytest.mark.ranks(2)
 def test_fsdp2_on_an_open_ring_ignores_non_finite_unused_branches(rank: int) -> None:
     exchange, model = Exchange(Ring(2, periodic=False), RawDDPAdapter()), fsdp2()
@@ -104,6 +109,20 @@ def test_fsdp2_on_an_open_ring_ignores_non_finite_unused_branches(rank: int) -> 
     from_left, from_right = exchange.exchange(to_left=a, to_right=b)
     exchange.join((from_left + from_right).square().mean()).backward()
     expected = reference_gradients(OPERATIONS["shift"], 2)
+    torch.testing.assert_close(list(full_gradients(model)), expected)
+
+
+@FSDP2
+@pytest.mark.ranks(2, 3)
+def test_nested_fsdp2_ignores_a_skipped_batch() -> None:
+    exchange, model, operation = (
+        Exchange(Ring, RawDDPAdapter()),
+        fsdp2(nested=True),
+        OPERATIONS["shift"],
+    )
+    exchange.shift(model(torch.full((1, 3), torch.nan)))
+    one_sided_loss(exchange, model, operation).backward()
+    expected = reference_gradients(operation, exchange.size)
     torch.testing.assert_close(list(full_gradients(model)), expected)
 
 
@@ -125,6 +144,7 @@ def test_fsdp1(use_orig_params: bool) -> None:
         assert_took_one_step(model, operation)
 
 
+@pytest.mark.cell("ZeRO stages 1 to 3, results that only some ranks use", "raw")
 @pytest.mark.matrix
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("stage", [1, 2, 3])

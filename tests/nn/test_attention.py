@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 from torch._subclasses import FakeTensorMode
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import checkpoint
@@ -134,7 +135,15 @@ def test_tiles_cover_each_unmasked_pair_once_and_nothing_else() -> None:
 
 @pytest.mark.parametrize("size", [2, 3, 8, pytest.param(32, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_half_precision_is_unbiased_and_close_to_torch(size: int, dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("upcast", [True, False])
+def test_half_precision_is_unbiased_and_close_to_torch(
+    size: int, dtype: torch.dtype, upcast: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without upcasting, the CPU kernel rounds each tile as CUDA's fused kernels do."""
+    monkeypatch.setattr(
+        "collectives.nn.attention.select_kernel",
+        lambda *qkv: select_kernel(*qkv)._replace(upcast=upcast),
+    )
     inputs = [x.to(dtype) for x in make_inputs(192)]
     exact = run_reference([x.double() for x in inputs], is_causal=True)
     single = run_reference(inputs, is_causal=True)
@@ -144,6 +153,18 @@ def test_half_precision_is_unbiased_and_close_to_torch(size: int, dtype: torch.d
         assert actual.dtype == dtype
         assert error.norm() <= 1.5 * (baseline - expected).norm()
         assert (error * expected.sign()).mean().abs() < 0.1 * error.abs().mean()
+
+
+@pytest.mark.parametrize("value_dim", [4, 8])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_half_precision_with_blocks_that_cancel(dtype: torch.dtype, value_dim: int) -> None:
+    query, key, value, grad = make_inputs(128, value_dim=value_dim)
+    value[:, :, :64] += 6
+    inputs = [x.to(dtype) for x in (query, key + 10, value, 2000 * grad)]
+    exact = run_reference([x.double() for x in inputs])
+    results = zip(run_sharded(2, inputs), run_reference(inputs), exact, strict=True)
+    for actual, baseline, expected in results:
+        assert (actual - expected).norm() <= 1.5 * (baseline - expected).norm()
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -262,7 +283,8 @@ def test_autocast_matches_torch() -> None:
         with torch.autocast("cpu", torch.bfloat16):
             return ring_attention(x, x, x.bfloat16(), Exchange(Ring, adapter))
 
-    with torch.autocast("cpu", torch.bfloat16):
+    # The math backend also computes in float32.
+    with torch.autocast("cpu", torch.bfloat16), sdpa_kernel(SDPBackend.MATH):
         expected = scaled_dot_product_attention(x, x, x.bfloat16())
     torch.testing.assert_close(simulate(1, program), [expected])
 

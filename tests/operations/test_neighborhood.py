@@ -225,7 +225,9 @@ def test_different_parameter_shapes_raise_a_mismatch(operation: str) -> None:
         exchange = Exchange(Ring, adapter)
         getattr(exchange, operation)([torch.ones(2, 3) if exchange.rank else torch.ones(3, 2)])
 
-    with pytest.raises(ExchangeMismatch, match=rf"{operation}\(tensors=1, elements=6, shapes="):
+    with pytest.raises(
+        ExchangeMismatch, match=rf"{operation}\(tensors=1, elements=6, names_and_shapes="
+    ):
         simulate(2, program)
 
 

@@ -10,9 +10,10 @@ import torch
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Graph, Ring
+from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.nn import scan_states
 from collectives.operations.collective import MAX_DIRECT_BYTES
+from collectives.operations.halo import Mode
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation
@@ -135,3 +136,32 @@ def test_real_ranks() -> None:
 def test_accelerator() -> None:
     for name in CASES:
         check(RawDDPAdapter(), name)
+
+
+@pytest.mark.parametrize("mode", ["zeros", "replicate", "reflect"])
+@pytest.mark.parametrize("shape", [(3,), (2, 2)])
+def test_rows_in_several_halos_are_rounded_once(shape: tuple[int, ...], mode: Mode) -> None:
+    def program(adapter: Adapter, dtype: torch.dtype) -> Tensor:
+        exchange = Exchange(Mesh(shape, periodic=False), adapter)
+        x = torch.ones(3, 3, 64, dtype=dtype, requires_grad=True)
+        y = exchange.halo_exchange(x, {dim: dim for dim in range(len(shape))}, 2, mode)
+        assert y.dtype == dtype
+        upstream = near_overflow(exchange.rank, y.shape).to(dtype)
+        return torch.autograd.grad(y, x, upstream)[0].half()
+
+    size = Mesh(shape).size
+    actual, exact = simulate(size, program, torch.float16), simulate(size, program, torch.float64)
+    torch.testing.assert_close(actual, exact, rtol=0, atol=0)
+
+
+def test_ring_fold_sums_weight_gradients_in_float32_under_autocast() -> None:
+    def program(adapter: Adapter) -> float:
+        weight, x = torch.ones(1, 1, requires_grad=True), torch.tensor([[1.3671875]])
+        with torch.autocast("cpu", torch.bfloat16):
+            y = Exchange(Ring, adapter).ring_fold(lambda _, block: block @ weight, x)
+            assert torch.is_autocast_cache_enabled()
+        y.backward()
+        assert weight.grad is not None
+        return weight.grad.item()
+
+    assert simulate(8, program) == [8 * 1.3671875] * 8

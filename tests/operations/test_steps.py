@@ -75,6 +75,20 @@ def test_iterable_dataset_loader_has_no_length() -> None:
     assert len(list(even_steps(stream, Exchange(Ring, RawDDPAdapter(alone=True))))) == 4
 
 
+@pytest.mark.parametrize(("when", "expected"), [("first", 2), ("last", 4)])
+def test_length_of_an_iterable_dataset_is_only_an_estimate(when: When, expected: int) -> None:
+    class Estimated(Stream):
+        def __len__(self) -> int:
+            return 9
+
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        steps = even_steps(DataLoader(Estimated(), 1 + exchange.rank), exchange, when=when)
+        return [sum(1 for _ in steps) for _epoch in range(2)]
+
+    assert simulate(2, program) == [[expected] * 2] * 2
+
+
 def test_all_ranks_may_break_at_the_same_step() -> None:
     def program(adapter: Adapter) -> float:
         """Each rank finalizes the abandoned iterator at a different step of the next loop."""

@@ -1,4 +1,4 @@
-"""Gives sharded parameters a gradient on every rank.
+"""Prepares the graph upstream of an exchange for an absent (``None``) gradient.
 
 An exchange can return a gradient to some ranks only, as in a broadcast or at the end of an open
 ring. DDP handles that. FSDP and DeepSpeed ZeRO reduce only the gradients that exist locally, so
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..utils.torch_internals import is_sharded_parameter
+from ..utils.torch_internals import is_hook_node, is_sharded_parameter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 _VISITED = "collectives.visited"
 
 
-def materialize_sharded_grads(ctx: Any) -> None:
-    """Give the sharded parameters upstream of a node a zero gradient if no other reaches them.
+def propagate_absence(ctx: Any) -> None:
+    """Let ``None`` flow from a node to the leaves, and give sharded parameters zeros instead.
 
     Call this from a ``backward`` that may return ``None`` where other ranks return a gradient.
     Repeated calls visit each node of the graph only once.
@@ -37,6 +37,9 @@ def materialize_sharded_grads(ctx: Any) -> None:
                 continue
             node.metadata[_VISITED] = True
             stack.append(node)
+            # Other custom Functions keep their zeros, because their backward may communicate.
+            if is_hook_node(node):
+                node.set_materialize_grads(False)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
                 node.register_prehook(partial(_fill_absent_grad, leaf))
