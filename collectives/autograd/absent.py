@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..utils.torch_internals import is_hook_node, is_sharded_parameter
+from ..utils.torch_internals import is_hook_node, is_sharded_parameter, is_to_local_node
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,6 +40,8 @@ def propagate_absence(ctx: Any) -> None:
             # Other custom Functions keep their zeros, because their backward may communicate.
             if is_hook_node(node):
                 node.set_materialize_grads(False)
+            elif is_to_local_node(node):  # DTensor's other Functions fail on plain zeros.
+                node.set_materialize_grads(True)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
                 node.register_prehook(partial(_fill_absent_grad, leaf))
@@ -48,4 +50,4 @@ def propagate_absence(ctx: Any) -> None:
 def _fill_absent_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
     # A hook may not replace None with a tensor. The hooks that reduce .grad run after this one.
     if gradients[0] is None and parameter.grad is None and parameter.requires_grad:
-        parameter.grad = torch.zeros_like(parameter)
+        parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))

@@ -160,6 +160,12 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
         problem = f"expected a tensor on {device}, got one on {x.device}; move it: x.to('{device}')"
     elif x.dtype in _QUANTIZED:
         problem = "a quantized tensor loses its scale; exchange x.int_repr() and the scale"
+    elif type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        # A wrapper subclass has no memory of its own. Cloning waits for an AsyncCollectiveTensor,
+        # which tensor-parallel layers return, and unwraps it.
+        x = x.clone()
+        if type(x) is not Tensor:
+            problem = f"expected a plain tensor, got a {type(x).__name__}; exchange its contents"
     if problem:
         raise ArgumentError(f"{operation}: {problem} {here}")
     # Creating an alias also unwraps a tensor that has escaped from a finished torch.func transform.

@@ -246,4 +246,7 @@ class Request:
 
 def _materialize(tensor: Tensor) -> Tensor:
     """Return a contiguous tensor whose memory holds its values, without lazy conj or neg bits."""
+    if type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+        # A gradient can be a wrapper subclass, such as AsyncCollectiveTensor.
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return (tensor.resolve_conj() if tensor.is_complex() else tensor).resolve_neg().contiguous()

@@ -21,6 +21,7 @@ from torch.nn import Module
 
 from ..autograd.arguments import checked
 from ..autograd.compile import find
+from ..engine.messages import differentiable
 from ..engine.plan import Plan, Transfer, plan_edges
 from ..errors import ArgumentError, TopologyError
 from ..topology import Schedule
@@ -332,8 +333,7 @@ def _group_by_dtype(
     """Validate the parameters, detach them and group them by dtype."""
     here = self.communicator.here
     if isinstance(params, Module):
-        buffers = [x for x in params.buffers() if x.is_floating_point() or x.is_complex()]
-        params = [*params.parameters(), *buffers]
+        params = _named_tensors(params).values()
     groups: dict[torch.dtype, list[Tensor]] = {}
     for x in () if isinstance(params, Tensor) else params:
         if not isinstance(x, Tensor):
@@ -351,6 +351,12 @@ def _group_by_dtype(
             f" tensors {here}; wrap a single tensor in a list"
         )
     return list(groups.values())
+
+
+def _named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return the parameters of a module, followed by the buffers that can be averaged."""
+    buffers = {name: x for name, x in module.named_buffers() if differentiable(x.dtype)}
+    return {**dict(module.named_parameters()), **buffers}
 
 
 def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
@@ -372,9 +378,8 @@ def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
 def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
     """Summarize the names, dtypes and shapes of the parameters for comparison between ranks."""
     tensors = [x for group in groups for x in group]
-    names = []
-    if isinstance(params, Module):
-        names = [name for name, _ in (*params.named_parameters(), *params.named_buffers())]
+    named = _named_tensors(params) if isinstance(params, Module) else {}
+    names = [name.replace("_orig_mod.", "") for name in named]  # torch.compile adds this prefix.
     digest = zlib.crc32(repr((names, [(x.dtype, tuple(x.shape)) for x in tensors])).encode())
     elements = sum(x.numel() for x in tensors)
     return f"tensors={len(tensors)}, elements={elements}, names_and_shapes={digest:08x}"

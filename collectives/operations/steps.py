@@ -76,7 +76,8 @@ def even_steps(
         exchange: An exchange over the ranks that step together.
         when: With ``"first"``, the loop ends as soon as one rank runs out of batches. With
             ``"last"``, it ends when all have. An exhausted rank then gets ``None`` and must still
-            take part in the step's exchanges, for example with zeros.
+            take part in the step's exchanges, for example with zeros. The loader of an
+            ``IterableDataset`` then has no ``len()``.
         timeout: The timeout in seconds of each exchange of an agreement. Defaults to that of
             ``exchange``.
 
@@ -152,6 +153,9 @@ class _EvenSteps:
         self.__wrapped__ = loader
         self._exchange, self._when, self._timeout = exchange, when, timeout
         self._num_steps: int | None = None
+        self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        # Whether len() may differ from the number of batches; after an agreement, on any rank.
+        self._inexact = self._is_stream or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
             self.state_dict, self.load_state_dict = loader.state_dict, loader.load_state_dict
@@ -175,9 +179,7 @@ class _EvenSteps:
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = iter(self.__wrapped__)
-        # DataLoader only estimates the length of an IterableDataset.
-        is_stream = isinstance(getattr(self, "dataset", None), IterableDataset)
-        if self._num_steps == _UNSIZED or is_stream or hasattr(self, "load_state_dict"):
+        if self._num_steps == _UNSIZED or self._inexact:
             return self._track_steps(self._iterate_unsized(batches))
         return self._track_steps(self._iterate_sized(batches, self._num_steps))
 
@@ -228,7 +230,9 @@ class _EvenSteps:
         raise ArgumentError(message)
 
     def _agree_on_length(self) -> int:
-        return self._agree("lengths", _length(self.__wrapped__))
+        # Lightning stops after len() batches, which must not drop samples if that is an estimate.
+        hide_length = self._is_stream and self._when == "last"
+        return self._agree("lengths", _UNSIZED if hide_length else _length(self.__wrapped__))
 
     @disable_compile
     def _agree(self, subject: str, count: int) -> int:
@@ -239,7 +243,7 @@ class _EvenSteps:
         """
         exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
         exchange.communicator.check_ready()
-        bounds = torch.tensor([count, -count], device="cpu")
+        bounds = torch.tensor([count, -count, -self._inexact], device="cpu")
         arguments = f"when={self._when!r}, {subject}"
         try:
             for hop in [2**k for k in range((size - 1).bit_length())]:
@@ -253,6 +257,7 @@ class _EvenSteps:
                 " same step. Before the first loop, len() must also be called on all ranks. To"
                 " read batches on one rank only, iterate over the unwrapped loader."
             ) from error
+        self._inexact = bool(bounds[2])
         smallest, largest = int(bounds[0]), -int(bounds[1])
         return smallest if self._when == "first" or smallest == _UNSIZED else largest
 

@@ -69,6 +69,11 @@ def is_hook_node(node: Node) -> bool:
     return name in ("BackwardHookFunctionBackward", "RegisterPostBackwardFunctionBackward")
 
 
+def is_to_local_node(node: Node) -> bool:
+    """Return whether a node is the backward of ``DTensor.to_local``, whose Function is private."""
+    return type(node).__name__ == "_ToTorchTensorBackward"
+
+
 def forward_ad_active() -> bool:
     """Return whether a ``forward_ad.dual_level`` is open.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable
 
 import pytest
@@ -12,6 +13,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.parallel import (
+    ColwiseParallel,
+    ParallelStyle,
+    RowwiseParallel,
+    parallelize_module,
+)
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
@@ -124,6 +131,27 @@ def test_nested_fsdp2_ignores_a_skipped_batch() -> None:
     one_sided_loss(exchange, model, operation).backward()
     expected = reference_gradients(operation, exchange.size)
     torch.testing.assert_close(list(full_gradients(model)), expected)
+
+
+@pytest.mark.cell("tensor-parallel layers before and after an exchange", "raw")
+@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor")
+@pytest.mark.ranks(4)
+def test_tensor_parallel_layers_around_a_broadcast() -> None:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    exchange = Exchange(Ring, RawDDPAdapter(mesh.get_group("data")))
+    reference = nn.Sequential(*(nn.Linear(4, 4) for _ in range(4)))
+    model, x = copy.deepcopy(reference), torch.randn(2, 3, 4)
+    first, second = model[:2], model[2:]
+    styles: dict[str, ParallelStyle] = {
+        str(i): RowwiseParallel() if i % 2 else ColwiseParallel() for i in range(4)
+    }
+    parallelize_module(model, mesh["tensor"], styles)
+    for half in (first, second):
+        fully_shard(half, mesh=mesh["data"])
+    hidden = exchange.broadcast(first(x[exchange.rank]), 0)
+    exchange.join(second(hidden).square().sum()).backward()
+    expected = torch.autograd.grad(reference(x[0]).square().sum(), list(reference.parameters()))
+    torch.testing.assert_close(tuple(full_gradients(model)), expected)
 
 
 @pytest.mark.cell("FSDP1 on the CPU (not tested on GPUs)", "raw")

@@ -11,8 +11,10 @@ import pytest
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
+from torch.testing._internal.two_tensor import TwoTensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Received, Ring
@@ -191,3 +193,14 @@ def test_closed_exchange_raises() -> None:
     for call in calls:
         with pytest.raises(ExchangeClosed, match="was closed"):
             call()
+
+
+@pytest.mark.ranks(2)
+def test_wrapper_subclasses_are_unwrapped_or_rejected(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    with pytest.raises(ArgumentError, match="expected a plain tensor, got a TwoTensor"):
+        exchange.shift(TwoTensor(X, Y))
+    assert exchange.shift(AsyncCollectiveTensor(rank * X)).equal((1 - rank) * X)
+    x = X.clone().requires_grad_()
+    exchange.shift(x).backward(AsyncCollectiveTensor(rank * X))
+    torch.testing.assert_close(x.grad, (1 - rank) * X)

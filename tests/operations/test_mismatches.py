@@ -52,7 +52,11 @@ def test_attention_options(size: int, other: object) -> None:
 @pytest.mark.parametrize("operation", ["gossip_", "consensus_distance"])
 def test_parameter_order(size: int, operation: str) -> None:
     def call(exchange: Exchange, names: str) -> None:
-        getattr(exchange, operation)(nn.ModuleDict({name: nn.Linear(2, 2) for name in names}))
+        model: Any = nn.ModuleDict({name: nn.Linear(2, 2) for name in names})
+        if exchange.rank == 1:  # Neither of these affects what is averaged.
+            model.register_buffer("count", torch.tensor(1))
+            model = torch.compile(model, backend="eager")
+        getattr(exchange, operation)(model)
 
     assert_compared(size, call, "ab", "ba")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 from collections.abc import Iterable, Iterator
+from operator import length_hint
 from typing import Any, Literal
 
 import pytest
@@ -83,7 +84,9 @@ def test_length_of_an_iterable_dataset_is_only_an_estimate(when: When, expected:
 
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
-        steps = even_steps(DataLoader(Estimated(), 1 + exchange.rank), exchange, when=when)
+        loader: Any = range(2) if exchange.rank else DataLoader(Estimated())
+        steps = even_steps(loader, exchange, when=when)
+        assert length_hint(steps, -1) == (2 if when == "first" else -1)
         return [sum(1 for _ in steps) for _epoch in range(2)]
 
     assert simulate(2, program) == [[expected] * 2] * 2
