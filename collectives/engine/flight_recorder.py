@@ -10,7 +10,6 @@ import json
 import math
 import os
 import socket
-import sys
 import tempfile
 import threading
 import time
@@ -22,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import ArgumentError
-from ..utils.call_site import find_call_site
+from ..utils.call_site import find_call_site, thread_frame
 from ..utils.settings import flight_record_folder
 
 if TYPE_CHECKING:
@@ -190,7 +189,8 @@ class FlightRecorder:
     def snapshot(self, rank: int, size: int, run: str = "", **fields: Any) -> FlightRecord:
         """Return the current state as a record. This may be called from any thread."""
         offset = time.time() - time.monotonic()
-        frame = sys._current_frames().get(self.thread.ident or 0) if self.thread else None
+        with thread_frame(self.thread.ident if self.thread else None) as frame:
+            call_site = "" if frame is None else str(find_call_site(frame))
         waiting, entries = self.waiting, list(self.entries)
         return FlightRecord(
             rank=rank,
@@ -199,7 +199,7 @@ class FlightRecorder:
             host=socket.gethostname(),
             pid=os.getpid(),
             written=time.time(),
-            call_site=str(find_call_site(frame)) if frame is not None else "",
+            call_site=call_site,
             complete=self.count <= len(entries),
             waiting=None if waiting is None else _to_unix_time(waiting, offset),
             entries=tuple(_to_unix_time(entry, offset) for entry in entries),

@@ -27,6 +27,7 @@ from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from ..utils.call_site import thread_frame
 from ..utils.settings import same_host_enabled
 from . import ConnectionLostError, TransportTimeoutError
 
@@ -301,8 +302,8 @@ def progress(timeout: float) -> None:
 
 def is_polling(thread: int) -> bool:
     """Return whether a thread is waiting in :func:`progress`, where signal handlers can run."""
-    frame = sys._current_frames().get(thread)
-    return frame is not None and frame.f_code is progress.__code__
+    with thread_frame(thread) as frame:
+        return frame is not None and frame.f_code is progress.__code__
 
 
 def _sockets(connections: dict[int, _Connection]) -> list[socket.socket]:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import pickle
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +22,7 @@ from collectives import Exchange, Ring
 from collectives.engine.flight_recorder import (
     Entry,
     FlightRecord,
+    FlightRecorder,
     at_step,
     diagnose,
     difference,
@@ -232,3 +238,25 @@ def test_report_summarizes_all_ranks(tmp_path: Path) -> None:
 def test_empty_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ArgumentError, match="expected files named"):
         load(tmp_path)
+
+
+@pytest.mark.ranks(1, backend=None)
+def test_snapshot_of_a_running_thread_survives_garbage_collection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On Python 3.11, a collection that released the GIL during the stack walk caused SIGSEGV."""
+
+    def recurse(depth: int) -> None:
+        return recurse(depth - 1) if depth else time.sleep(1e-5)
+
+    monkeypatch.setattr("collectives.utils.call_site._LIBRARY_PREFIXES", (__name__,))
+    recorder = FlightRecorder()
+    recorder.set_thread(threading.current_thread())
+    gc.callbacks.append(lambda *_: time.sleep(1e-4))
+    gc.set_threshold(10)
+    with ThreadPoolExecutor(1) as pool:
+        records = pool.submit(lambda: [recorder.snapshot(0, 1) for _ in range(300)])
+        while not records.done():
+            recurse(random.randrange(500))
+    assert all(record.call_site for record in records.result())
+    assert gc.isenabled()
