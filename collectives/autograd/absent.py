@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..utils.torch_internals import is_hook_node, is_sharded_parameter, is_to_local_node
+from ..utils.torch_internals import (
+    is_hook_node,
+    is_sharded_parameter,
+    is_sparse_embedding_node,
+    is_to_local_node,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,6 +41,8 @@ def propagate_absence(ctx: Any) -> None:
             if node is None or _VISITED in node.metadata:
                 continue
             node.metadata[_VISITED] = True
+            if is_sparse_embedding_node(node):  # Never sharded, and SparseAdam rejects dense zeros.
+                continue
             stack.append(node)
             # Other custom Functions keep their zeros, because their backward may communicate.
             if is_hook_node(node):

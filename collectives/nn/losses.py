@@ -337,16 +337,18 @@ class _ReduceBlocks(torch.autograd.Function):
         dense = [torch.zeros_like(x) if g is None else g for x, g in zip(stats, grads, strict=True)]
         # The feature gradients are accumulated in at least float32, and scaled at the end.
         grad_image, grad_bias = scale.new_zeros(image.shape), torch.zeros_like(bias)
+        # In fp16, a block's gradient can underflow before it is scaled, or overflow afterwards.
+        dtype = torch.float32 if image.dtype == torch.float16 else image.dtype
 
         def backward_block(block: _Block) -> Tensor:
             """Accumulate the image and bias gradients of a block, and return its text gradient."""
             if has_grad:
                 grad_logits = loss._reduce_backward(batch, block, stats, dense)
                 grad_bias.add_(grad_logits.sum())
-                grad_logits = grad_logits.to(image.dtype)
-                grad_image.add_(grad_logits @ block.text)
+                grad_logits = grad_logits.to(dtype)
+                grad_image.add_(grad_logits @ block.text.to(dtype))
                 if any_needs_text_grad:
-                    return upcast(grad_logits.T @ image)
+                    return upcast(grad_logits.T @ image.to(dtype))
             return torch.zeros_like(block.text, dtype=scale.dtype)
 
         remote = loss._remote_blocks(batch, image, text, scale, bias)

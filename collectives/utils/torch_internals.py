@@ -74,6 +74,14 @@ def is_to_local_node(node: Node) -> bool:
     return type(node).__name__ == "_ToTorchTensorBackward"
 
 
+def is_sparse_embedding_node(node: Node) -> bool:
+    """Return whether a node is the backward of an embedding with ``sparse=True``.
+
+    A node exposes the arguments of its operator only as private attributes.
+    """
+    return getattr(node, "_saved_sparse", False)
+
+
 def forward_ad_active() -> bool:
     """Return whether a ``forward_ad.dual_level`` is open.
 

@@ -133,6 +133,16 @@ def test_nested_fsdp2_ignores_a_skipped_batch() -> None:
     torch.testing.assert_close(list(full_gradients(model)), expected)
 
 
+@FSDP2
+@pytest.mark.ranks(2)
+def test_unused_sparse_embeddings_get_no_dense_gradient(rank: int) -> None:
+    exchange, model = Exchange(Ring, RawDDPAdapter()), fsdp2()
+    for table in (nn.Embedding(4, 3, sparse=True), nn.EmbeddingBag(4, 3, sparse=True)):
+        exchange.shift(table(torch.tensor([[rank]])))
+        one_sided_loss(exchange, model, OPERATIONS["shift"]).backward()
+        assert table.weight.grad is None
+
+
 @pytest.mark.cell("tensor-parallel layers before and after an exchange", "raw")
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor")
 @pytest.mark.ranks(4)

@@ -199,6 +199,28 @@ def test_half_precision(name: str, size: int) -> None:
 
 
 @every_loss
+@pytest.mark.parametrize("size", [2, 3, 8])
+def test_small_fp16_gradients_are_as_accurate_as_in_one_process(name: str, size: int) -> None:
+    """Without loss scaling, the gradients of a large batch are subnormal in fp16."""
+    inputs = as_leaves(make_inputs(48, dim=512), torch.float16)
+
+    def one_process(inputs: list[Tensor]) -> Sequence[Tensor]:
+        return torch.autograd.grad(loss_per_pair(name, *inputs).mean() / 64, inputs[:2])
+
+    def program(adapter: Adapter) -> Sequence[Tensor]:
+        exchange = Exchange(Ring, adapter)
+        local = shard(inputs, [48 // size] * size, [0] * size, exchange.rank)
+        local = as_leaves(local, torch.float16)
+        return torch.autograd.grad(call(LOSSES[name](exchange), *local) / 64, local[:2])
+
+    results = simulate(size, program)
+    exact, baseline = one_process(as_leaves(inputs, torch.float64)), one_process(inputs)
+    for i in range(2):
+        ours = torch.cat([grads[i] for grads in results]).double() / size
+        assert (ours - exact[i]).norm() <= 1.5 * (baseline[i] - exact[i]).norm()
+
+
+@every_loss
 def test_fp16_sums_do_not_overflow(name: str) -> None:
     """The mean loss fits in fp16, but its sum over the batch does not."""
     image = torch.tensor([[1.0], [-1.0]]).repeat(256, 1)
