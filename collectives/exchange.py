@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import zlib
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
@@ -202,12 +203,12 @@ class Exchange:
     @property
     def rank(self) -> int:
         """The rank of this process within the topology."""
-        return self.communicator.rank
+        return operator.index(self.communicator.rank)  # Dynamo must not make it symbolic.
 
     @property
     def size(self) -> int:
         """The number of ranks in the topology."""
-        return self.communicator.size
+        return operator.index(self.communicator.size)  # Dynamo must not make it symbolic.
 
     @property
     def device(self) -> torch.device:

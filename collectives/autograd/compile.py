@@ -23,7 +23,7 @@ from ..engine.messages import Spec
 from ..engine.plan import Plan, Transfer
 from ..engine.prepared import Options, only_differentiable, phase_of_gradient, prepare_call
 from ..errors import ArgumentError, ContextError
-from ..utils.compiler import assume_constant_result
+from ..utils.compiler import assume_constant_result, specialize
 from ..utils.settings import check_timeout
 from ..utils.torch_internals import inside_backward
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
@@ -95,7 +95,9 @@ def _is_exporting() -> bool:
 
 def _as_tuples(plan: Plan) -> tuple[object, ...]:
     # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
-    sends, receives = (tuple([(*t,) for t in side]) for side in (plan.sends, plan.receives))
+    sends, receives = (
+        tuple([tuple(map(specialize, t)) for t in side]) for side in (plan.sends, plan.receives)
+    )
     return plan.name, sends, receives, *tuple(plan)[3:]
 
 
@@ -115,6 +117,7 @@ def communicate(
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     linked = grad and any(d.is_floating_point or d.is_complex for d, _ in outputs)
     device = common_device(exchange.communicator, plan.operation, tensors)
+    fill, timeout = specialize(fill), specialize(timeout)
     text = _serialize(
         exchange.handle, _as_tuples(plan), outputs, device, grad, "forward", fill, timeout
     )

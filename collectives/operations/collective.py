@@ -10,6 +10,7 @@ once, in both the forward and the backward pass.
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeVar, cast
@@ -22,6 +23,7 @@ from ..autograd.communicate import communicate
 from ..engine.messages import STANDARD_DTYPES, Spec, differentiable
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
+from ..utils.compiler import specialize
 from ..utils.precision import HALF_DTYPES, fan_out, upcast, with_dtypes
 from ..utils.torch_internals import transforms_active
 from .trees import flatten, unflatten
@@ -292,7 +294,7 @@ def broadcast(
     Source: MPI_Bcast; large inputs use van de Geijn's scatter and all-gather.
     """
     call = _Collective(self, "broadcast", tree, axis, timeout, source=source)
-    root, leaves = call.check_source(source), call.leaves
+    root, leaves = call.check_source(specialize(source)), call.leaves
     if call.supports_native:
         received = call.native("broadcast", leaves, _specs(leaves), root)
     elif not _use_chunks(call, leaves):
@@ -366,7 +368,8 @@ def _scale(call: _Collective, total: Leaves, op: Op) -> Leaves:
 
 
 def _use_ring(call: _Collective, blocks: Sequence[Specs]) -> bool:
-    nbytes = sum([spec.nbytes for specs in blocks for spec in specs])
+    # In torch 2.9, Dynamo cannot trace the property Spec.nbytes with a symbolic shape.
+    nbytes = sum([math.prod(shape) * dtype.itemsize for specs in blocks for shape, dtype in specs])
     return call.whole_group and call.size > 2 and nbytes > MAX_DIRECT_BYTES
 
 
@@ -459,7 +462,7 @@ class _Collective:
         if axis is not None:
             mesh, index = find_axis(exchange.topology, axis, name)
             self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
-        formatted = ", ".join([f"{key}={value!r}" for key, value in arguments.items()])
+        formatted = ", ".join([f"{key}={specialize(value)!r}" for key, value in arguments.items()])
         self._name, self._arguments = name, formatted
         self._operation = f"{name}({formatted})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)

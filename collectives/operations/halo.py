@@ -16,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer
 from ..errors import ArgumentError
+from ..utils.compiler import specialize
 from ..utils.precision import upcast
 from ..utils.torch_internals import forward_ad_active, transforms_active
 
@@ -233,12 +234,13 @@ def plan_halo(
     wrap: bool = True,
 ) -> Halo:
     """Plan the halo of a shard of ``size`` rows. ``wrap=False`` treats the axis as non-periodic."""
-    mesh, rank, (before, after) = cast("Cartesian", exchange.topology), exchange.rank, width
+    mesh, rank = cast("Cartesian", exchange.topology), exchange.rank
+    before, after = map(specialize, width)
     left, right = mesh.neighbors(rank, axis, 1)
     if not wrap:
         ranks = mesh.along(axis, rank)
         left, right = None if rank == ranks[0] else left, None if rank == ranks[-1] else right
-    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, width={width}, mode={mode!r}"
+    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, width=({before}, {after}), mode={mode!r}"
     receives = Transfer(right, 0), Transfer(left, 1)
     plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives, arguments)
     mirrored, min_size = [], max(width)

@@ -27,7 +27,7 @@ from ..errors import ArgumentError, TopologyError
 from ..topology import Schedule
 from ..topology.base import ROUNDING
 from ..topology.mesh import Cartesian
-from ..utils.compiler import assume_constant_result, disable_compile
+from ..utils.compiler import assume_constant_result, disable_compile, specialize
 from ..utils.precision import fan_out, upcast, with_dtypes
 from .p2p import send_trees
 from .trees import flatten, unflatten
@@ -412,9 +412,8 @@ def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _Weig
     if not isinstance(self.topology, Schedule):
         step = None
     elif step is not None and (period := self.topology.period):
-        # Dynamo makes a changing int symbolic. Indexing a list specializes it to a constant.
-        step = list(range(period))[step % period]
-    return _plan_while_compiling(self.handle, operation, step)
+        step %= period  # This limits recompilation to one period.
+    return _plan_while_compiling(self.handle, operation, specialize(step))
 
 
 @assume_constant_result
@@ -523,7 +522,7 @@ def _check_weights(
         )
     count = len(plan.receives) + 1
     given = weights.tolist() if isinstance(weights, Tensor) else list(weights)
-    finite = [isinstance(w, int | float) and math.isfinite(w) for w in given]
+    finite = [isinstance(w, (int, float)) and math.isfinite(specialize(w)) for w in given]
     if len(given) != count or not all(finite):
         raise ArgumentError(
             f"{plan.operation}: weights must be {count} finite numbers {self.communicator.here},"

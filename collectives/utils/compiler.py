@@ -7,6 +7,7 @@ from functools import lru_cache, wraps
 from typing import ParamSpec, TypeVar, cast
 
 import torch
+from torch.fx.experimental.symbolic_shapes import guard_scalar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -21,6 +22,17 @@ def disable_compile(function: F) -> F:
 def assume_constant_result(function: F) -> F:
     """Apply ``torch.compiler.assume_constant_result``, preserving the type signature."""
     return cast("F", torch.compiler.assume_constant_result(function))
+
+
+def specialize(value: T) -> T:
+    """Make Dynamo treat a Python number as a constant, and recompile when it changes.
+
+    Dynamo makes numbers symbolic if they differ between calls, or with ``dynamic=True``, but the
+    peers and options of an exchange must be known at compile time. Other values pass through.
+    """
+    if torch.compiler.is_dynamo_compiling() and isinstance(value, (int, float)):
+        return cast("T", guard_scalar(value))
+    return value
 
 
 def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:

@@ -1,0 +1,74 @@
+"""Compiled exchanges match eager mode when Dynamo makes shapes and Python numbers symbolic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import torch
+from torch import Tensor
+from torch._dynamo.testing import CompileCounterWithBackend
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Mesh, Ring, Schedule
+from tests.support.operations import OPERATIONS, example
+
+Call = Callable[..., Tensor]
+CALLS: dict[str, Call] = {
+    **{name: operation.call for name, operation in OPERATIONS.items() if operation.compiles},
+    "all_gather": lambda e, x: e.all_gather(x, shapes="same"),
+    "all_to_all": lambda e, x: e.all_to_all(x, shapes="same"),
+}
+WITH_NUMBER: list[Call] = [
+    lambda e, x, n: e.shift(x, n, axis=0),
+    lambda e, x, n: e.shift(x, axis=0, fill=n / 2, timeout=n + 60.5),
+    lambda e, x, n: e.permute(x, [(n % 2, 1 - n % 2)]),
+    lambda e, x, n: e.broadcast(x, n % 2),
+    lambda e, x, n: e.all_gather(x, dim=n - 1, shapes="same"),
+    lambda e, x, n: e.all_reduce(x, axis=n % 2),
+    lambda e, x, n: e.neighbor_allreduce(x, [n + 0.5, *[0.25] * 4]),
+    lambda e, x, n: e.halo_exchange(x, {0: "rows"}, width=n + 1),
+]
+
+
+def check(compiled: Call, eager: Call, exchange: Exchange, x: Tensor, *arguments: int) -> None:
+    results = []
+    for call in (compiled, eager):
+        y = call(exchange, x.requires_grad_(), *arguments)
+        loss = exchange.join(y.square().sum())
+        results.append((y, torch.autograd.grad(loss, x, materialize_grads=True)))
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.ranks(2, timeout=240)
+def test_dynamic_shapes_need_no_recompilation(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    for name, call in CALLS.items():
+        counter = CompileCounterWithBackend("aot_eager")
+        compiled = torch.compile(call, dynamic=True, fullgraph=True, backend=counter)
+        for size in (2, 3, 4):
+            check(compiled, call, exchange, example(rank, size))
+        assert counter.frame_count == 1, name
+
+
+@pytest.mark.ranks(2, timeout=240)
+def test_arguments_that_change_between_calls(rank: int) -> None:
+    """By default, Dynamo makes a number symbolic once it has seen a second value."""
+    exchange = Exchange(Mesh((2, 1), axes=("rows", "columns"), periodic=False), RawDDPAdapter())
+    for call in WITH_NUMBER:
+        compiled = torch.compile(call, fullgraph=True, backend="aot_eager")
+        for number in (0, 1, 2, 0):
+            check(compiled, call, exchange, example(rank, 2), number)
+
+
+@pytest.mark.ranks(3, timeout=100)
+def test_schedule_is_compiled_once_per_graph(rank: int) -> None:
+    def average(exchange: Exchange, x: Tensor, step: int) -> Tensor:
+        return exchange.neighbor_allreduce(x, step=step)
+
+    exchange = Exchange(Schedule.one_peer_exponential, RawDDPAdapter())
+    counter = CompileCounterWithBackend("aot_eager")
+    compiled = torch.compile(average, dynamic=True, fullgraph=True, backend=counter)
+    for step in range(6):
+        check(compiled, average, exchange, example(rank, 3), step)
+    assert counter.frame_count == 2
