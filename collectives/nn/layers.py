@@ -17,7 +17,7 @@ from ..autograd.communicate import communicate
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..operations.halo import Halo, exchange_edges, plan_halo, recompute_padding
-from ..utils.compiler import disable_compile
+from ..utils.compiler import disable_compile, specialize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -224,13 +224,16 @@ class _Window(NamedTuple):
     before: int
     after: int
 
-    def starts(self, sizes: Sequence[int], position: int) -> range:
-        """Return the rows of the padded shard at ``position`` at which a window starts."""
+    def span(self, sizes: Sequence[int], position: int) -> tuple[int, int]:
+        """Return the start and length of the rows that windows cover in one padded shard."""
         offset = sum(sizes[:position])
         end = sum(sizes) - offset + self.before + self.after - self.extent + 1
         if position < len(sizes) - 1:
             end = min(end, sizes[position])
-        return range(-offset % self.stride, end, self.stride)
+        start = -offset % self.stride
+        if start >= end:
+            return 0, 0
+        return start, (end - start - 1) // self.stride * self.stride + self.extent
 
 
 def _windows(layer: Any, dims: Mapping[int, Axis]) -> list[_Window]:
@@ -278,8 +281,8 @@ def _apply(
             padding = [window.before, window.after, *padding]
         else:
             padding = [0, 0, *padding]
-            halo, starts = _plan(layer, x.shape[dim], dim, window, mode)
-            crops.append((dim - x.dim(), starts, window.extent))
+            halo, (start, length) = _plan(layer, x.shape[dim], dim, window, mode)
+            crops.append((dim - x.dim(), start, length, window.extent))
             if halo.before or halo.after:
                 halos.append(halo)
     received: list[tuple[int, Tensor, Tensor]] = []
@@ -291,11 +294,11 @@ def _apply(
 
     def pad_and_compute(x: Tensor) -> Tensor:
         x = attach_halos(x)
-        for dim, starts, extent in crops:
-            if not starts:  # Kernels reject empty outputs, so compute one row and discard it below.
+        for dim, start, length, extent in crops:
+            if length == 0:  # Kernels reject empty outputs, so compute a row and discard it below.
                 x = F.pad(x, [0, 0] * (-1 - dim) + [0, extent]).narrow(dim, 0, extent)
-            elif (length := starts[-1] - starts[0] + extent) < x.shape[dim]:
-                x = x.narrow(dim, starts[0], length)
+            elif length < x.shape[dim]:
+                x = x.narrow(dim, start, length)
         if any(padding):
             x = F.pad(x, padding, "constant" if mode == "zeros" else mode, fill)
         return compute(x)
@@ -304,15 +307,15 @@ def _apply(
         pieces = exchange_edges(layer.exchange, attach_halos(x), halo, fill=fill)
         received.append((halo.dim, pieces[0], pieces[-1]))
     y = recompute_padding(pad_and_compute, x) if halos or any(padding) else pad_and_compute(x)
-    for dim, starts, _ in crops:
-        y = y if starts else y.narrow(dim, 0, 0)
+    for dim, _, length, _ in crops:
+        y = y if length > 0 else y.narrow(dim, 0, 0)
     return y
 
 
 def _plan(
     layer: HaloConv | HaloPool2d, size: int, dim: int, window: _Window, mode: PaddingMode
-) -> tuple[Halo, range]:
-    """Return the halo that a layer needs along ``dim``, and the rows at which its windows start."""
+) -> tuple[Halo, tuple[int, int]]:
+    """Return the halo that a layer needs along ``dim``, and the span of its windows."""
     exchange, name = layer.exchange, type(layer).__name__
     mesh, axis = find_axis(exchange.topology, window.axis, name)
     ranks = mesh.along(axis, exchange.rank)
@@ -324,13 +327,14 @@ def _plan(
     elif layer.shapes == "same" or len(ranks) == 1:
         sizes = [size] * len(ranks)
     else:
-        sizes = _gather_sizes(exchange, name, f"dim={dim}, window={window[1:]}", ranks, size)
+        sizes = _gather_sizes(exchange, name, dim, window, ranks, size)
     after = 0
     for i, shard_size in enumerate(sizes):
-        if starts := window.starts(sizes, i):
-            after = max(after, starts[-1] - window.before + window.extent - shard_size)
+        start, length = window.span(sizes, i)
+        if length > 0:
+            after = max(after, start + length - window.before - shard_size)
     sizes[position] = size
-    if not any(window.starts(sizes, i) for i in range(len(sizes))):
+    if all(window.span(sizes, i)[1] == 0 for i in range(len(sizes))):
         raise ArgumentError(
             f"{name}: a window of {window.extent} rows does not fit into a field of {sum(sizes)}"
             f" rows with padding {window.before, window.after} {exchange.communicator.here}"
@@ -339,17 +343,18 @@ def _plan(
     halo = plan_halo(exchange, name, size, dim, axis, width, boundary, wrap=mode == "circular")
     if window.stride > 1 and layer.shapes == "same":
         # The size becomes part of the call signature, so unequal shards raise ExchangeMismatch.
-        arguments = f"shard_size={size}, {halo.plan.arguments}"
+        arguments = f"shard_size={specialize(size)}, {halo.plan.arguments}"
         plan = Plan(name, halo.plan.sends, halo.plan.receives, arguments)
         halo = Halo(halo.dim, halo.before, halo.after, plan, halo.mirrored)
-    return halo, window.starts(sizes, position)
+    return halo, window.span(sizes, position)
 
 
 @disable_compile
 def _gather_sizes(
-    exchange: Exchange, name: str, arguments: str, ranks: Sequence[int], size: int
+    exchange: Exchange, name: str, dim: int, window: _Window, ranks: Sequence[int], size: int
 ) -> list[int]:
     """All-gather the shard sizes of ``ranks`` as CPU tensors, which avoids a device sync."""
+    arguments = f"dim={dim}, window={window[1:]}"
     transfers = tuple(Transfer(rank) for rank in ranks)
     sent = [torch.tensor(size, device="cpu")] * len(ranks)
     return [

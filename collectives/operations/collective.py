@@ -458,7 +458,7 @@ class _Collective:
         **arguments: object,
     ) -> None:
         self._exchange, self._timeout, communicator = exchange, timeout, exchange.communicator
-        self._ranks: Sequence[int] = range(exchange.size)
+        self._ranks = tuple(range(exchange.size))  # Dynamo cannot index a symbolic range.
         if axis is not None:
             mesh, index = find_axis(exchange.topology, axis, name)
             self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
@@ -523,7 +523,8 @@ class _Collective:
             return [rows[self.index]] * self.size
         if torch.compiler.is_dynamo_compiling():
             raise self._error(
-                "shapes cannot be discovered in compiled code", "pass shapes='same' or sizes="
+                "shapes cannot be discovered in compiled code",
+                "pass shapes='same', or sizes= to all_gather",
             )
         outgoing = [[torch.tensor(row, device="cpu")] for row in rows]
         incoming = self.direct(outgoing, [_specs(outgoing[0])] * self.size)

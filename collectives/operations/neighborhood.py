@@ -504,8 +504,8 @@ def _send(
 def _check_count(
     self: Exchange, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
 ) -> None:
-    if not isinstance(trees, list | tuple) or len(trees) != count:
-        got = len(trees) if isinstance(trees, list | tuple) else type(trees).__name__
+    if not isinstance(trees, (list, tuple)) or len(trees) != count:
+        got = len(trees) if isinstance(trees, (list, tuple)) else type(trees).__name__
         raise ArgumentError(
             f"{plan.operation}: {name} must be a list with one pytree per {direction} edge"
             f" {self.communicator.here}: expected {count}, got {got}"

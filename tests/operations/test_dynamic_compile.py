@@ -11,6 +11,7 @@ from torch._dynamo.testing import CompileCounterWithBackend
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, Schedule
+from collectives.nn import HaloConv1d
 from tests.support.operations import OPERATIONS, example
 
 Call = Callable[..., Tensor]
@@ -18,6 +19,7 @@ CALLS: dict[str, Call] = {
     **{name: operation.call for name, operation in OPERATIONS.items() if operation.compiles},
     "all_gather": lambda e, x: e.all_gather(x, shapes="same"),
     "all_to_all": lambda e, x: e.all_to_all(x, shapes="same"),
+    "neighbor_alltoall": lambda e, x: torch.cat(e.neighbor_alltoall([x, 2 * x])),
 }
 WITH_NUMBER: list[Call] = [
     lambda e, x, n: e.shift(x, n, axis=0),
@@ -59,6 +61,33 @@ def test_arguments_that_change_between_calls(rank: int) -> None:
         compiled = torch.compile(call, fullgraph=True, backend="aot_eager")
         for number in (0, 1, 2, 0):
             check(compiled, call, exchange, example(rank, 2), number)
+
+
+def convolution(exchange: Exchange, stride: int) -> Call:
+    layer = HaloConv1d(3, 2, 3, stride, 1, exchange=exchange, dims={2: "ring"}).double()
+    return lambda _, x: layer(x.T[None])
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_unstrided_layers_need_no_recompilation(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    call, counter = convolution(exchange, stride=1), CompileCounterWithBackend("aot_eager")
+    compiled = torch.compile(call, dynamic=True, fullgraph=True, backend=counter)
+    for size in (2, 3, 4):
+        check(compiled, call, exchange, example(rank, size))
+    assert counter.frame_count == 1
+
+
+# After a graph break, Dynamo reads the .grad of the non-leaf tensors that are still in use.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
+@pytest.mark.ranks(2, timeout=240)
+def test_shape_discovery_across_graph_breaks(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    calls = [OPERATIONS["all_gather"].call, OPERATIONS["all_to_all"].call]
+    for call in [*calls, convolution(exchange, stride=2)]:
+        compiled = torch.compile(call, dynamic=True, backend="aot_eager")
+        for rows in (6, 7, 9):
+            check(compiled, call, exchange, example(rank, 3)[: rows + rank])
 
 
 @pytest.mark.ranks(3, timeout=100)
