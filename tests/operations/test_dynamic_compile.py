@@ -12,6 +12,7 @@ from torch._dynamo.testing import CompileCounterWithBackend
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, Schedule
 from collectives.nn import HaloConv1d
+from tests.support import accelerator
 from tests.support.operations import OPERATIONS, example
 
 Call = Callable[..., Tensor]
@@ -42,15 +43,31 @@ def check(compiled: Call, eager: Call, exchange: Exchange, x: Tensor, *arguments
     torch.testing.assert_close(*results)
 
 
-@pytest.mark.ranks(2, timeout=240)
-def test_dynamic_shapes_need_no_recompilation(rank: int) -> None:
+def check_dynamic_shapes() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     for name, call in CALLS.items():
         counter = CompileCounterWithBackend("aot_eager")
         compiled = torch.compile(call, dynamic=True, fullgraph=True, backend=counter)
-        for size in (2, 3, 4):
-            check(compiled, call, exchange, example(rank, size))
+        for multiple in (2, 3, 4):  # An uneven split would need one graph per remainder.
+            x = example(exchange.rank, multiple * exchange.size).to(exchange.device)
+            check(compiled, call, exchange, x)
         assert counter.frame_count == 1, name
+
+
+@pytest.mark.ranks(2, timeout=240)
+def test_dynamic_shapes_need_no_recompilation() -> None:
+    check_dynamic_shapes()
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(1, 3, 5, timeout=480)
+def test_dynamic_shapes_at_other_world_sizes() -> None:
+    check_dynamic_shapes()
+
+
+@accelerator.ranks(2, timeout=240)
+def test_dynamic_shapes_on_an_accelerator() -> None:
+    check_dynamic_shapes()
 
 
 @pytest.mark.ranks(2, timeout=240)
