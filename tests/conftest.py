@@ -20,6 +20,8 @@ settings.load_profile("deterministic")
 os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # Expected failures should not write files.
 # TCPStore does a reverse DNS lookup per client, which takes 5 s if the resolver is unreachable.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+# Ranks are forked from pytest, so asking whether there is a GPU must not initialize CUDA.
+os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,6 @@ from collectives import Exchange, Ring
 from collectives.nn import ring_attention
 from tests.support import accelerator
 
-pytestmark = pytest.mark.skipif(accelerator.IS_FAKE, reason="requires GPUs; run `make test-gpu`")
 
 
 @accelerator.ranks(max(1, torch.cuda.device_count()))

@@ -42,4 +42,4 @@ def test_inline_code(page: str, tmp_path: Path) -> None:
 def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
     os.chdir(tmp_path)
     code = code.replace('device="cpu"', "").replace('accelerator="cpu"', "accelerator=ACCELERATOR")
-    exec(code, {"__name__": "__main__", "ACCELERATOR": accelerator.for_lightning()})
+    exec(code, {"__name__": "__main__", "ACCELERATOR": "gpu"})

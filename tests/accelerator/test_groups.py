@@ -59,7 +59,7 @@ def test_first_exchange_may_leave_a_rank_idle(rank: int, subgroup: bool) -> None
 
 @accelerator.ranks(2, group=False)
 def test_device_without_an_index() -> None:
-    with RawDDPAdapter(device=accelerator.DEVICE_TYPE) as adapter:
+    with RawDDPAdapter(device="cuda") as adapter:
         assert Exchange(Ring, adapter).device == accelerator.device()
         check_ring(adapter, [0, 1])
 
@@ -67,7 +67,7 @@ def test_device_without_an_index() -> None:
 @pytest.mark.parametrize("cpu_first", [False, True])
 @accelerator.ranks(2, group=False)
 def test_exchanges_on_two_devices_share_a_group(cpu_first: bool) -> None:
-    accelerator.init_process_group(f"cpu:gloo,{accelerator.DEVICE_TYPE}:{accelerator.BACKEND}")
+    accelerator.init_process_group("cpu:gloo,cuda:nccl")
     devices = [torch.device("cpu"), accelerator.device()]
     for device in devices if cpu_first else reversed(devices):
         adapter = RawDDPAdapter(device=device)

@@ -47,7 +47,7 @@ def check_operation(ring: Exchange, name: str, call: Call, device: torch.device)
 
 
 def check_operations(ring: Exchange, device: torch.device) -> None:
-    assert ring.device.type == accelerator.DEVICE_TYPE
+    assert ring.device.type == "cuda"
     for name, operation in OPERATIONS.items():
         check_operation(ring, name, operation.call, device)
 
@@ -75,7 +75,7 @@ def test_operations_on_cpu_tensors() -> None:
 def test_operations_staged_through_gloo(same_host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
     accelerator.init_process_group("gloo", eager=False)
-    shared = torch.device(accelerator.DEVICE_TYPE, 0)
+    shared = torch.device("cuda", 0)
     check_operations(Exchange(Ring, RawDDPAdapter(device=shared)), shared)
 
 
@@ -95,7 +95,7 @@ def test_operations_in_one_compiled_graph(rank: int, world_size: int) -> None:
     calls["all_to_all"] = lambda e, x: e.all_to_all(x, shapes="same")
     ring = Exchange(Ring, RawDDPAdapter())
 
-    @torch.compile(backend="aot_eager" if accelerator.IS_FAKE else "inductor", fullgraph=True)
+    @torch.compile(backend="aot_eager" if accelerator.IS_EMULATED else "inductor", fullgraph=True)
     def forward(xs: dict[str, Tensor]) -> dict[str, Tensor]:
         return {name: call(ring, xs[name]) for name, call in calls.items()}
 

@@ -27,7 +27,7 @@ Result = tuple[nn.Module, list[Tensor]]  # The trained model and this rank's los
 
 def fit(module: demo.Module, world_size: int) -> Result:
     lightning.Trainer(
-        accelerator=accelerator.for_lightning(),
+        accelerator="gpu",
         devices=world_size,
         strategy="ddp",
         max_epochs=1,
@@ -43,7 +43,7 @@ def train_lightning(world_size: int) -> Result:
 
 def train_fabric(world_size: int) -> Result:
     fabric = lightning.Fabric(
-        accelerator=accelerator.for_lightning(), devices=world_size, strategy="ddp"
+        accelerator="gpu", devices=world_size, strategy="ddp"
     )
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric))

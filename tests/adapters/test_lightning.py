@@ -421,7 +421,7 @@ def test_fabric_and_raw_ddp_match_single_process(namespace: str, world_size: int
 def test_training_on_an_accelerator_resumes_after_sigterm(tmp_path: Path) -> None:
     def fit(net: Any, **options: Any) -> None:
         trainer = Trainer(
-            accelerator=accelerator.for_lightning(),
+            accelerator="gpu",
             devices=2,
             strategy="ddp",
             max_epochs=2,

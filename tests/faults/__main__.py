@@ -1,4 +1,4 @@
-"""Run the fault-injection tests on every transport and print a report."""
+"""Run the fault-injection tests and print a report: on CPUs, or under the CUDA emulator."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import math
 import sys
 import time
 
-from tests.support.fake_accelerator import build
+from tests.support import cuda_emulator
 
-from .harness import ACCELERATOR, TRANSPORTS, Fault, run_faults
+from .harness import ACCELERATOR, GLOO, SAME_HOST, Fault, run_faults
 from .table import FAULTS
 
 
@@ -19,17 +19,11 @@ def serve_pytest() -> None:
     by_name = {fault.name: fault for fault in FAULTS}
     cases = [(by_name[name], transport) for name, transport in json.load(sys.stdin)]
     for run in run_faults(cases, quick=True):
-        print(json.dumps([run.fault.name, run.problems()]), flush=True)
+        print(json.dumps([run.fault.name, run.transport, run.problems()]), flush=True)
 
 
 def print_report(faults: list[Fault], transports: list[str], *, quick: bool) -> bool:
     """Run the faults, print one line for each, and return whether all passed."""
-    if ACCELERATOR in transports:
-        if reason := build.missing_requirement():
-            print(f"Skipping one transport: {reason}.", flush=True)
-            transports.remove(ACCELERATOR)
-        else:
-            build.build()
     cases = [(fault, t) for t in transports for fault in faults if t in fault.transports]
     passed, start = 0, time.monotonic()
     for run in run_faults(cases, quick=quick):
@@ -53,14 +47,14 @@ def print_report(faults: list[Fault], transports: list[str], *, quick: bool) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
     parser.add_argument("words", nargs="*", help="select faults by parts of their names")
-    parser.add_argument("--transport", choices=TRANSPORTS, action="append", help="default: all")
     parser.add_argument("--quick", action="store_true", help="check as `make test` does")
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
+    transports = [ACCELERATOR] if cuda_emulator.IS_ACTIVE else [SAME_HOST, GLOO]
     if options.pytest:
         serve_pytest()
-    elif not print_report(faults, options.transport or list(TRANSPORTS), quick=options.quick):
+    elif not print_report(faults, transports, quick=options.quick):
         sys.exit(1)
 
 

@@ -31,9 +31,9 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from tests.support.fake_accelerator import backend, install
+from tests.support import cuda_emulator
 
-SAME_HOST, GLOO, ACCELERATOR = TRANSPORTS = ("same host", "gloo", "fake accelerator")
+SAME_HOST, GLOO, ACCELERATOR = TRANSPORTS = ("same host", "gloo", "emulated CUDA")
 STALL = 0.5  # Seconds of waiting after which the watchdog starts its diagnosis.
 STORE = -1  # The index of the process that hosts an external store.
 
@@ -118,8 +118,6 @@ class Worker:
         if not finalize:
             atexit.register(os._exit, _NOT_FINALIZED)
         atexit.register(self._report_threads)  # Handlers run in reverse order of registration.
-        if self.transport == ACCELERATOR:
-            install()
         try:
             program(self)
         except BaseException as error:
@@ -142,15 +140,12 @@ class Worker:
             time.sleep(0.02)
 
     @contextmanager
-    def joined(self, rank: int | None = None, size: int = 0, job: int = 0) -> Iterator[None]:
+    def joined(self, rank: int | None = None, size: int = 0) -> Iterator[None]:
         """Join a process group and create ``self.exchange`` over it."""
         rank = self.index if rank is None else rank
         size = size or self.fault.size
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
-        messages = self.directory / f"job {job}"
-        messages.mkdir(exist_ok=True)
-        os.environ[backend.DIRECTORY_VARIABLE] = str(messages)
-        device = f"fakegpu:{rank}" if self.transport == ACCELERATOR else "cpu"
+        device = f"cuda:{rank}" if self.transport == ACCELERATOR else "cpu"
         with RawDDPAdapter(device=device, timeout=self.fault.group_timeout) as self.adapter:
             self.device = torch.device(device)
             self.exchange = self.new_exchange()
@@ -181,7 +176,7 @@ class Worker:
     def _report_threads(self) -> None:
         def running() -> list[str]:
             # Python lists native threads, such as autograd's, under the name "Dummy".
-            ignored = ("MainThread", "Dummy", backend.BACKEND)
+            ignored = ("MainThread", "Dummy")
             return [t.name for t in threading.enumerate() if not t.name.startswith(ignored)]
 
         if not self.fault.expectations.get(self.index, Expected()).leaks_threads:
@@ -236,6 +231,7 @@ class Run:
             TORCHELASTIC_USE_AGENT_STORE=str(self.fault.external_store),
             COLLECTIVES_SAME_HOST="on" if self.transport == SAME_HOST else "off",
         )
+        os.environ[cuda_emulator.DIRECTORY_VARIABLE] = str(self._directory)
         worker = Worker(self.fault, self.transport, index, self._directory, self._write_end)
         worker.main(program, finalize=index == 1 or not self._quick)
         sys.exit(0)  # Unlike os._exit(), this also tests the shutdown of the interpreter.
@@ -290,11 +286,12 @@ class Run:
 
     def problems(self) -> list[str]:
         """Return the differences from the expected outcome."""
-        return [
+        problems = [
             f"process {index} {problem}"
             for index, expected in self.fault.expectations.items()
             for problem in self._problems_of(index, expected)
         ]
+        return problems + [f"emulator: {r}" for r in cuda_emulator.read_reports(self._directory)]
 
     def _problems_of(self, index: int, expected: Expected) -> Iterator[str]:
         if self._find("wrong data", index):

@@ -428,8 +428,8 @@ def rejected(*mentions: str) -> Expected:
     return Expected((errors.ContextError, errors.ExchangeMismatch), JOIN_TIMEOUT, mentions)
 
 
-def exchange_once(worker: Worker, rank: int, size: int, job: int = 0) -> None:
-    with worker.joined(rank, size, job):
+def exchange_once(worker: Worker, rank: int, size: int) -> None:
+    with worker.joined(rank, size):
         step(worker)
 
 
@@ -460,7 +460,7 @@ def two_jobs(worker: Worker) -> None:
         worker.report("fault")
     elif rank == 1:
         worker.wait_for("2 raised", "3 raised")
-    exchange_once(worker, rank, 2, job)
+    exchange_once(worker, rank, 2)
 
 
 def restart(worker: Worker) -> None:
@@ -474,7 +474,7 @@ def restart(worker: Worker) -> None:
             die(worker)
     worker.wait_for("0 exchanged", "1 exchanged")
     time.sleep(rank)
-    exchange_once(worker, rank, 2, job=attempt)
+    exchange_once(worker, rank, 2)
 
 
 def resources() -> dict[str, float]:

@@ -89,4 +89,4 @@ def test_gradients_match_one_process(rank: int, world_size: int) -> None:
 
 @accelerator.ranks(2, group=False)
 def test_gradients_match_one_process_on_an_accelerator(rank: int, world_size: int) -> None:
-    check_runtimes(rank, world_size, accelerator=accelerator.for_lightning())
+    check_runtimes(rank, world_size, accelerator="gpu")

@@ -156,7 +156,7 @@ def test_fsdp2_must_reduce_over_the_context_axis() -> None:
 @accelerator.ranks(2, group=False)
 def test_trainer_on_an_accelerator(world_size: int) -> None:
     module = FineTune()
-    make_trainer(world_size, accelerator=accelerator.for_lightning()).fit(module)
+    make_trainer(world_size, accelerator="gpu").fit(module)
     check_trained(module.model)
 
 

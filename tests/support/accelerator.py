@@ -1,4 +1,4 @@
-"""Runs multi-rank tests on an accelerator: the fake one by default, or real GPUs over NCCL. ::
+"""Runs multi-rank tests on CUDA devices over NCCL. ::
 
     @accelerator.ranks(2, 3)
     def test_shift(rank, world_size):
@@ -6,9 +6,8 @@
         x = torch.full((2,), float(rank), device=accelerator.device())
         assert ring.shift(x).tolist() == [(rank - 1) % world_size] * 2
 
-Only the forked ranks of such a test load the fake, so other tests never see it. The environment
-variable ``TEST_ACCELERATOR`` selects "fake" or "cuda". If it is set, an unavailable accelerator
-fails the tests instead of skipping them.
+``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` on real GPUs. Under the
+emulator, a test also fails if it is skipped, or if the emulator reports a fault during it.
 """
 
 from __future__ import annotations
@@ -17,10 +16,11 @@ import functools
 import inspect
 import os
 import platform
+import re
 import socket
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from importlib.metadata import version
@@ -32,22 +32,22 @@ import torch
 import torch.distributed as dist
 from torch.cuda import nccl
 
-from .fake_accelerator import backend as fake_backend
-from .fake_accelerator import build, install
-from .fake_accelerator import device as fake_device
+from . import cuda_emulator
 
-_REQUESTED = os.environ.get("TEST_ACCELERATOR")
-IS_FAKE = _REQUESTED != "cuda"
-DEVICE_TYPE = fake_device.DEVICE_TYPE if IS_FAKE else "cuda"
-BACKEND = fake_backend.BACKEND if IS_FAKE else "nccl"
+IS_EMULATED = cuda_emulator.IS_ACTIVE
 
-fake_only = pytest.mark.skipif(not IS_FAKE, reason="applies only to the fake accelerator")
+_STORE_VARIABLE = "TEST_STORE_URL"
+_JOB_DIRECTORY = pytest.StashKey[Path]()
+
+# Lightning constructs DDP on a side stream, which makes torch warn in the first backward pass.
+# test_emulator.py reproduces this without our library.
+lightning_ddp = pytest.mark.filterwarnings("ignore:The AccumulateGrad node's stream does not match")
 
 Test = Callable[..., None]
 
 
 def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Test], Test]:
-    """Like ``pytest.mark.ranks``, but with one accelerator device per rank.
+    """Like ``pytest.mark.ranks``, but with one CUDA device per rank.
 
     Each rank also gets the environment variables that torchrun would set.
 
@@ -65,8 +65,6 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
         def run_rank(**arguments: Any) -> None:
             rank, size = str(arguments["rank"]), str(arguments["world_size"])
             os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
-            if IS_FAKE:
-                install()
             if group:
                 init_process_group(timeout=timeout / 2)
             test(**{name: arguments[name] for name in names})
@@ -83,28 +81,75 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
 
 
 def require(world_size: int) -> None:
-    """Build the fake if it is needed. Skip or fail the test if the accelerator is unavailable."""
-    if not IS_FAKE:
-        count = torch.cuda.device_count()
-        if count == 0:
-            pytest.fail("TEST_ACCELERATOR=cuda, but no GPU is visible", pytrace=False)
-        if count < world_size:
-            pytest.skip(f"requires {world_size} GPUs, found {count}")
-    elif reason := build.missing_requirement():
-        if _REQUESTED:
-            pytest.fail(reason, pytrace=False)
-        pytest.skip(reason)
-    else:
-        build.build()
+    """Skip the test if there are too few GPUs, and fail it if there are none."""
+    count = torch.cuda.device_count()
+    if count == 0:
+        pytest.fail("no GPU is visible; `make test-cuda` emulates them", pytrace=False)
+    if count < world_size:
+        pytest.skip(f"requires {world_size} GPUs, found {count}")
+
+
+def device() -> torch.device:
+    """Return the device of this rank."""
+    return torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+
+
+def init_process_group(backend: str = "nccl", *, eager: bool = True, timeout: float = 60) -> None:
+    """Select this rank's device and create the default process group.
+
+    Args:
+        backend: The backend of the group.
+        eager: Whether to pass ``device_id=``, as Lightning and Fabric do.
+        timeout: The timeout of the group, in seconds.
+    """
+    torch.cuda.set_device(device())
+    dist.init_process_group(
+        backend,
+        init_method=os.environ[_STORE_VARIABLE],
+        rank=int(os.environ["RANK"]),
+        world_size=int(os.environ["WORLD_SIZE"]),
+        timeout=timedelta(seconds=timeout),
+        device_id=device() if eager else None,
+    )
+
+
+@contextmanager
+def host_syncs() -> Iterator[list[str]]:
+    """Yield a list that, after the block, has one entry for every host sync in the block.
+
+    torch reports the call site of most syncs. The emulator counts all of them.
+    """
+    found: list[str] = []
+    start = cuda_emulator.count_host_syncs() if IS_EMULATED else 0
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        torch.cuda.set_sync_debug_mode("warn")
+        try:
+            yield found
+        finally:
+            torch.cuda.set_sync_debug_mode("default")
+    syncs = [w for w in caught if "called a synchronizing CUDA operation" in str(w.message)]
+    found += [f"sync at {Path(w.filename).name}:{w.lineno}" for w in syncs]
+    if IS_EMULATED:
+        unreported = cuda_emulator.count_host_syncs() - start - len(found)
+        found += ["sync at an unknown call site"] * unreported
+
+
+# ---- The pytest plugin ---------------------------------------------------------------------------
 
 
 @pytest.fixture
 def accelerator_job(
-    world_size: int, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+    world_size: int,
+    request: pytest.FixtureRequest,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[None]:
-    """Set the environment variables that all ranks of an accelerator test share."""
+    """Set the environment variables that all processes of an accelerator test share."""
     require(world_size)
-    monkeypatch.setenv(fake_backend.DIRECTORY_VARIABLE, str(tmp_path_factory.mktemp("job")))
+    directory = request.node.stash[_JOB_DIRECTORY] = tmp_path_factory.mktemp("job")
+    monkeypatch.setenv(cuda_emulator.DIRECTORY_VARIABLE, str(directory))
+    monkeypatch.setenv(_STORE_VARIABLE, (directory / "store").as_uri())
     # While this socket is bound, the kernel gives its port to no other test. The store can still
     # listen on it, because both sockets set SO_REUSEADDR.
     with socket.socket() as reservation:
@@ -115,70 +160,48 @@ def accelerator_job(
         yield
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Under the emulator, turn skips and the emulator's reports into failures."""
+    report = yield
+    problems = []
+    if IS_EMULATED and report.skipped and not hasattr(report, "wasxfail"):
+        problems.append("every accelerator test must run under the emulator")
+    if call.when == "call" and _JOB_DIRECTORY in item.stash:
+        problems += _check_reports(item)
+    if problems:
+        vars(report).pop("wasxfail", None)
+        report.longrepr = "\n".join([*problems, report.longreprtext])
+        report.outcome = "failed"
+    return report
+
+
+def _check_reports(item: pytest.Item) -> list[str]:
+    """Compare the emulator's reports with the patterns in the test's ``emulator`` marker."""
+    patterns = [pattern for marker in item.iter_markers("emulator") for pattern in marker.args]
+    reports = cuda_emulator.read_reports(item.stash[_JOB_DIRECTORY])
+    unexpected = [text for text in reports if not any(re.match(p, text) for p in patterns)]
+    missing = [p for p in patterns if not any(re.match(p, text) for text in reports)]
+    return [
+        *(f"emulator: {text}" for text in unexpected),
+        *(f"the emulator did not report {pattern!r}" for pattern in missing),
+    ]
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """After a run on real GPUs, print the hardware and the versions that were tested."""
-    if IS_FAKE:
-        return
+    """After a run with CUDA devices, print the hardware and the versions that were tested."""
     gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    if not gpus:
+        return
     report = {
         "GPUs": ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items()),
         "CUDA": torch.version.cuda,
-        "NCCL": dist.is_nccl_available() and ".".join(map(str, nccl.version())),
+        "NCCL": "emulated" if IS_EMULATED else ".".join(map(str, nccl.version())),
         "Python": platform.python_version(),
         **{name: version(name) for name in ("torch", "lightning", "torch-collectives")},
     }
     terminalreporter.section("GPU report")
     for name, value in report.items():
-        terminalreporter.write_line(f"{name:<19}{value or 'none'}")
-
-
-def device() -> torch.device:
-    """Return the device of this rank."""
-    return torch.device(DEVICE_TYPE, int(os.environ["LOCAL_RANK"]))
-
-
-def init_process_group(backend: str = BACKEND, *, eager: bool = True, timeout: float = 60) -> None:
-    """Select this rank's device and create the default process group.
-
-    Args:
-        backend: The backend of the group.
-        eager: Whether to pass ``device_id=``, as Lightning and Fabric do.
-        timeout: The timeout of the group, in seconds.
-    """
-    torch.accelerator.set_device_index(device())
-    dist.init_process_group(
-        backend,
-        init_method=Path(os.environ[fake_backend.DIRECTORY_VARIABLE], "store").as_uri(),
-        rank=int(os.environ["RANK"]),
-        world_size=int(os.environ["WORLD_SIZE"]),
-        timeout=timedelta(seconds=timeout),
-        device_id=device() if eager else None,
-    )
-
-
-def for_lightning() -> Any:
-    """Return the ``accelerator=`` argument for ``lightning.Trainer`` and ``lightning.Fabric``."""
-    from .fake_accelerator.lightning_accelerator import FakeAccelerator
-
-    return FakeAccelerator() if IS_FAKE else "cuda"
-
-
-@contextmanager
-def host_syncs() -> Iterator[list[str]]:
-    """Yield a list that, after the block, holds the call site of every host sync in the block."""
-    found: list[str] = []
-    if IS_FAKE:
-        recorded = torch.get_device_module(DEVICE_TYPE).host_syncs
-        start = len(recorded)
-        yield found
-        found += recorded[start:]
-        return
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        torch.cuda.set_sync_debug_mode("warn")
-        try:
-            yield found
-        finally:
-            torch.cuda.set_sync_debug_mode("default")
-    syncs = [w for w in caught if "called a synchronizing CUDA operation" in str(w.message)]
-    found += [f"sync at {Path(w.filename).name}:{w.lineno}" for w in syncs]
+        terminalreporter.write_line(f"{name:<19}{value}")

@@ -1,0 +1,55 @@
+"""Run a command on emulated GPUs. It fails if the command fails or the emulator reports a fault."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from . import BUILD_VARIABLE, DIRECTORY_VARIABLE, read_reports
+from .build import BuildError, build
+
+
+def environment(libraries: Path, directory: str) -> dict[str, str]:
+    """Return the environment in which a process and all of its children use the emulator."""
+    search_paths = {
+        "LD_PRELOAD": libraries / "libemulator.so",
+        "LD_LIBRARY_PATH": libraries,
+        "PYTHONPATH": Path(__file__).with_name("startup"),
+        "PATH": Path(sys.executable).parent,  # The libraries fit only this environment's torch.
+    }
+    variables = {**os.environ, BUILD_VARIABLE: str(libraries), DIRECTORY_VARIABLE: directory}
+    for name, first in search_paths.items():
+        variables[name] = os.pathsep.join(filter(None, [str(first), os.environ.get(name)]))
+    return variables
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("python -m tests.support.cuda_emulator", description=__doc__)
+    parser.add_argument("command", help="a program, such as python or torchrun")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER)
+    options = parser.parse_args()
+    try:
+        libraries = build()
+    except BuildError as error:
+        sys.exit(f"cannot build the CUDA emulator: {error}")
+
+    with tempfile.TemporaryDirectory(prefix="cuda-emulator-") as directory:
+        command = [options.command, *options.arguments]
+        process = subprocess.Popen(command, env=environment(libraries, directory))
+        # The reports explain a hang, so outlive the command. The terminal sends it Ctrl-C itself.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, lambda *_: process.terminate())
+        exit_code = process.wait()
+        reports = read_reports(Path(directory))
+    for report in reports:
+        print(f"emulator: {report}", file=sys.stderr)
+    return exit_code or int(bool(reports))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

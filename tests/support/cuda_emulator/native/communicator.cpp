@@ -1,0 +1,164 @@
+#include "communicator.h"
+
+#include <unistd.h>
+
+#include <cstring>
+#include <filesystem>
+#include <fstream>
+#include <thread>
+
+#include "reports.h"
+
+namespace emulator {
+
+namespace {
+
+namespace fs = std::filesystem;
+
+void put(const std::string& file, const std::string& data) {
+  std::string draft = file + ".draft";
+  std::ofstream(draft) << data;
+  std::rename(draft.c_str(), file.c_str());
+}
+
+// Compares the two ends of a message when they are posted, so that the outcome does not depend on
+// whether their kernels ever run. The first end leaves a symbolic link, which is created atomically
+// and holds its description. The second end removes it. Any link that outlives the job is reported.
+void match_ends(const std::string& file, const std::string& signature, const std::string& who) {
+  std::string link = file + ".unmatched", description = concat(signature, " ", who);
+  if (symlink(description.c_str(), link.c_str()) == 0 || errno != EEXIST) return;
+  std::string other = fs::read_symlink(link);
+  fs::remove(link);
+  if (!other.starts_with(signature + " ")) report(concat("mismatch: ", description, " met ", other));
+}
+
+bool runs_one_kernel_at_a_time() {
+  const char* value = std::getenv("EMULATOR_SERIAL");
+  return value && std::string(value) == "1";
+}
+
+}  // namespace
+
+std::vector<int> Communicator::all_gather_on_host(const std::string& purpose, int value) {
+  std::vector<std::string> incoming;
+  for (int peer = 0; peer < size; peer++) {
+    put(post_message(purpose, Call::kSend, peer, purpose), std::to_string(value));
+    incoming.push_back(post_message(purpose, Call::kReceive, peer, purpose));
+  }
+  std::vector<int> values;
+  for (const auto& file : incoming) values.push_back(std::stoi(take(file)));
+  return values;
+}
+
+void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
+  connect(calls);
+  std::vector<Transfer> transfers;
+  std::vector<Access> accesses;
+  for (const Call& call : calls) {
+    transfers.push_back(post(call));
+    accesses.push_back({call.input, call.input_bytes, /*is_write=*/false});
+    accesses.push_back({call.output, call.output_bytes, /*is_write=*/true});
+  }
+  std::string kernel = calls[0].kind == Call::kCollective ? calls[0].signature : "ncclSendRecv";
+  Operation operation =
+      launch_in_background(stream, kernel, accesses, last_launch_, runs_one_kernel_at_a_time());
+
+  std::thread([this, operation, transfers] {
+    wait_until_ready(operation);
+    try {
+      execute(transfers);
+    } catch (Aborted) {
+      for (const auto& transfer : transfers) poison(transfer.call.output, transfer.call.output_bytes);
+    }
+    complete(operation);
+  }).detach();
+}
+
+// NCCL connects on first use, and blocks the host until the other ranks make the matching call. This
+// happens once for the collectives, and once per peer and direction for point-to-point messages.
+void Communicator::connect(const std::vector<Call>& calls) {
+  std::vector<std::string> replies;
+  for (const Call& call : calls) {
+    if (!connections_.emplace(call.kind, call.peer).second) continue;
+    if (call.kind == Call::kCollective) {
+      all_gather_on_host("ConnectCollectives", 0);
+      continue;
+    }
+    std::string local = "ConnectSender", remote = "ConnectReceiver";
+    if (call.kind == Call::kReceive) std::swap(local, remote);
+    put(post_message(local, Call::kSend, call.peer, local), "");
+    replies.push_back(post_message(remote, Call::kReceive, call.peer, remote));
+  }
+  for (const auto& file : replies) take(file);
+}
+
+// In a collective, every rank sends its whole input to every rank.
+Communicator::Transfer Communicator::post(const Call& call) {
+  Transfer transfer{call};
+  bool is_collective = call.kind == Call::kCollective;
+  std::string channel = is_collective ? "Collective" : "PointToPoint";
+  for (int peer = 0; peer < size; peer++) {
+    if (!is_collective && peer != call.peer) continue;
+    if (call.kind != Call::kReceive) {
+      transfer.outgoing.push_back(post_message(channel, Call::kSend, peer, call.signature));
+    }
+    if (call.kind != Call::kSend) {
+      transfer.incoming.push_back(post_message(channel, Call::kReceive, peer, call.signature));
+    }
+  }
+  return transfer;
+}
+
+// All sends of a kernel start before any receive blocks, because NCCL runs them concurrently.
+void Communicator::execute(const std::vector<Transfer>& transfers) const {
+  for (const auto& [call, outgoing, incoming] : transfers) {
+    std::string message = call.signature + "\n";
+    message.append(static_cast<const char*>(call.input), call.input_bytes);
+    for (const auto& file : outgoing) put(file, message);
+  }
+  for (const auto& [call, outgoing, incoming] : transfers) {
+    std::string header = call.signature + "\n";
+    std::vector<std::string> payloads;
+    for (const auto& file : incoming) {
+      std::string message = take(file);
+      if (message.starts_with(header)) payloads.push_back(message.substr(header.size()));
+    }
+    if (payloads.size() < incoming.size()) {  // match_ends has reported the mismatch.
+      poison(call.output, call.output_bytes);
+    } else if (call.output_bytes) {
+      std::memcpy(call.output, call.combine(payloads).data(), call.output_bytes);
+    }
+  }
+  for (const auto& transfer : transfers) {
+    for (const auto& file : transfer.outgoing) wait_for_file(file, /*should_exist=*/false);
+  }
+}
+
+// Returns the file of the next message that this rank sends to `peer` or receives from it.
+std::string Communicator::post_message(const std::string& channel, Call::Kind direction, int peer,
+                                       const std::string& signature) {
+  bool is_send = direction == Call::kSend;
+  std::string route = concat(channel, ".", is_send ? rank : peer, ".", is_send ? peer : rank);
+  int64_t sequence_number = sequence_numbers_[{route, direction}]++;
+  std::string file = shared_path(concat(name, ".", route, ".", sequence_number));
+  match_ends(file, signature, concat("on rank ", rank, is_send ? " to " : " from ", "rank ", peer));
+  return file;
+}
+
+std::string Communicator::take(const std::string& file) const {
+  wait_for_file(file, /*should_exist=*/true);
+  std::ostringstream data;
+  data << std::ifstream(file).rdbuf();
+  unlink(file.c_str());
+  return data.str();
+}
+
+void Communicator::wait_for_file(const std::string& file, bool should_exist) const {
+  for (int microseconds = 50; (access(file.c_str(), F_OK) == 0) != should_exist;) {
+    if (aborted) throw Aborted();
+    usleep(microseconds);
+    microseconds = std::min(2 * microseconds, 2000);
+  }
+}
+
+}  // namespace emulator

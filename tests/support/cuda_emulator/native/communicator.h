@@ -1,0 +1,75 @@
+// An NCCL communicator whose messages are files in the job's directory.
+//
+// The k-th send between two ranks meets their k-th receive, and completes only when the receiver
+// has removed the file. As over NVLink, the death of a peer goes unnoticed.
+#pragma once
+
+#include <atomic>
+#include <functional>
+#include <map>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "streams.h"
+
+namespace emulator {
+
+// Thrown from a wait on a communicator that has been aborted.
+struct Aborted {};
+
+// One call of a collective, ncclSend or ncclRecv.
+struct Call {
+  enum Kind { kCollective, kSend, kReceive };
+  // Computes the output from the message of each sender, in the order of their ranks.
+  using Combine = std::function<std::string(const std::vector<std::string>&)>;
+
+  Kind kind;
+  std::string signature;  // Everything that both ends must agree on.
+  int peer = -1;
+  const void* input = nullptr;
+  size_t input_bytes = 0;
+  void* output = nullptr;
+  size_t output_bytes = 0;
+  Combine combine = nullptr;
+};
+
+class Communicator {
+ public:
+  Communicator(std::string name, int rank, int size, int device)
+      : name(std::move(name)), rank(rank), size(size), device(device) {}
+
+  // Blocks the host until all ranks have made the same call, and returns the value of each.
+  std::vector<int> all_gather_on_host(const std::string& purpose, int value);
+  // Launches the calls of one ncclGroupEnd as a single kernel.
+  void launch(cudaStream_t stream, const std::vector<Call>& calls);
+  // Blocks the host until all launched kernels are complete.
+  void finalize() { synchronize(last_launch_); }
+
+  const std::string name;
+  const int rank, size, device;
+  std::atomic<bool> aborted = false;
+  int splits = 0;
+
+ private:
+  // A call with the files of its messages.
+  struct Transfer {
+    Call call;
+    std::vector<std::string> outgoing, incoming;
+  };
+
+  void connect(const std::vector<Call>& calls);
+  Transfer post(const Call& call);
+  void execute(const std::vector<Transfer>& transfers) const;
+
+  std::string post_message(const std::string& channel, Call::Kind direction, int peer,
+                           const std::string& signature);
+  std::string take(const std::string& file) const;
+  void wait_for_file(const std::string& file, bool should_exist) const;
+
+  Clock last_launch_;  // The kernels of a communicator run in order, even on different streams.
+  std::set<std::pair<Call::Kind, int>> connections_;
+  std::map<std::pair<std::string, Call::Kind>, int64_t> sequence_numbers_;
+};
+
+}  // namespace emulator

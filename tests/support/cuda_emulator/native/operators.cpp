@@ -1,0 +1,298 @@
+// Replaces the CUDA kernels of ATen operators. Each call runs twice:
+//
+// 1. torch's own CUDA implementation makes a dry run, in which launches have no effect. It checks the
+//    arguments, allocates and lays out the results, and synchronizes the host where it must.
+// 2. The CPU implementation computes the values, in the same memory.
+#include <ATen/CPUGeneratorImpl.h>
+#include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/cuda/CUDAGeneratorImpl.h>
+#include <ATen/ops/empty_like.h>
+#include <c10/core/CPUAllocator.h>
+#include <c10/cuda/CUDACachingAllocator.h>
+#include <c10/cuda/CUDAGuard.h>
+#include <c10/util/ScopeExit.h>
+#include <torch/library.h>
+
+#include "streams.h"
+
+namespace {
+
+using at::Tensor;
+using c10::FunctionSchema;
+using c10::IValue;
+using c10::OperatorHandle;
+using emulator::Access;
+using torch::jit::Stack;
+
+// ---- Tensors in arguments and results ------------------------------------------------------------
+
+IValue map_tensors(const IValue& value, const std::function<Tensor(const Tensor&)>& function) {
+  if (value.isTensor()) return value.toTensor().defined() ? function(value.toTensor()) : value;
+  if (!value.isTensorList() && !value.isOptionalTensorList()) return value;
+  auto list = value.toList().copy();
+  for (size_t i = 0; i < list.size(); i++) list.set(i, map_tensors(list.get(i), function));
+  return list;
+}
+
+std::vector<Tensor> tensors_in(const IValue& value) {
+  std::vector<Tensor> tensors;
+  map_tensors(value, [&](const Tensor& tensor) { return tensors.emplace_back(tensor); });
+  return tensors;
+}
+
+// Returns a CPU tensor that shares the memory of a CUDA tensor.
+Tensor cpu_alias(const Tensor& tensor) {
+  if (!tensor.is_cuda()) return tensor;
+  c10::DataPtr data(const_cast<void*>(tensor.storage().data()), at::kCPU);
+  c10::Storage storage(c10::Storage::use_byte_size_t(), tensor.storage().nbytes(), std::move(data),
+                       c10::GetCPUAllocator(), /*resizable=*/true);
+  Tensor alias = at::detail::make_tensor<c10::TensorImpl>(
+      std::move(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), tensor.dtype());
+  alias.unsafeGetTensorImpl()->set_sizes_and_strides(tensor.sizes(), tensor.strides(),
+                                                     tensor.storage_offset());
+  alias._set_conj(tensor.is_conj());
+  alias._set_neg(tensor.is_neg());
+  return alias;
+}
+
+void add_accesses(std::vector<Access>& accesses, const IValue& value, bool is_write) {
+  for (const Tensor& tensor : tensors_in(value)) {
+    if (!tensor.is_cuda() || tensor.numel() == 0) continue;
+    Access access{tensor.const_data_ptr(), tensor.nbytes(), is_write};
+    if (!tensor.is_non_overlapping_and_dense()) {
+      access.bytes = tensor.itemsize();
+      for (int dim = 0; dim < tensor.dim(); dim++) {
+        access.dims.push_back({tensor.size(dim), int64_t(tensor.stride(dim) * tensor.itemsize())});
+      }
+    }
+    accesses.push_back(std::move(access));
+  }
+}
+
+bool is_written(const c10::Argument& argument) {
+  return argument.alias_info() && argument.alias_info()->isWrite();
+}
+
+// Only the indexing operators take a list of optional tensors.
+bool holds_indices(const IValue& value) {
+  return value.isOptionalTensorList() && !value.isTensorList();
+}
+
+// ---- The steps of a call -------------------------------------------------------------------------
+
+c10::Device device_of(const Stack& arguments) {
+  for (const IValue& argument : arguments) {
+    for (const Tensor& tensor : tensors_in(argument)) {
+      if (tensor.is_cuda()) return tensor.device();
+    }
+  }
+  return c10::Device(at::kCUDA, emulator::current_device);
+}
+
+// Makes the check that a dry run would make. CUDA accepts scalars and indices on the CPU.
+void check_same_device(const FunctionSchema& schema, const Stack& arguments, c10::Device device) {
+  for (const IValue& argument : arguments) {
+    for (const Tensor& tensor : tensors_in(argument)) {
+      bool is_exempt = tensor.is_cpu() && (tensor.dim() == 0 || holds_indices(argument));
+      TORCH_CHECK(is_exempt || tensor.device() == device, schema.name(),
+                  ": Expected all tensors to be on the same device, but found ", device, " and ",
+                  tensor.device());
+    }
+  }
+}
+
+// Returns whether the CUDA implementation reads values back to the host, as `nonzero` does.
+bool reads_values_on_host(const OperatorHandle& op, const Stack& arguments) {
+  for (const IValue& argument : arguments) {
+    if (!holds_indices(argument)) continue;
+    for (const Tensor& index : tensors_in(argument)) {
+      if (index.dtype() == at::kBool) return true;
+    }
+  }
+  // `index` is tagged because it may get a mask.
+  bool has_dynamic_shape = op.hasTag(at::Tag::dynamic_output_shape);
+  return op.hasTag(at::Tag::data_dependent_output) ||
+         (has_dynamic_shape && op.schema().name() != "aten::index");
+}
+
+// Runs the CPU kernel, or the reference implementation in the "emulator" namespace if there is one.
+// Random values depend on the state of the CUDA generator, and leave that of the CPU unchanged.
+Stack compute_on_cpu(const OperatorHandle& op, Stack stack,
+                     const std::optional<at::Generator>& cuda_generator) {
+  at::Generator cpu_generator = at::detail::getDefaultCPUGenerator();
+  Tensor cpu_state;
+  if (cuda_generator) {
+    cpu_state = cpu_generator.get_state();
+    uint64_t seed = cuda_generator->current_seed() * 1000003 + cuda_generator->get_offset();
+    cpu_generator.set_current_seed(seed);
+  }
+  auto restore = c10::make_scope_exit([&] {
+    if (cpu_state.defined()) cpu_generator.set_state(cpu_state);
+  });
+  auto [name, overload] = op.operator_name();
+  name.replace(0, name.find("::"), "emulator");
+  auto reference = c10::Dispatcher::singleton().findSchema({name, overload});
+  reference.value_or(op).redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), &stack);
+  return stack;
+}
+
+// Returns the values of an operator as CPU tensors, and writes to its mutable arguments.
+Stack compute(const OperatorHandle& op, const Stack& arguments) {
+  std::optional<at::Generator> generator;
+  if (op.hasTag(at::Tag::nondeterministic_seeded)) {
+    generator = at::cuda::detail::getDefaultCUDAGenerator();
+  }
+  Stack aliases;
+  for (const IValue& argument : arguments) {
+    if (argument.isGenerator()) {
+      generator = argument.toGenerator();
+      aliases.emplace_back();
+    } else if (argument.isDevice()) {
+      aliases.emplace_back(c10::Device(at::kCPU));
+    } else {
+      aliases.push_back(map_tensors(argument, cpu_alias));
+    }
+  }
+  Stack values = compute_on_cpu(op, aliases, generator);
+
+  // Without a dry run, only the alias of an `out=` argument has been resized.
+  for (size_t i = 0; i < arguments.size(); i++) {
+    if (!is_written(op.schema().arguments()[i]) || !arguments[i].isTensor()) continue;
+    const Tensor &out = arguments[i].toTensor(), &alias = aliases[i].toTensor();
+    if (out.defined() && out.sizes() != alias.sizes()) {
+      cpu_alias(out.resize_(alias.sizes())).copy_(alias);
+    }
+  }
+  return values;
+}
+
+// Returns the argument that an in-place or `out=` operator returns as `result`.
+IValue returned_argument(const FunctionSchema& schema, const c10::Argument& result,
+                         const Stack& arguments) {
+  for (size_t i = 0; i < arguments.size(); i++) {
+    const c10::Argument& argument = schema.arguments()[i];
+    if (is_written(argument) && *argument.alias_info() == *result.alias_info()) return arguments[i];
+  }
+  TORCH_CHECK(false, "emulator: ", schema.name(), " returns a view, which needs no emulation");
+}
+
+// Fills the result of a dry run. Outputs that only one of the implementations uses are empty.
+void copy_values(const IValue& result, const IValue& value) {
+  std::vector<Tensor> destinations = tensors_in(result), sources = tensors_in(value);
+  for (size_t i = 0; i < std::min(destinations.size(), sources.size()); i++) {
+    if (destinations[i].numel() > 0 && sources[i].numel() > 0) {
+      cpu_alias(destinations[i]).copy_(sources[i].reshape(destinations[i].sizes()));
+    }
+  }
+}
+
+// Copies a result to the current device, when no dry run has allocated it.
+Tensor upload(const FunctionSchema& schema, const Tensor& value) {
+  auto stream = c10::cuda::getCurrentCUDAStream();
+  Tensor result = at::empty_like(value, value.options().device(stream.device()));
+  std::vector<Access> accesses;
+  add_accesses(accesses, result, /*is_write=*/true);
+  emulator::launch_kernel(stream, schema.name(), accesses);
+  cpu_alias(result).copy_(value);
+  return result;
+}
+
+class EmulatedKernel : public c10::OperatorKernel {
+ public:
+  EmulatedKernel(c10::SafeKernelFunction original, bool can_dry_run)
+      : original_(std::move(original)), can_dry_run_(can_dry_run) {}
+
+  void operator()(const OperatorHandle& op, c10::DispatchKeySet keys, Stack* stack) {
+    const FunctionSchema& schema = op.schema();
+    Stack arguments(stack->end() - schema.arguments().size(), stack->end());
+    if (emulator::dry_run || is_transfer(schema, arguments)) {
+      return original_.callBoxed(op, keys, stack);
+    }
+    torch::jit::drop(*stack, arguments.size());
+    at::AutoDispatchBelowADInplaceOrView no_autograd;
+    c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
+
+    c10::Device device = device_of(arguments);
+    bool synchronizes = reads_values_on_host(op, arguments);
+    std::optional<Stack> results;
+    if (can_dry_run_ && !synchronizes) {
+      results = dry_run(op, keys, arguments);
+    } else {
+      check_same_device(schema, arguments, device);
+    }
+
+    c10::cuda::CUDAGuard guard(device);
+    auto stream = c10::cuda::getCurrentCUDAStream();
+    emulator::launch_kernel(stream, schema.name(), accesses(schema, arguments, results));
+    if (synchronizes) stream.synchronize();
+
+    Stack values = compute(op, arguments);
+    for (size_t i = 0; i < values.size(); i++) {
+      if (schema.returns()[i].alias_info()) {
+        stack->push_back(returned_argument(schema, schema.returns()[i], arguments));
+      } else if (results) {
+        copy_values((*results)[i], values[i]);
+        stack->push_back((*results)[i]);
+      } else {
+        stack->push_back(map_tensors(values[i], [&](auto& value) { return upload(schema, value); }));
+      }
+    }
+  }
+
+ private:
+  // Copies between the host and a device launch no kernel, and reach the emulated runtime instead.
+  static bool is_transfer(const FunctionSchema& schema, const Stack& arguments) {
+    return schema.name() == "aten::copy_" &&
+           !(arguments[0].toTensor().is_cuda() && arguments[1].toTensor().is_cuda());
+  }
+
+  Stack dry_run(const OperatorHandle& op, c10::DispatchKeySet keys, Stack stack) {
+    emulator::dry_run = true;
+    auto reset = c10::make_scope_exit([] { emulator::dry_run = false; });
+    original_.callBoxed(op, keys, &stack);
+    return stack;
+  }
+
+  static std::vector<Access> accesses(const FunctionSchema& schema, const Stack& arguments,
+                                      const std::optional<Stack>& results) {
+    std::vector<Access> all;
+    for (size_t i = 0; i < arguments.size(); i++) {
+      add_accesses(all, arguments[i], is_written(schema.arguments()[i]));
+    }
+    for (size_t i = 0; results && i < results->size(); i++) {
+      if (!schema.returns()[i].alias_info()) add_accesses(all, (*results)[i], /*is_write=*/true);
+    }
+    return all;
+  }
+
+  c10::SafeKernelFunction original_;
+  bool can_dry_run_;
+};
+
+struct IgnoreWarnings : c10::WarningHandler {
+  void process(const c10::Warning&) override {}
+};
+
+}  // namespace
+
+// ---- Functions that Python calls -----------------------------------------------------------------
+
+extern "C" void emulate_operator(const char* name, const char* overload, bool can_dry_run) {
+  static auto& library =
+      *new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CUDA, __FILE__, __LINE__);
+  IgnoreWarnings handler;  // The dispatcher warns when a kernel is overridden.
+  c10::WarningUtils::WarningHandlerGuard guard(&handler);
+  auto op = c10::Dispatcher::singleton().findSchemaOrThrow(name, overload);
+  auto original = op.getComputedKernelForDispatchKey(c10::DispatchKey::CUDA);
+  auto kernel = std::make_unique<EmulatedKernel>(std::move(original), can_dry_run);
+  library.impl(c10::toString(op.operator_name()).c_str(),
+               torch::CppFunction::makeFromBoxedFunctor(std::move(kernel)));
+}
+
+extern "C" void watch_allocator() {
+  c10::cuda::CUDACachingAllocator::attachAllocatorTraceTracker([](const auto& entry) {
+    if (entry.action_ == entry.ALLOC) {
+      emulator::on_allocation(reinterpret_cast<void*>(entry.addr_), entry.size_);
+    }
+  });
+}

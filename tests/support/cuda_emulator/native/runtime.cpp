@@ -1,0 +1,414 @@
+// The parts of the CUDA runtime, the driver and NVML that torch calls. Device memory is host memory.
+// Any other function of the runtime reaches the real library, which finds no driver and fails.
+#include <cuda.h>
+#include <cuda_runtime_api.h>
+#include <dlfcn.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <atomic>
+#include <cstring>
+#include <mutex>
+#include <optional>
+#include <utility>
+
+#include "reports.h"
+#include "streams.h"
+
+using namespace emulator;
+
+struct CUevent_st {
+  void record(Clock clock) {
+    std::lock_guard lock(mutex_);
+    clock_ = std::move(clock);
+  }
+  Clock clock() {
+    std::lock_guard lock(mutex_);
+    return clock_;
+  }
+
+ private:
+  std::mutex mutex_;
+  Clock clock_;
+};
+
+namespace {
+
+// The emulated machine has five A100s, which is enough for every world size that is tested.
+constexpr int kDeviceCount = 5;
+constexpr int kMajor = 8, kMinor = 0;
+constexpr size_t kMemoryBytes = size_t(40) << 30;
+constexpr int kMultiprocessors = 108;
+constexpr int kWarpSize = 32;
+constexpr int kThreadsPerBlock = 1024, kThreadsPerMultiprocessor = 2048;
+constexpr int kMaxGridSizeYZ = 65535;
+constexpr int kSharedMemory = 48 << 10, kSharedMemoryOptIn = 163 << 10;
+
+constexpr int kPinned = -1;          // The device of pinned host memory.
+constexpr uintptr_t kAnyHandle = 1;  // A handle that torch only compares with null.
+
+struct Block {
+  size_t bytes;
+  int device;
+};
+
+std::mutex blocks_mutex;
+auto& blocks = *new std::map<const char*, Block>;
+std::atomic<unsigned> devices_with_context;
+std::atomic<pid_t> initializing_process;
+thread_local cudaError_t last_error;
+thread_local dim3 next_grid, next_block;
+
+cudaError_t fail(cudaError_t error) {
+  last_error = error;
+  return error;
+}
+
+// Stores the result of a call that cannot fail.
+template <class T, class Value>
+cudaError_t give(T* result, Value value) {
+  *result = T(value);
+  return cudaSuccess;
+}
+
+// CUDA cannot be used in a fork of a process that has initialized the driver.
+cudaError_t initialize() {
+  if (!initializing_process) initializing_process = getpid();
+  return initializing_process == getpid() ? cudaSuccess : fail(cudaErrorInitializationError);
+}
+
+cudaError_t create_context() {
+  devices_with_context |= 1u << current_device;
+  return initialize();
+}
+
+cudaError_t allocate(void** data, size_t bytes, int device) {
+  bytes = std::max<size_t>(bytes, 1);
+  *data = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (*data == MAP_FAILED) return fail(cudaErrorMemoryAllocation);
+  std::lock_guard lock(blocks_mutex);
+  blocks[static_cast<char*>(*data)] = {bytes, device};
+  return create_context();
+}
+
+// Returns the device of an address, `kPinned`, or nothing for pageable memory.
+std::optional<int> device_of(const void* pointer) {
+  auto address = static_cast<const char*>(pointer);
+  std::lock_guard lock(blocks_mutex);
+  auto next = blocks.upper_bound(address);
+  if (next == blocks.begin()) return std::nullopt;
+  auto [start, block] = *std::prev(next);
+  return address < start + block.bytes ? std::optional(block.device) : std::nullopt;
+}
+
+// Only the kernels of ATen operators can be emulated, because they have a CPU implementation.
+cudaError_t skip_launch() {
+  if (dry_run) return cudaSuccess;
+  report("unsupported: a kernel was launched outside of an ATen operator");
+  return fail(cudaErrorNotSupported);
+}
+
+cudaError_t skip_launch(dim3 grid, dim3 block) {
+  size_t threads = size_t(block.x) * block.y * block.z;
+  bool valid_block = threads > 0 && threads <= kThreadsPerBlock;
+  bool valid_grid = grid.x && grid.y && grid.z && std::max(grid.y, grid.z) <= kMaxGridSizeYZ;
+  return valid_block && valid_grid ? skip_launch() : fail(cudaErrorInvalidConfiguration);
+}
+
+}  // namespace
+
+extern "C" {
+
+// ---- Devices -------------------------------------------------------------------------------------
+
+cudaError_t cudaGetDeviceCount(int* count) {
+  *count = kDeviceCount;
+  return initialize();
+}
+
+cudaError_t cudaGetDevice(int* device) {
+  *device = current_device;
+  return initialize();
+}
+
+cudaError_t cudaSetDevice(int device) {
+  if (device < 0 || device >= kDeviceCount) return fail(cudaErrorInvalidDevice);
+  current_device = device;
+  return create_context();
+}
+
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
+  *properties = {};
+  std::strcpy(properties->name, "Emulated GPU");
+  properties->uuid.bytes[0] = properties->pciBusID = device;
+  properties->major = kMajor;
+  properties->minor = kMinor;
+  properties->totalGlobalMem = kMemoryBytes;
+  properties->l2CacheSize = 40 << 20;
+  properties->multiProcessorCount = kMultiprocessors;
+  properties->warpSize = kWarpSize;
+  properties->maxBlocksPerMultiProcessor = 32;
+  properties->maxThreadsPerBlock = kThreadsPerBlock;
+  properties->maxThreadsPerMultiProcessor = kThreadsPerMultiprocessor;
+  properties->maxThreadsDim[0] = properties->maxThreadsDim[1] = kThreadsPerBlock;
+  properties->maxThreadsDim[2] = 64;
+  properties->maxGridSize[0] = INT32_MAX;
+  properties->maxGridSize[1] = properties->maxGridSize[2] = kMaxGridSizeYZ;
+  properties->regsPerBlock = properties->regsPerMultiprocessor = 65536;
+  properties->sharedMemPerBlock = kSharedMemory;
+  properties->sharedMemPerBlockOptin = properties->sharedMemPerMultiprocessor = kSharedMemoryOptIn;
+  return initialize();
+}
+
+cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int) {
+  static const std::map<cudaDeviceAttr, int> attributes{
+      {cudaDevAttrComputeCapabilityMajor, kMajor},
+      {cudaDevAttrComputeCapabilityMinor, kMinor},
+      {cudaDevAttrMultiProcessorCount, kMultiprocessors},
+      {cudaDevAttrMaxGridDimX, INT32_MAX},
+      {cudaDevAttrWarpSize, kWarpSize},
+      {cudaDevAttrMaxThreadsPerBlock, kThreadsPerBlock},
+      {cudaDevAttrMaxThreadsPerMultiProcessor, kThreadsPerMultiprocessor},
+      {cudaDevAttrMaxSharedMemoryPerBlock, kSharedMemory},
+      {cudaDevAttrMaxSharedMemoryPerBlockOptin, kSharedMemoryOptIn},
+      {cudaDevAttrMaxSharedMemoryPerMultiprocessor, kSharedMemoryOptIn},
+  };
+  return give(value, attributes.contains(attribute) ? attributes.at(attribute) : 0);
+}
+
+cudaError_t cudaDeviceCanAccessPeer(int* can_access, int, int) { return give(can_access, 0); }
+cudaError_t cudaDriverGetVersion(int* version) { return give(version, CUDART_VERSION); }
+cudaError_t cudaRuntimeGetVersion(int* version) { return give(version, CUDART_VERSION); }
+cudaError_t cudaPeekAtLastError() { return last_error; }
+cudaError_t cudaGetLastError() { return std::exchange(last_error, cudaSuccess); }
+
+// ---- Memory --------------------------------------------------------------------------------------
+
+cudaError_t cudaMalloc(void** data, size_t bytes) { return allocate(data, bytes, current_device); }
+
+cudaError_t cudaHostAlloc(void** data, size_t bytes, unsigned) {
+  return allocate(data, bytes, kPinned);
+}
+
+cudaError_t cudaFree(void* data) {
+  if (!data) return create_context();
+  synchronize(device_clock());
+  std::lock_guard lock(blocks_mutex);
+  auto block = blocks.extract(static_cast<char*>(data));
+  if (!block) return fail(cudaErrorInvalidValue);
+  munmap(data, block.mapped().bytes);
+  return cudaSuccess;
+}
+
+cudaError_t cudaFreeHost(void* data) { return cudaFree(data); }
+
+cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
+  *free = *total = kMemoryBytes;
+  return cudaSuccess;
+}
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* pointer) {
+  *attributes = {};
+  if (auto device = device_of(pointer)) {
+    attributes->device = *device;
+    attributes->type = device == kPinned ? cudaMemoryTypeHost : cudaMemoryTypeDevice;
+  }
+  return cudaSuccess;
+}
+
+cudaError_t cudaMemcpyAsync(void* destination, const void* source, size_t bytes,
+                            cudaMemcpyKind kind, cudaStream_t stream) {
+  bool to_host = kind == cudaMemcpyDeviceToHost, from_host = kind == cudaMemcpyHostToDevice;
+  if (dry_run) {
+    if (to_host) std::memset(destination, 0, bytes);  // The source has not been computed.
+    return cudaSuccess;
+  }
+  std::vector<Access> accesses;
+  if (!to_host) accesses.push_back({destination, bytes, /*is_write=*/true});
+  if (!from_host) accesses.push_back({source, bytes, /*is_write=*/false});
+  launch_kernel(stream, "memcpy", accesses);
+  if (to_host || from_host) reveal_to_stream(stream, to_host ? destination : source, bytes);
+  std::memmove(destination, source, bytes);
+  if (to_host && device_of(destination) == kPinned) {
+    hide_until_synchronized(stream, destination, bytes);
+  } else if (to_host) {
+    synchronize(stream_clock(stream));  // A copy to pageable memory always blocks the host.
+  }
+  return cudaSuccess;
+}
+
+cudaError_t cudaMemcpyPeerAsync(void* destination, int, const void* source, int, size_t bytes,
+                                cudaStream_t stream) {
+  return cudaMemcpyAsync(destination, source, bytes, cudaMemcpyDeviceToDevice, stream);
+}
+
+cudaError_t cudaMemsetAsync(void* data, int value, size_t bytes, cudaStream_t stream) {
+  if (dry_run) return cudaSuccess;
+  launch_kernel(stream, "memset", {{data, bytes, /*is_write=*/true}});
+  std::memset(data, value, bytes);
+  return cudaSuccess;
+}
+
+// ---- Streams -------------------------------------------------------------------------------------
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
+  *stream = create_stream();
+  return create_context();
+}
+
+cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  *least = 0;
+  *greatest = -5;
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamGetPriority(cudaStream_t, int* priority) { return give(priority, 0); }
+
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+  make_stream_wait(stream, event->clock());
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamQuery(cudaStream_t stream) {
+  return query(stream_clock(stream)) ? cudaSuccess : cudaErrorNotReady;
+}
+
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  synchronize(stream_clock(stream));
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceSynchronize() {
+  synchronize(device_clock());
+  return create_context();
+}
+
+// CUDA graphs are not emulated, so no stream is ever being captured.
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
+  return give(status, cudaStreamCaptureStatusNone);
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t, cudaStreamCaptureStatus* status,
+                                     unsigned long long*, cudaGraph_t*, const cudaGraphNode_t**,
+                                     const cudaGraphEdgeData**, size_t*) {
+  return give(status, cudaStreamCaptureStatusNone);
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+
+// ---- Events --------------------------------------------------------------------------------------
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  *event = new CUevent_st;
+  return create_context();
+}
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete event;
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  event->record(stream_clock(stream));
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
+  return cudaEventRecord(event, stream);
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  return query(event->clock()) ? cudaSuccess : cudaErrorNotReady;
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  synchronize(event->clock());
+  return cudaSuccess;
+}
+
+// Time is not emulated. The result is positive because callers divide by it.
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
+  return give(milliseconds, 1);
+}
+
+// ---- Kernels -------------------------------------------------------------------------------------
+
+cudaError_t cudaLaunchKernel(const void*, dim3 grid, dim3 block, void**, size_t, cudaStream_t) {
+  return skip_launch(grid, block);
+}
+
+cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void*, void**) {
+  return skip_launch(config->gridDim, config->blockDim);
+}
+
+// nvcc translates `kernel<<<grid, block>>>()` into calls of these three functions.
+unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t, cudaStream_t) {
+  next_grid = grid;
+  next_block = block;
+  return 0;
+}
+
+cudaError_t __cudaPopCallConfiguration(dim3* grid, dim3* block, size_t*, void*) {
+  *grid = next_grid;
+  *block = next_block;
+  return cudaSuccess;
+}
+
+cudaError_t __cudaLaunchKernel(cudaKernel_t, dim3 grid, dim3 block, void**, size_t, cudaStream_t) {
+  return skip_launch(grid, block);
+}
+
+cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* attributes, const void*) {
+  attributes->sharedSizeBytes = 0;
+  attributes->numRegs = 32;
+  attributes->maxThreadsPerBlock = kThreadsPerBlock;
+  attributes->ptxVersion = attributes->binaryVersion = 10 * kMajor + kMinor;
+  return cudaSuccess;
+}
+
+cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* count, const void*, int,
+                                                                   size_t, unsigned) {
+  return give(count, kThreadsPerMultiprocessor / kThreadsPerBlock);
+}
+
+// ---- The driver and NVML -------------------------------------------------------------------------
+
+cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned,
+                                             unsigned long long,
+                                             cudaDriverEntryPointQueryResult* status) {
+  // torch looks up all driver functions at once, and fails if one that it never calls is missing.
+  CUresult (*unsupported)() = [] { return CUDA_ERROR_NOT_SUPPORTED; };
+  void* found = dlsym(RTLD_DEFAULT, name);
+  *function = found ? found : reinterpret_cast<void*>(unsupported);
+  if (status) *status = cudaDriverEntryPointSuccess;
+  return cudaSuccess;
+}
+
+CUresult cuInit(unsigned) { return CUresult(initialize()); }
+CUresult cuDriverGetVersion(int* version) { return CUresult(give(version, CUDA_VERSION)); }
+CUresult cuCtxGetCurrent(CUcontext* context) { return CUresult(give(context, kAnyHandle)); }
+
+CUresult cuModuleLoadData(CUmodule* module, const void*) {
+  return CUresult(give(module, kAnyHandle));
+}
+
+CUresult cuModuleGetFunction(CUfunction* function, CUmodule, const char*) {
+  return CUresult(give(function, kAnyHandle));
+}
+
+CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute, CUdevice) {
+  return CUresult(give(value, 0));
+}
+
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned*, int* is_active) {
+  return CUresult(give(is_active, devices_with_context >> device & 1));
+}
+
+CUresult cuLaunchKernel(CUfunction, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned,
+                        unsigned, CUstream, void**, void**) {
+  return CUresult(skip_launch());
+}
+
+int nvmlDeviceGetCount_v2(unsigned* count) { return give(count, kDeviceCount); }
+
+}  // extern "C"

@@ -1,0 +1,96 @@
+// Functions whose arguments do not matter. Their headers are not included, so one definition fits
+// every signature. In all of these libraries, 0 means success.
+#include "reports.h"
+
+#define SUCCEEDS(name) \
+  extern "C" int name() { return 0; }
+
+// ---- Kernel setup, which has no effect in a dry run ----------------------------------------------
+
+SUCCEEDS(__cudaGetKernel)
+SUCCEEDS(cudaFuncSetAttribute)
+SUCCEEDS(cudaKernelSetAttributeForDevice)
+SUCCEEDS(nvmlInit)
+SUCCEEDS(nvmlInit_v2)
+
+// ---- Driver functions that must exist for torch to load its table of them ------------------------
+
+SUCCEEDS(cuCtxSetCurrent)
+SUCCEEDS(cuDeviceGet)
+SUCCEEDS(cuDevicePrimaryCtxRetain)
+SUCCEEDS(cuFuncGetAttribute)
+SUCCEEDS(cuFuncSetAttribute)
+SUCCEEDS(cuFuncSetCacheConfig)
+SUCCEEDS(cuGetErrorString)
+SUCCEEDS(cuLaunchCooperativeKernel)
+SUCCEEDS(cuLinkAddData_v2)
+SUCCEEDS(cuLinkComplete)
+SUCCEEDS(cuLinkCreate_v2)
+SUCCEEDS(cuModuleLoad)
+SUCCEEDS(cuModuleLoadDataEx)
+SUCCEEDS(cuModuleUnload)
+SUCCEEDS(cuOccupancyMaxActiveBlocksPerMultiprocessor)
+SUCCEEDS(cuPointerGetAttribute)
+SUCCEEDS(cuTensorMapEncodeTiled)
+
+// ---- cuBLAS, whose results come from the CPU kernels ---------------------------------------------
+
+extern "C" int cublasCreate_v2(void** handle) {
+  *handle = handle;  // Any pointer other than null will do.
+  return 0;
+}
+
+extern "C" int cublasLtCreate(void** handle) { return cublasCreate_v2(handle); }
+
+extern "C" int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, void*, int,
+                                              void*, int* algorithms_found) {
+  *algorithms_found = 1;
+  return 0;
+}
+
+SUCCEEDS(cublasDestroy_v2)
+SUCCEEDS(cublasGetMathMode)
+SUCCEEDS(cublasGetPointerMode_v2)
+SUCCEEDS(cublasSetMathMode)
+SUCCEEDS(cublasSetPointerMode_v2)
+SUCCEEDS(cublasSetStream_v2)
+SUCCEEDS(cublasSetWorkspace_v2)
+
+SUCCEEDS(cublasDdot_v2)
+SUCCEEDS(cublasDotEx)
+SUCCEEDS(cublasGemmEx)
+SUCCEEDS(cublasGemmStridedBatchedEx)
+SUCCEEDS(cublasLtMatmul)
+SUCCEEDS(cublasSdot_v2)
+SUCCEEDS(cublasSgemmEx)
+
+#define MATRIX_PRODUCTS(dtype)     \
+  SUCCEEDS(cublas##dtype##gemm_v2) \
+  SUCCEEDS(cublas##dtype##gemv_v2) \
+  SUCCEEDS(cublas##dtype##gemmStridedBatched)
+
+MATRIX_PRODUCTS(S)
+MATRIX_PRODUCTS(D)
+MATRIX_PRODUCTS(C)
+MATRIX_PRODUCTS(Z)
+
+// ---- NCCL features that are not emulated ---------------------------------------------------------
+
+// The real functions would crash on an emulated communicator.
+#define UNSUPPORTED(name)                                     \
+  extern "C" int name() {                                     \
+    emulator::report("unsupported: " #name " is not emulated"); \
+    return 5; /* ncclInvalidUsage */                          \
+  }
+
+UNSUPPORTED(ncclCommGetUniqueId)
+UNSUPPORTED(ncclCommGrow)
+UNSUPPORTED(ncclCommInitAll)
+UNSUPPORTED(ncclCommInitRankScalable)
+UNSUPPORTED(ncclCommRegister)
+UNSUPPORTED(ncclCommRevoke)
+UNSUPPORTED(ncclCommShrink)
+UNSUPPORTED(ncclCommSuspend)
+UNSUPPORTED(ncclCommWindowRegister)
+UNSUPPORTED(ncclGather)
+UNSUPPORTED(ncclRedOpCreatePreMulSum)

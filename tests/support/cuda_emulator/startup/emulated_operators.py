@@ -1,0 +1,252 @@
+"""Selects the operators to emulate, and computes those that have no equivalent CPU kernel."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+from torch.nn.parallel import DistributedDataParallel
+
+aten = torch.ops.aten
+
+# These only change metadata or copy to the host, so their CUDA implementations work as they are.
+_LAUNCHES_NO_KERNEL = re.compile(
+    r"aten::(empty|empty_strided|resize_|set_|is_set_to|record_stream|_local_scalar_dense"
+    r"|_fused_sdp_choice|_efficientzerotensor)"
+)
+# These need a library that has no stub, such as cuDNN, cuSOLVER or cuFFT, or real results.
+_CANNOT_DRY_RUN = re.compile(
+    r"aten::(convolution(_backward)?|_?linalg_(?!vector_norm).*|_fft_.*|_embedding_bag.*)"
+)
+# These have one implementation for all devices, which launches kernels itself.
+_COMPOSITES = ("aten::copy_", "aten::convolution", "aten::convolution_backward")
+
+_references = torch.library.Library("emulator", "DEF")
+
+
+def install() -> None:
+    """Replace the CUDA kernels in this process."""
+    native = ctypes.CDLL(str(Path(os.environ["EMULATOR_BUILD"], "liboperators.so")))
+    for operator in {*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), *_COMPOSITES}:
+        name, _, overload = operator.partition(".")
+        if name.startswith("aten::") and _launches_kernels(name, overload):
+            can_dry_run = not _CANNOT_DRY_RUN.fullmatch(name)
+            native.emulate_operator(name.encode(), overload.encode(), can_dry_run)
+    for name, function in _REFERENCES.items():
+        operator, _, overload = f"aten::{name}".partition(".")
+        _references.define(str(torch._C._get_schema(operator, overload)).removeprefix("aten::"))
+        _references.impl(name, function, "CPU")
+
+    torch.cuda._lazy_call(native.watch_allocator)
+    torch.cuda._sleep = lambda cycles: None  # Races are found by their order, without a delay.
+    torch.backends.cudnn.enabled = False
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    if torch.__version__ >= "2.15":
+        # Work.wait() no longer makes the stream wait for an operation that it has seen complete.
+        ctypes.CDLL(None).emulator_trust_queries()
+    _wait_for_ddp_constructor()
+
+
+def _launches_kernels(name: str, overload: str) -> bool:
+    returns = torch._C._get_schema(name, overload).returns
+    is_view = any(result.alias_info and not result.alias_info.is_write for result in returns)
+    return not is_view and not _LAUNCHES_NO_KERNEL.fullmatch(name)
+
+
+def _wait_for_ddp_constructor() -> None:
+    """Make the default stream wait for the stream on which DDP is constructed.
+
+    Lightning constructs DDP on a side stream and never waits for it, so the first forward pass races
+    with the broadcast of the parameters. test_emulator.py reproduces this without our library.
+    """
+    construct = DistributedDataParallel.__init__
+
+    @functools.wraps(construct)
+    def construct_and_wait(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        construct(self, *args, **kwargs)
+        if self.device_type == "cuda":
+            torch.cuda.default_stream().wait_stream(torch.cuda.current_stream())
+
+    DistributedDataParallel.__init__ = construct_and_wait  # type: ignore[method-assign]
+
+
+# ---- Fused attention -----------------------------------------------------------------------------
+# Tensors have the shape (batch, heads, seq_len, head_dim). The signatures are those of ATen.
+
+_UNUSED = torch.empty(0)
+_LSE_ALIGNMENT = 32  # The memory-efficient kernel pads the log-sum-exp to a multiple of this.
+
+
+class Attention:
+    """The unfused attention of some queries to some keys, computed in float32.
+
+    Args:
+        query: The queries. Their number of heads is a multiple of that of the keys.
+        key: The keys.
+        value: The values.
+        bias: A tensor that is added to the scores.
+        dropout_p: Must be zero.
+        diagonal: The last diagonal of the scores that is not masked, or None for no mask.
+        scale: The factor of the scores. Defaults to ``head_dim ** -0.5``.
+    """
+
+    def __init__(
+        self,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        *,
+        bias: Tensor | None = None,
+        dropout_p: float,
+        diagonal: int | None,
+        scale: float | None,
+    ) -> None:
+        if dropout_p:
+            raise NotImplementedError("emulator: fused attention with dropout is not emulated")
+        _check_aligned(query, key, value)
+        self._group_size = query.size(1) // key.size(1)
+        self._query = query.float()
+        self._key = key.float().repeat_interleave(self._group_size, 1)
+        self._value = value.float().repeat_interleave(self._group_size, 1)
+        self._scale = query.size(3) ** -0.5 if scale is None else scale
+        self._scores = self._query @ self._key.mT * self._scale
+        if bias is not None:
+            self._scores += bias
+        if diagonal is not None:
+            future = torch.ones_like(self._scores, dtype=torch.bool).triu(diagonal + 1)
+            self._scores.masked_fill_(future, -torch.inf)
+
+    def forward(self) -> tuple[Tensor, Tensor]:
+        """Return the output and the log-sum-exp. Both are zero for a query that sees no key."""
+        lse = self._scores.logsumexp(3)
+        return aten._safe_softmax(self._scores, 3) @ self._value, lse.where(~lse.isneginf(), 0)
+
+    def backward(self, grad: Tensor, output: Tensor, lse: Tensor) -> tuple[Tensor, ...]:
+        """Return the gradients of the query, key, value and bias."""
+        _check_aligned(output)
+        grad = grad.float()
+        weights = (self._scores - lse[..., : self._query.size(2), None]).exp()
+        grad_scores = weights * (grad @ self._value.mT - (grad * output).sum(3, keepdim=True))
+        grad_query = grad_scores @ self._key * self._scale
+        grad_key = self._sum_over_groups(grad_scores.mT @ self._query * self._scale)
+        return grad_query, grad_key, self._sum_over_groups(weights.mT @ grad), grad_scores
+
+    def _sum_over_groups(self, x: Tensor) -> Tensor:
+        return x.unflatten(1, (-1, self._group_size)).sum(2)
+
+
+def _check_aligned(*tensors: Tensor) -> None:
+    """Raise where the fused kernels would crash, because they use 16-byte loads."""
+    for x in tensors:
+        strides = [x.stride(dim) * x.itemsize for dim in range(x.dim() - 1) if x.size(dim) > 1]
+        if any(offset % 16 for offset in (x.data_ptr(), *strides)):
+            raise RuntimeError(f"emulator: misaligned address, {x.storage_offset()=} {x.stride()=}")
+
+
+def _flash_forward(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    _return_debug_mask: bool = False,
+    *,
+    scale: float | None = None,
+) -> tuple[Tensor | int, ...]:
+    # Flash attention aligns the causal mask with the last query, unlike the other kernels.
+    diagonal = key.size(2) - query.size(2) if is_causal else None
+    attention = Attention(query, key, value, dropout_p=dropout_p, diagonal=diagonal, scale=scale)
+    return *attention.forward(), _UNUSED, _UNUSED, 0, 0, _UNUSED, _UNUSED, _UNUSED
+
+
+def _flash_backward(*arguments: Any, scale: float | None = None) -> tuple[Tensor, ...]:
+    grad, query, key, value, output, lse, *_, dropout_p, is_causal, _seed, _offset = arguments
+    if not lse.is_contiguous() or lse.dtype != torch.float32:
+        raise RuntimeError("emulator: flash attention reads logsumexp as contiguous float32")
+    diagonal = key.size(2) - query.size(2) if is_causal else None
+    attention = Attention(query, key, value, dropout_p=dropout_p, diagonal=diagonal, scale=scale)
+    return attention.backward(grad, output, lse)[:3]
+
+
+def _efficient_forward(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    bias: Tensor | None,
+    _compute_lse: bool,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    *,
+    scale: float | None = None,
+) -> tuple[Tensor, ...]:
+    diagonal = 0 if is_causal else None
+    output, lse = Attention(
+        query, key, value, bias=bias, dropout_p=dropout_p, diagonal=diagonal, scale=scale
+    ).forward()
+    return output, pad(lse, (0, -query.size(2) % _LSE_ALIGNMENT), value=torch.inf), _UNUSED, _UNUSED
+
+
+def _efficient_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    bias: Tensor | None,
+    output: Tensor,
+    lse: Tensor,
+    _seed: Tensor,
+    _offset: Tensor,
+    dropout_p: float,
+    _grad_input_mask: list[bool],
+    is_causal: bool = False,
+    *,
+    scale: float | None = None,
+) -> tuple[Tensor, ...]:
+    diagonal = 0 if is_causal else None
+    return Attention(
+        query, key, value, bias=bias, dropout_p=dropout_p, diagonal=diagonal, scale=scale
+    ).backward(grad, output, lse)
+
+
+# ---- Mixed dtypes that only the CUDA kernels accept ----------------------------------------------
+# The results are rounded when they are copied into the outputs of the dry run.
+
+_HALF_DTYPES = (torch.float16, torch.bfloat16)
+
+
+def _upcast(argument: Any) -> Any:
+    if isinstance(argument, Tensor) and argument.dtype in _HALF_DTYPES:
+        return argument.float()
+    if isinstance(argument, torch.dtype) and argument in _HALF_DTYPES:
+        return torch.float32
+    return argument
+
+
+def _in_float32(function: Callable[..., object]) -> Callable[..., object]:
+    return lambda *arguments: function(*map(_upcast, arguments))
+
+
+_REFERENCES: dict[str, Callable[..., object]] = {
+    "_scaled_dot_product_flash_attention": _flash_forward,
+    "_scaled_dot_product_flash_attention_backward": _flash_backward,
+    "_scaled_dot_product_efficient_attention": _efficient_forward,
+    "_scaled_dot_product_efficient_attention_backward": _efficient_backward,
+    "_softmax": _in_float32(lambda x, dim, _half_to_float: x.softmax(dim)),
+    "_log_softmax": _in_float32(lambda x, dim, _half_to_float: x.log_softmax(dim)),
+    "_softmax_backward_data": _in_float32(aten._softmax_backward_data),
+    "_log_softmax_backward_data": _in_float32(aten._log_softmax_backward_data),
+    "native_layer_norm": _in_float32(aten.native_layer_norm),
+    "native_layer_norm_backward": _in_float32(aten.native_layer_norm_backward),
+    "mm.dtype": _in_float32(lambda a, b, _out_dtype: a @ b),
+    "bmm.dtype": _in_float32(lambda a, b, _out_dtype: a @ b),
+    # The CPU kernel needs a buffer that the CUDA forward leaves empty.
+    "log_sigmoid_backward": _in_float32(lambda grad, x, _buffer: grad * (-x).sigmoid()),
+}
