@@ -15,9 +15,11 @@ from tests.support.cells import RUNTIMES
 
 MATRIX = Path(__file__).parent / "matrix"
 ABSENT = "\N{EN DASH}"  # The runtime does not have the feature.
-SLOW = "\N{DAGGER}"  # The cell is tested only by `make matrix`.
-UNSUPPORTED = re.compile(rf'no{SLOW}?: [^"]+, "([^"]+)"')  # Captures the quoted error.
-CELL = re.compile(rf"yes{SLOW}?|{UNSUPPORTED.pattern}|{ABSENT}")
+# A cell that `make test` does not cover has the symbol of the marker that its tests share.
+SYMBOLS = {"matrix": "\N{DAGGER}", "accelerator": "\N{DOUBLE DAGGER}"}
+SYMBOL = f"[{''.join(SYMBOLS.values())}]"
+UNSUPPORTED = re.compile(rf'no{SYMBOL}?: [^"]+, "([^"]+)"')  # Captures the quoted error.
+CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{ABSENT}")
 
 
 def rows() -> list[list[str]]:
@@ -42,15 +44,15 @@ def collect_tests() -> list[pytest.Item]:
 
 
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_table_lists_exactly_the_tested_cells_and_marks_the_slow_ones() -> None:
-    is_slow: dict[tuple[str, ...], bool] = {}
+def test_table_lists_exactly_the_tested_cells_with_their_symbols() -> None:
+    symbols: dict[tuple[str, ...], set[str]] = {}
     for item in collect_tests():
         assert item.get_closest_marker("cell") is not None, item.nodeid
-        slow = item.get_closest_marker("matrix") is not None
+        own = {symbol for name, symbol in SYMBOLS.items() if item.get_closest_marker(name)}
         for mark in item.iter_markers("cell"):
-            is_slow[mark.args] = is_slow.get(mark.args, True) and slow
-    assert is_slow == {
-        (feature, runtime): SLOW in cell
+            symbols[mark.args] = symbols.get(mark.args, own) & own
+    assert symbols == {
+        (feature, runtime): set(re.findall(SYMBOL, cell))
         for feature, *cells in rows()
         for runtime, cell in zip(RUNTIMES, cells, strict=True)
         if cell != ABSENT

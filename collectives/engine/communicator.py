@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 import warnings
 import weakref
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, TypeVar
@@ -23,7 +24,7 @@ from ..errors import (
     PeerLost,
     PendingDropped,
 )
-from ..transport.device import DeviceTransport, StagedTransport
+from ..transport.device import DeviceTransport, StagedTransport, bind_to_current_stream
 from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
@@ -33,14 +34,14 @@ from ..utils.torch_internals import (
     inside_backward,
     profiler_enabled,
 )
-from .flight_recorder import Description, Entry, FlightRecorder, at_step
+from .flight_recorder import Description, Entry, FlightRecorder, at_step, format_ranks
 from .order import BackwardOrder
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
 from .request import Request
 from .watchdog import Watchdog, describe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
@@ -253,6 +254,43 @@ class Communicator:
         if self._host is not None:
             self._host.connect_peers(peers, timeout)
 
+    def connect_device(
+        self, function: Callable[[], T], peers: Collection[int], deadline: float
+    ) -> T:
+        """Run a function in which NCCL may connect to ``peers``, and return its result.
+
+        NCCL connects on first use, and blocks the host until the peers do the same. That wait has
+        no timeout, and NCCL cannot safely be aborted during it. It therefore runs on a helper
+        thread, which is abandoned if a peer fails.
+
+        Raises:
+            PeerLost: A peer exited, or another rank failed.
+            ExchangeTimeout: The ``time.monotonic()`` value ``deadline`` passed.
+        """
+        host, watchdog = self._host, self._watchdog
+        assert host is not None
+        assert watchdog is not None
+
+        def check() -> None:
+            self._check_failure(earlier_failure="")
+            for peer in filter(host.is_disconnected, peers):
+                if cause := watchdog.read_cause():
+                    raise PeerLost(cause.text)
+                if not watchdog.has_announced_exit(peer):
+                    raise PeerLost(f"rank {peer} exited before NCCL had connected; check its logs")
+
+        function = bind_to_current_stream(function, self.device)
+        try:
+            # A rank that has already failed is only posting what it has agreed on.
+            seconds = deadline - time.monotonic()
+            return call_with_timeout(function, seconds, None if self.failure else check)
+        except CallTimeoutError as error:
+            raise ExchangeTimeout(
+                f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
+                " Check the logs of the other ranks with NCCL_DEBUG=INFO. If connecting is only"
+                " slow, increase timeout="
+            ) from error
+
     def _connect(self, host: HostTransport, call: PreparedCall, timeout: float) -> None:
         """Create the transports that ``call`` needs and that do not exist yet."""
         identity = call.exchange.identity
@@ -264,7 +302,7 @@ class Communicator:
                 self._open_host(host, self._rendezvous, timeout)
             if self._device_transport is None and self.device.type != "cpu":
                 backstop = call.exchange.timeout if unchecked else _MIN_PAYLOAD_TIMEOUT
-                self._device_transport = self._open_device(host, max(timeout, backstop))
+                self._device_transport = self._open_device(host, timeout, max(timeout, backstop))
         except BaseException as error:
             if isinstance(error, CollectivesError) and self._watchdog is None:
                 self.failure = describe(error)  # The rendezvous has informed the other ranks.
@@ -311,9 +349,15 @@ class Communicator:
         except CallTimeoutError as error:
             raise host.connection_error(error) from error
 
-    def _open_device(self, host: HostTransport, timeout: float) -> PayloadTransport:
+    def _open_device(
+        self, host: HostTransport, timeout: float, payload_timeout: float
+    ) -> PayloadTransport:
         if self.has_device_backend:
-            return DeviceTransport(host.group, self.device, timeout)
+            create = partial(DeviceTransport, host.group, self.device, payload_timeout)
+            # Each rank watches its two neighbors, and the watchdog informs the others.
+            neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
+            with self._waiting_for_setup():
+                return self.connect_device(create, neighbors, time.monotonic() + timeout)
         if self.rank == 0:
             warnings.warn(
                 f"tensors on {self.device} are staged through host memory because their process"
@@ -324,25 +368,32 @@ class Communicator:
 
     def _run_blocking(self, function: Callable[[], T], timeout: float) -> T:
         """Run a setup step on a helper thread, so that signals and failures can end the wait."""
-        entry = Entry(0, Description("rendezvous"), {}, find_call_site())
-        self.recorder.begin_wait(entry)
-        earlier_failure = self.failure
-
-        def check() -> None:
-            if self.failure != earlier_failure:
-                raise PeerLost(f"{self.failure} {self.here}")
-            if self._watchdog is not None and self._watchdog.cause is not None:
-                raise PeerLost(f"{self._watchdog.cause.text} {self.here}")
-
+        check = partial(self._check_failure, earlier_failure=self.failure)
         try:
-            return call_with_timeout(function, timeout + _GRACE, check)
+            with self._waiting_for_setup():
+                return call_with_timeout(function, timeout + _GRACE, check)
         except dist.DistError as error:
             raise PeerLost(
                 f"lost the connection to the rendezvous store {self.here}: its host, usually rank"
                 " 0, has exited; check its logs and restart all ranks"
             ) from error
+
+    @contextmanager
+    def _waiting_for_setup(self) -> Iterator[None]:
+        """Record a wait outside of an exchange, so that the watchdog looks for failures."""
+        entry = Entry(0, Description("rendezvous"), {}, find_call_site())
+        self.recorder.begin_wait(entry)
+        try:
+            yield
         finally:
             entry.finish()
+
+    def _check_failure(self, *, earlier_failure: str) -> None:
+        """Raise ``PeerLost`` if a signal or another rank has failed the group during a wait."""
+        if self.failure != earlier_failure:
+            raise PeerLost(f"{self.failure} {self.here}")
+        if self._watchdog is not None and self._watchdog.cause is not None:
+            raise PeerLost(f"{self._watchdog.cause.text} {self.here}")
 
     # ---- failure and shutdown --------------------------------------------------------------------
 

@@ -128,6 +128,7 @@ class PreparedCall:
         )
         self.exchange_id = communicator.exchange_id(exchange)
         self.statistics = exchange.statistics[plan.name]
+        self.is_connected = False  # Whether NCCL has made the connections that this call needs.
         self.is_backward = self.messages.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
 

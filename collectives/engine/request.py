@@ -9,28 +9,31 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn, cast
 
 import torch
 from torch.autograd.graph import increment_version
 
 from ..transport import Message
+from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.memory import allocate
 from .headers import HeaderCheck, control_message, time_until
 from .messages import dissemination, step_digest
 from .watchdog import describe
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from torch import Tensor
 
     from ..transport import PayloadTransport, Work
-    from ..transport.device import DeviceTransport
     from .communicator import Communicator
     from .flight_recorder import Entry
     from .messages import Bucket
     from .prepared import Options, PreparedCall
+
+_LAST_POST_TIMEOUT = 1.0  # Seconds that a failed exchange waits for NCCL to connect.
 
 
 class Request:
@@ -51,6 +54,7 @@ class Request:
         self.entry = entry
         self._communicator, self._call = communicator, call
         self._options, self._timeout = options, timeout
+        self._stream = current_stream(call.device)
         self._works: list[Work] = []
         self._headers: HeaderCheck | None = None
         self._header_seconds = 0.0
@@ -132,7 +136,7 @@ class Request:
         if call.plan.collective:
             if verify != "off":
                 self._verify_collective(tensors, deadline)
-            self._post_collective(transport)
+            self._post_collective(transport, deadline)
         else:
             if call.is_backward and verify != "off":
                 self._post_masks(tensors)
@@ -140,9 +144,19 @@ class Request:
                 self._headers = HeaderCheck(communicator.control, entry)
                 self._headers.run(entry.peers, deadline)
                 self._headers = None
-            self._works += transport.post(self._messages, entry)
+            self._post_payload(transport, partial(transport.post, self._messages, entry), deadline)
         self._header_seconds = time.monotonic() - start
         communicator.recorder.end_wait()
+
+    def _post_payload(
+        self, transport: PayloadTransport, post: Callable[[], Sequence[Work]], deadline: float
+    ) -> None:
+        """Call ``post``, which can block until NCCL has connected if this call is new."""
+        if self._call.is_connected or not isinstance(transport, DeviceTransport):
+            self._works += post()
+        else:
+            self._works += self._communicator.connect_device(post, self.entry.peers, deadline)
+            self._call.is_connected = True
 
     def _post_masks(self, gradients: Sequence[Tensor | None]) -> None:
         messages = []
@@ -177,13 +191,17 @@ class Request:
             mask = bytearray(map(any, zip(*masks, strict=True)))
         self._masks.append((range(len(mask)), mask))
 
-    def _post_collective(self, transport: PayloadTransport) -> None:
+    def _post_collective(self, transport: PayloadTransport, deadline: float) -> None:
         plan = self._call.plan
         root = plan.sends[0].peer or 0
         self._inputs = [_materialize(x) for x in self._inputs]
         post = cast("DeviceTransport", transport).post_collective
-        for source, result in zip(self._inputs, self.results, strict=True):
-            self._works += post(plan.collective, source, result, root)
+
+        def post_all() -> list[Work]:
+            pairs = zip(self._inputs, self.results, strict=True)
+            return [work for x, result in pairs for work in post(plan.collective, x, result, root)]
+
+        self._post_payload(transport, post_all, deadline)
         if plan.collective == "reduce" and root != self._communicator.rank:
             self._masks.append((range(len(self.results)), bytearray(len(self.results))))
 
@@ -196,6 +214,8 @@ class Request:
             ExchangeError: The exchange timed out, was mismatched, or lost a peer.
         """
         with self._communicator.profiling_context(self._call, "wait"):
+            if self._stream is not None:
+                take_over_from(self._stream, [*self.results, *(m.tensor for m in self._messages)])
             results = self.finish()
         # The results own the autograd graph, which owns this object. Break the cycle.
         self.results, self._inputs, self._messages, self._unpack = [], (), [], []
@@ -236,9 +256,10 @@ class Request:
             # A peer whose header matched posts its payload regardless of our other peers. Complete
             # those transfers, or its stream would hang until NCCL's timeout.
             matched = self._headers.matched_peers()
+            messages = [message for message in self._messages if message.peer in matched]
+            post = partial(transport.post, messages, self.entry)
             with suppress(RuntimeError):
-                messages = [message for message in self._messages if message.peer in matched]
-                self._works += transport.post(messages, self.entry)
+                self._post_payload(transport, post, time.monotonic() + _LAST_POST_TIMEOUT)
         if failure is error:
             raise error
         raise failure from error

@@ -105,6 +105,11 @@ class Watchdog:
         self.cause = self.cause or self._try_store(self._get_cause, None)
         return self.cause
 
+    def has_announced_exit(self, rank: int) -> bool:
+        """Return whether a rank has left in an orderly way, after posting all of its exchanges."""
+        record = self._try_store(lambda: self._get_record(rank), None)
+        return record is not None and bool(record.exit_reason)
+
     def abort(self, reason: str) -> None:
         """Fail the exchanges of all ranks with ``PeerLost("rank <r> <reason>")``."""
         self._report(Cause("PeerLost", self._rank, f"rank {self._rank} {reason}"))

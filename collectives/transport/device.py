@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from collections import Counter, defaultdict
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -18,10 +18,12 @@ from ..utils.torch_internals import process_groups
 from . import Message, PayloadTransport, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from torch import Tensor
     from torch.distributed import ProcessGroup
+
+T = TypeVar("T")
 
 MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches.
 _GROUP_DESCRIPTION = "torch-collectives"
@@ -145,6 +147,37 @@ class StagedTransport:
                 buffer.copy_(message.tensor)
             staged.append(message._replace(tensor=buffer))
         return [*self._host.post(staged, description), *copies]
+
+
+def current_stream(device: torch.device) -> torch.Stream | None:
+    """Return the current stream of an accelerator, or ``None`` for the CPU."""
+    return None if device.type == "cpu" else torch.accelerator.current_stream(device)
+
+
+def take_over_from(stream: torch.Stream, tensors: Iterable[Tensor]) -> None:
+    """Let the current stream finish an exchange that ``stream`` has started, if the two differ.
+
+    The caching allocator knows only the stream that allocated a tensor, and would reuse its memory
+    there while NCCL or the current stream still accesses it.
+    """
+    current = torch.accelerator.current_stream(stream.device)
+    if current != stream:
+        current.wait_stream(stream)  # It has written the results that need no message.
+        for tensor in tensors:
+            tensor.record_stream(current)
+
+
+def bind_to_current_stream(function: Callable[[], T], device: torch.device) -> Callable[[], T]:
+    """Return a version of ``function`` that any thread can run on this thread's current stream."""
+    stream = torch.accelerator.current_stream(device)
+
+    def run() -> T:
+        torch.accelerator.set_stream(stream)  # This also selects the device.
+        # A new thread has autograd enabled, and could not write to inference tensors.
+        with torch.inference_mode():
+            return function()
+
+    return run
 
 
 class _StreamWork:

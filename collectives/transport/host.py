@@ -134,6 +134,11 @@ class HostTransport:
             self._connecting = False
             self._unconnected.remove(peer)
 
+    def is_disconnected(self, peer: int) -> bool:
+        """Return whether the connection to ``peer`` was open and has been closed."""
+        backend = self._backend
+        return backend is not None and peer not in self._unconnected and _is_closed(backend, peer)
+
     def _check_aborted(self, peer: int) -> None:
         if self._aborted:
             raise ConnectionLostError(peer)
@@ -228,12 +233,17 @@ def peer_has_exited(group: ProcessGroup, peer: int) -> bool:
     """Return whether the group's connection to ``peer`` is known to be closed.
 
     This is for use before the private backend exists. Only an eagerly connected gloo group can
-    tell: it rejects new receives on a closed connection.
+    tell.
     """
     if backend_name(group, "cpu") != "gloo" or os.environ.get("TORCH_GLOO_LAZY_INIT"):
         return False
+    return _is_closed(group, peer)
+
+
+def _is_closed(backend: Any, peer: int) -> bool:
+    """Probe a gloo connection, which rejects new receives once it is closed."""
     try:
-        _post_probe(group, peer)
+        _post_probe(backend, peer)
     except RuntimeError:
         return True
     return False

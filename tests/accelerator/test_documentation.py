@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
+import shlex
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.support import accelerator
-from tests.support.docs import FILE_NAME, blocks, pages_with_code, run_page
+from tests.support.docs import FILE_NAME, ROOT, blocks, pages_with_code, run_command, run_page
 
 
 def python_blocks(page: str, *, scripts: bool) -> list[str]:
@@ -16,11 +20,16 @@ def python_blocks(page: str, *, scripts: bool) -> list[str]:
     return [code for code in code_blocks if bool(FILE_NAME.match(code)) == scripts]
 
 
+def without_cpu_argument(code: str) -> str:
+    return code.replace('device="cpu"', "").replace('accelerator="cpu", ', "")
+
+
 # Pages that only use simulate() are left out, because simulated ranks always run on the CPU.
 PAGES = [p for p in pages_with_code() if "Adapter(" in "".join(python_blocks(p, scripts=False))]
 SCRIPTS = [
     pytest.param(code, id=f"{page}-{code.split()[1]}")
     for page in pages_with_code()
+    if page != "README.md"
     for code in python_blocks(page, scripts=True)
     if "with RawDDPAdapter(" in code or 'accelerator="cpu", devices=2' in code
     if "from_pretrained" not in code  # Tests must not download models.
@@ -41,5 +50,57 @@ def test_inline_code(page: str, tmp_path: Path) -> None:
 @accelerator.ranks(2, group=False)
 def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
     os.chdir(tmp_path)
-    code = code.replace('device="cpu"', "").replace('accelerator="cpu"', "accelerator=ACCELERATOR")
-    exec(code, {"__name__": "__main__", "ACCELERATOR": "gpu"})
+    exec(without_cpu_argument(code), {"__name__": "__main__"})
+
+
+# ---- The README's scripts, started as a user would -----------------------------------------------
+
+README_SCRIPTS = {code.split()[1]: code for code in python_blocks("README.md", scripts=True)}
+# Each rank gets its own data, which is the same on every device.
+PROLOGUE = """
+import json, os, torch
+from pathlib import Path
+torch.manual_seed(int(os.environ.get("LOCAL_RANK", 0)))
+torch.randn = lambda *size, device=None, randn=torch.randn: randn(*size).to(device)
+"""
+# The result is saved as JSON, because loading a CUDA tensor would initialize CUDA in pytest.
+EPILOGUE = """
+result = [(x.device.type, x.tolist()) for x in {tensors}]
+Path(os.environ.get("LOCAL_RANK", "0")).write_text(json.dumps(result))
+"""
+RESULTS = {
+    "train_lightning.py": "torch.load(*Path().glob('*/*/*/*.ckpt'))['state_dict'].values()",
+    "train_fabric.py": "[p.grad for p in model.parameters()]",
+    "train_torchrun.py": "[x.grad]",
+}
+
+
+def instrumented(name: str) -> str:
+    return PROLOGUE + README_SCRIPTS[name] + EPILOGUE.format(tensors=RESULTS[name])
+
+
+def read_result(path: Path, device_type: str) -> list[torch.Tensor]:
+    result = json.loads(path.read_text())
+    assert {found for found, _ in result} == {device_type}
+    return [torch.tensor(values) for _, values in result]
+
+
+@pytest.fixture
+def cuda_run(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Run a script on GPUs with the README's command, and return the directory of its results."""
+    request.getfixturevalue("accelerator_job")
+    (command,) = re.findall(rf"^\w.* {name}$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    (tmp_path / name).write_text(without_cpu_argument(instrumented(name)))
+    run_command(f"cd {shlex.quote(str(tmp_path))} && {command}")
+    return tmp_path
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("name", RESULTS)
+@accelerator.ranks(2, group=False)
+def test_readme_script_matches_its_cpu_run(rank: int, name: str, cuda_run: Path) -> None:
+    (cuda_run / "cpu").mkdir(exist_ok=True)
+    os.chdir(cuda_run / "cpu")
+    exec(instrumented(name), {"__name__": "__main__"})
+    expected = read_result(Path(str(rank)), "cpu")
+    torch.testing.assert_close(read_result(cuda_run / str(rank), "cuda"), expected)

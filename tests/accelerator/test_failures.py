@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 import torch
@@ -144,6 +145,63 @@ def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.Monke
     assert y.tolist() == [2 - rank] * 2
     with pytest.raises(ExchangeError, match="the disk is full"):
         ring.shift(data())
+
+
+# The first use of each of these functions blocks the host until NCCL has connected to the peers.
+CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
+    "new_group": Exchange.shift,
+    "batch_isend_irecv": Exchange.shift,
+    "all_to_all_single": partial(Exchange.all_to_all, shapes="same"),
+}
+
+
+@pytest.mark.reports("unmatched")
+@pytest.mark.parametrize("fate", ["dies", "freezes"])
+@pytest.mark.parametrize("function", CONNECTING_CALLS)
+@accelerator.ranks(2, 3, 5)
+def test_peer_stops_before_nccl_has_connected(
+    rank: int, world_size: int, function: str, fate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ring, x = Exchange(Ring, RawDDPAdapter()), data(world_size)
+    if function != "new_group":
+        ring.all_reduce(x).tolist()
+    dist.barrier()
+    if rank == 1:
+        stop = partial(os._exit, 0) if fate == "dies" else threading.Event().wait
+        monkeypatch.setattr(dist, function, lambda *_, **__: stop())
+
+    def train(timeout: float) -> None:
+        for _ in range(world_size):  # Distant ranks post their first payload without rank 1.
+            CONNECTING_CALLS[function](ring, x, timeout=timeout)
+
+    start = time.monotonic()
+    if fate == "dies":
+        with pytest.raises(PeerLost, match="rank 1 exited before NCCL had connected"):
+            train(timeout=60)
+    else:
+        with pytest.raises((ExchangeTimeout, PeerLost), match=r"did not connect|no response"):
+            train(timeout=4)
+    assert time.monotonic() - start < 15
+
+
+@accelerator.ranks(3)
+def test_peer_may_finish_while_nccl_still_connects_to_another(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 only sends to rank 1, and leaves while rank 1 is still waiting for rank 2."""
+    chain, x = Exchange(Ring(3, periodic=False), RawDDPAdapter()), data()
+    chain.all_reduce(x).tolist()
+    post = dist.batch_isend_irecv
+
+    def post_late(batch: list[dist.P2POp]) -> list[dist.Work]:
+        time.sleep(2 * (rank == 2))
+        return post(batch)
+
+    monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
+    y = chain.shift(x)
+    if rank == 0:
+        chain.communicator.release("exited")
+    assert y.tolist() == [rank] * 2
 
 
 @accelerator.ranks(2)

@@ -95,6 +95,7 @@ def test_operations_in_one_compiled_graph(rank: int, world_size: int) -> None:
     calls["all_to_all"] = lambda e, x: e.all_to_all(x, shapes="same")
     ring = Exchange(Ring, RawDDPAdapter())
 
+    # Inductor's Triton kernels cannot run under the emulator.
     @torch.compile(backend="aot_eager" if accelerator.IS_EMULATED else "inductor", fullgraph=True)
     def forward(xs: dict[str, Tensor]) -> dict[str, Tensor]:
         return {name: call(ring, xs[name]) for name, call in calls.items()}
@@ -218,6 +219,18 @@ def test_layers_and_variants_match_cpu(rank: int, on_cpu: list[dict[str, object]
 
 
 @accelerator.ranks(3)
+def test_every_step_on_another_stream(rank: int, on_cpu: list[dict[str, object]]) -> None:
+    """Nothing that one step leaves behind may be used by the next without a dependency."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    forwards = layers_and_variants(ring)
+    for _ in range(2):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            check_operations(ring, ring.device)
+            for name, forward in forwards.items():
+                check(name, step(ring, forward, ring.device), on_cpu[rank][name])
+
+
+@accelerator.ranks(3)
 def test_steady_state_steps_do_not_synchronize_the_host() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     forwards = layers_and_variants(ring)
@@ -291,6 +304,7 @@ def test_half_precision_sums_are_rounded_once(rank: int, world_size: int) -> Non
 
 def c10d_operators(exchange: Exchange, forward: Forward) -> set[str]:
     """Return the c10d operators that forward and backward dispatch to a process group."""
+    step(exchange, forward, exchange.device)  # A helper thread posts the first call.
     with torch.autograd.profiler.profile() as profile:
         step(exchange, forward, exchange.device)
     names = {event.name for event in profile.function_events}
@@ -300,7 +314,6 @@ def c10d_operators(exchange: Exchange, forward: Forward) -> set[str]:
 @accelerator.ranks(2, 4)
 def test_whole_group_with_equal_shapes_uses_native_collectives(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
-    step(ring, ring.shift, ring.device)
     native = {
         "all_gather": {"allgather_base", "reduce_scatter_base"},
         "reduce_scatter": {"reduce_scatter_base", "allgather_base"},

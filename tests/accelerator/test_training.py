@@ -19,7 +19,7 @@ from collectives.nn import SigLipLoss
 from examples import demo
 from tests.support import accelerator
 
-pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+pytestmark = [pytest.mark.filterwarnings("ignore:::lightning"), accelerator.lightning_ddp]
 
 STEPS = 6
 Result = tuple[nn.Module, list[Tensor]]  # The trained model and this rank's loss at each step.
@@ -42,9 +42,7 @@ def train_lightning(world_size: int) -> Result:
 
 
 def train_fabric(world_size: int) -> Result:
-    fabric = lightning.Fabric(
-        accelerator="gpu", devices=world_size, strategy="ddp"
-    )
+    fabric = lightning.Fabric(accelerator="gpu", devices=world_size, strategy="ddp")
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric))
     model, optimizer = demo.new_model()

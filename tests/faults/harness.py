@@ -78,6 +78,7 @@ class Fault:
         timeout: The timeout of each exchange, in seconds.
         group_timeout: The timeout of the process group, in seconds.
         time_limit: Seconds after which the remaining processes are killed.
+        leaves_nccl_waiting: Whether NCCL calls may remain unmatched at the end.
         not_applicable: The transports on which the outcome is not guaranteed, with the reasons.
     """
 
@@ -90,6 +91,7 @@ class Fault:
     timeout: float = 10.0
     group_timeout: float = 20.0
     time_limit: float = 45.0
+    leaves_nccl_waiting: bool = False
     not_applicable: Mapping[str, str] = field(default_factory=dict)
 
     @property
@@ -291,7 +293,10 @@ class Run:
             for index, expected in self.fault.expectations.items()
             for problem in self._problems_of(index, expected)
         ]
-        return problems + [f"emulator: {r}" for r in cuda_emulator.read_reports(self._directory)]
+        for report in cuda_emulator.read_reports(self._directory):
+            if not (self.fault.leaves_nccl_waiting and report.startswith("unmatched")):
+                problems.append(f"emulator: {report}")
+        return problems
 
     def _problems_of(self, index: int, expected: Expected) -> Iterator[str]:
         if self._find("wrong data", index):

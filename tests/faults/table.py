@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM
 from typing import Any, NoReturn
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -27,7 +28,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing 
 
 from collectives import Mesh, Ring, errors
 
-from .harness import ACCELERATOR, GLOO, STALL, STORE, Action, Expected, Fault, Worker
+from .harness import ACCELERATOR, GLOO, SAME_HOST, STALL, STORE, Action, Expected, Fault, Worker
 
 LAST_STEP = 7
 step = Worker.run_step
@@ -238,6 +239,11 @@ def die_while_receiving(worker: Worker) -> None:
     idle(worker)
 
 
+def die_after_header(worker: Worker) -> None:
+    with mock.patch.object(dist, "batch_isend_irecv", lambda _: die(worker)):
+        step(worker)
+
+
 def shift_many(worker: Worker, before_wait: Action = skip) -> None:
     """Start more messages than the transport can buffer."""
     pending = worker.exchange.start_shift([torch.ones(1 << 15) for _ in range(100)])
@@ -268,6 +274,11 @@ LOSSES = (
     Fault("SIGKILL with 100 messages in flight",
           loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
           peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_IN_TRANSFER),
+    # The thread that is blocked in NCCL cannot be stopped, but it must not prevent the exit.
+    Fault("SIGKILL before NCCL has connected", loop(die_after_header, at=0),
+          replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True), EXCEPT_2, size=3,
+          leaves_nccl_waiting=True,
+          not_applicable=dict.fromkeys((SAME_HOST, GLOO), "CPU tensors do not use NCCL.")),
     Fault("SIGKILL of the store's host", loop(die, rank=0), peer_lost("rank 0"),
           {0: None, 2: peer_lost()}),
     Fault("early exit", loop(exit_cleanly), peer_lost("rank 2"), RANK_2_EXITS),

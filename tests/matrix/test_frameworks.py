@@ -192,7 +192,7 @@ def unsupported(feature: str, runtime: str, recipe: Recipe, quote: str, **option
 PLAIN, HALF = Recipe(precision="32-true"), Recipe(precision="16-mixed")
 ACCUMULATING = Recipe(ddp={"static_graph": True}, accumulate=2)
 REENTRANT = Recipe(ddp={"find_unused_parameters": True}, kind="reentrant")
-FSDP1 = "FSDP1 on the CPU (not tested on GPUs)"
+FSDP1 = "FSDP1 on the CPU"
 SCALER = "16-mixed with a gradient scaler, on the CPU"
 DEEPSPEED = "DeepSpeed, ZeRO stage 1, on the CPU"
 # fmt: off

@@ -164,7 +164,7 @@ def test_tensor_parallel_layers_around_a_broadcast() -> None:
     torch.testing.assert_close(tuple(full_gradients(model)), expected)
 
 
-@pytest.mark.cell("FSDP1 on the CPU (not tested on GPUs)", "raw")
+@pytest.mark.cell("FSDP1 on the CPU", "raw")
 @pytest.mark.parametrize("use_orig_params", [False, True])
 @pytest.mark.ranks(2, 3)
 def test_fsdp1(use_orig_params: bool) -> None:

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import random
+import re
 from functools import partial
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
-from torch._subclasses import FakeTensorMode
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import checkpoint
 
+from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError
 from collectives.nn import ring_attention, zigzag
 from collectives.nn.attention_kernels import select_kernel
 from collectives.nn.attention_tiles import plan_tiles
 from collectives.testing import simulate
+from tests.support import accelerator
 
 SIZES = [1, 2, 3, 5]
 
@@ -200,34 +202,60 @@ def test_unused_output_leaves_gradients_none(size: int) -> None:
 
 
 class CallRecorder(TorchFunctionMode):
-    """Records the names of the torch functions called and the size of the largest result."""
+    """Records the size of the largest result of any torch function."""
 
     def __init__(self) -> None:
-        self.names: set[str] = set()
         self.max_numel = 0
 
     def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
-        self.names.add(func.__name__)
         if isinstance(result, Tensor):
             self.max_numel = max(self.max_numel, result.numel())
         return result
 
 
-@pytest.mark.parametrize("backend", ["flash", "efficient"])
-def test_cuda_operators_accept_our_arguments(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fake tensors check the signatures and shapes; no CUDA kernel runs."""
-    cuda = torch.backends.cuda
-    monkeypatch.setattr(cuda, "can_use_flash_attention", lambda _: backend == "flash")
-    monkeypatch.setattr(cuda, "can_use_efficient_attention", lambda _: True)
-    with FakeTensorMode(), CallRecorder() as calls:
-        qkv = [torch.empty(2, 4, n, 64, dtype=torch.float16, device="cuda") for n in (50, 70, 70)]
-        kernel = select_kernel(*qkv)
-        output, lse = kernel.forward(*qkv, is_causal=False, scale=0.1)
-        grads = kernel.backward(output, *qkv, output, lse, is_causal=False, scale=0.1)
-    assert f"_scaled_dot_product_{backend}_attention_backward" in calls.names
-    assert (output.shape, lse.shape, lse.dtype) == (qkv[0].shape, (2, 4, 50), torch.float32)
-    assert [x.shape for x in grads] == [x.shape for x in qkv]
+def check_on_cuda(exchange: Exchange, inputs: list[Tensor], **options: Any) -> set[str]:
+    """Compare with float64 on the CPU, and return the fused backward operators that were used."""
+    expected = run_reference([x.double() for x in inputs], **options)
+    local = shard_positions(inputs[0].size(2), exchange.size, **options)[exchange.rank]
+    if "document_ids" in options:
+        options["document_ids"] = options["document_ids"][:, local]
+    # Models compute the heads in the layout (batch, seq_len, heads, head_dim).
+    shards = [x[:, :, local].transpose(1, 2).contiguous().cuda().transpose(1, 2) for x in inputs]
+    attend = partial(ring_attention, exchange=exchange, shapes="discover", **options)
+    with torch.autograd.profiler.profile() as profile:
+        found = output_and_grads(attend, shards)
+    tolerance = max(1e-5, 3 * torch.finfo(inputs[0].dtype).eps)
+    for actual, whole in zip(found, expected, strict=True):
+        assert actual.dtype == inputs[0].dtype
+        assert (actual.cpu() - whole[:, :, local]).norm() < tolerance * whole.norm(), options
+    pattern = re.compile(r"aten::_scaled_dot_product_(\w+)_attention_backward")
+    return {match[1] for e in profile.function_events if (match := pattern.fullmatch(e.name))}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32], ids=str)
+@accelerator.ranks(1, 2, 3)
+def test_fused_cuda_kernels(dtype: torch.dtype) -> None:
+    """torch's CUDA operators check their arguments, also under the emulator."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+
+    def kernels(seq_len: int, head_dim: int, value_dim: int, **options: Any) -> set[str]:
+        shapes = [(4, head_dim), (2, head_dim), (2, value_dim), (4, value_dim)]
+        inputs = [torch.randn(2, heads, seq_len, dim).to(dtype) for heads, dim in shapes]
+        return check_on_cuda(exchange, inputs, **options)
+
+    has_flash = dtype != torch.float32 and torch.cuda.get_device_capability() >= (8, 0)
+    fused = {"flash" if has_flash else "efficient"}
+    causal = {"is_causal": True, "zigzag": True}
+    ids = torch.tensor([[-1] * 9 + [4] * 17 + [2] * 5, [0] * 3 + [1] + [0] * 23 + [-1] * 4])
+    assert kernels(36, 16, 16) == fused
+    assert kernels(36, 16, 16, is_causal=True) == fused
+    assert kernels(37, 16, 16, window_size=5, **causal) == fused
+    assert kernels(31, 16, 16, document_ids=ids, **causal) == fused
+    assert kernels(6, 16, 16, **causal) == fused
+    assert kernels(36, 16, 8, window_size=2, **causal) == {"efficient"}
+    assert kernels(12, 264, 264, **causal) == {"efficient"}
+    assert kernels(12, 12, 12, **causal) == ({"efficient"} if dtype == torch.float32 else set())
 
 
 def test_unfused_kernel_uses_memory_linear_in_the_sequence_length() -> None:

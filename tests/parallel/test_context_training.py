@@ -24,7 +24,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.parallel import context_parallel, distributed_sampler
-from tests.support import accelerator
+from tests.support import accelerator, cuda_emulator
 from tests.support.language_models import Batch, make_batch, relative_error, small_model
 from tests.support.lightnings import GroupEnvironment
 
@@ -153,11 +153,30 @@ def test_fsdp2_must_reduce_over_the_context_axis() -> None:
         train_sharded(grid["data"], layers=False)
 
 
+@accelerator.lightning_ddp
 @accelerator.ranks(2, group=False)
 def test_trainer_on_an_accelerator(world_size: int) -> None:
     module = FineTune()
     make_trainer(world_size, accelerator="gpu").fit(module)
     check_trained(module.model)
+
+
+@pytest.mark.emulator
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
+@accelerator.ranks(3, 4)
+def test_one_nccl_kernel_at_a_time(wrapper: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reductions of each layer's gradients are interleaved with the exchanges of the others."""
+    monkeypatch.setenv(cuda_emulator.SERIAL_VARIABLE, "1")
+    exchange = Exchange(topology, RawDDPAdapter())
+    model = context_parallel(small_model().cuda(), exchange, axis="context")
+    if wrapper == "fsdp2":
+        for module in (*model.model.layers, model):
+            fully_shard(module)
+        train(model, make_loader(exchange))
+    else:
+        ddp = DistributedDataParallel(model, device_ids=[exchange.device], bucket_cap_mb=0.01)
+        train(ddp, make_loader(exchange))
+    check_trained(model)
 
 
 @accelerator.ranks(3)

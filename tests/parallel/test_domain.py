@@ -241,12 +241,36 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
         ddp = nn.parallel.DistributedDataParallel(convert(model.to(device), exchange))
         with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
             model(images + exchange.rank)
-        for step in range(3):
+        for step in range(12):  # DDP synchronizes to time its first ten steps.
             model.zero_grad()
             with accelerator.host_syncs() as syncs:
                 exchange.join(cross_entropy(ddp(images), labels)).backward()
-            assert step < 2 or syncs == []
+            assert step < 11 or syncs == []
         assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
+
+
+IGNORES_AUTOCAST = pytest.mark.xfail(reason="returns float16, but CUDA autocast gives float32")
+
+
+@pytest.mark.parametrize(
+    "layer",
+    [
+        nn.Conv2d(4, 4, 3, padding=1),
+        nn.BatchNorm2d(4),
+        nn.InstanceNorm2d(4),
+        nn.MaxPool2d(3, 2, 1),
+        pytest.param(nn.GroupNorm(2, 4), marks=IGNORES_AUTOCAST),
+        pytest.param(nn.Upsample(scale_factor=2), marks=IGNORES_AUTOCAST),
+    ],
+    ids=lambda layer: type(layer).__name__,
+)
+@accelerator.ranks(2)
+def test_layers_follow_cuda_autocast(layer: nn.Module) -> None:
+    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.randn(2, 4, 16, 16).half().cuda()
+    layer.cuda()
+    with torch.autocast("cuda"):
+        found, expected = gather(layer(shard(x, exchange, {2: "ring"}))), layer(x)
+    torch.testing.assert_close(found, expected, rtol=2e-3, atol=2e-3)
 
 
 @pytest.mark.matrix
@@ -302,7 +326,7 @@ TORCHRUN_SCRIPT = """
 import copy, torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.parallel import domain_parallel
+from collectives.parallel import domain_parallel, gather, shard
 from tests.support.convnets import ResNet, flat_gradients, relative_error
 
 torch.manual_seed(0)

@@ -6,8 +6,8 @@
         x = torch.full((2,), float(rank), device=accelerator.device())
         assert ring.shift(x).tolist() == [(rank - 1) % world_size] * 2
 
-``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` on real GPUs. Under the
-emulator, a test also fails if it is skipped, or if the emulator reports a fault during it.
+``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` on real GPUs. Under
+the emulator, a test also fails if it is skipped, or if the emulator reports a fault during it.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def pytest_runtest_makereport(
     problems = []
     if IS_EMULATED and report.skipped and not hasattr(report, "wasxfail"):
         problems.append("every accelerator test must run under the emulator")
-    if call.when == "call" and _JOB_DIRECTORY in item.stash:
+    if IS_EMULATED and call.when == "call" and _JOB_DIRECTORY in item.stash:
         problems += _check_reports(item)
     if problems:
         vars(report).pop("wasxfail", None)
@@ -179,8 +179,8 @@ def pytest_runtest_makereport(
 
 
 def _check_reports(item: pytest.Item) -> list[str]:
-    """Compare the emulator's reports with the patterns in the test's ``emulator`` marker."""
-    patterns = [pattern for marker in item.iter_markers("emulator") for pattern in marker.args]
+    """Compare the emulator's reports with the patterns in the test's ``reports`` marker."""
+    patterns = [pattern for marker in item.iter_markers("reports") for pattern in marker.args]
     reports = cuda_emulator.read_reports(item.stash[_JOB_DIRECTORY])
     unexpected = [text for text in reports if not any(re.match(p, text) for p in patterns)]
     missing = [p for p in patterns if not any(re.match(p, text) for text in reports)]

@@ -65,7 +65,7 @@ def run_command(line: str, bin_directory: Path = Path(sys.executable).parent) ->
     environment = {
         **os.environ,
         "PATH": f"{bin_directory}:{os.environ['PATH']}",
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
         "PYTHONWARNINGS": "ignore",
         "OMP_NUM_THREADS": "1",
         "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",

@@ -55,11 +55,16 @@ def device_options(
     ddp: Callable[..., object], recipe: Recipe, overrides: dict[str, Any]
 ) -> dict[str, Any]:
     """Return Trainer or Fabric options that use all ranks of the test, unless overridden."""
-    options: dict[str, Any] = {"accelerator": "cpu", "devices": 1, "strategy": "auto"}
+    options: dict[str, Any] = {"accelerator": recipe.device, "devices": 1, "strategy": "auto"}
     if dist.is_initialized():
         options |= {"devices": dist.get_world_size(), "plugins": [GroupEnvironment()]}
         options["strategy"] = ddp(**recipe.ddp)
     return {**options, **overrides}
+
+
+def use_scaler_of(recipe: Recipe, precision_plugin: Any) -> None:
+    if recipe.precision == "16-mixed":
+        precision_plugin.scaler = recipe.scaler()
 
 
 # ---- Lightning -----------------------------------------------------------------------------------
@@ -99,6 +104,7 @@ class RecipeModule(pl.LightningModule):
 
     def on_train_end(self) -> None:
         self.recipe.at_end(self.net)
+        self.weights = full_weights(self.net)  # FSDP cannot gather them after the teardown.
         if self.recipe.save is not None:
             self.trainer.save_checkpoint(self.recipe.save)
 
@@ -129,7 +135,9 @@ def make_trainer(recipe: Recipe, **overrides: Any) -> pl.Trainer:
         "accumulate_grad_batches": recipe.accumulate,
         "gradient_clip_val": recipe.clip,
     }
-    return pl.Trainer(**{**defaults, **device_options(DDPStrategy, recipe, overrides)})
+    trainer = pl.Trainer(**{**defaults, **device_options(DDPStrategy, recipe, overrides)})
+    use_scaler_of(recipe, trainer.precision_plugin)
+    return trainer
 
 
 def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
@@ -137,7 +145,7 @@ def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
     if recipe.resume is not None:
         overrides["max_epochs"] = 2  # This includes the epoch in the checkpoint.
     make_trainer(recipe, **overrides).fit(module, ckpt_path=recipe.resume)
-    return full_weights(module.net)
+    return module.weights
 
 
 # ---- Fabric --------------------------------------------------------------------------------------
@@ -147,7 +155,9 @@ def make_fabric(recipe: Recipe, **overrides: Any) -> Fabric:
     """Return a Fabric that has not been launched yet."""
     # Fabric's "64-true" would cast the outputs to the default dtype, float32.
     precision = "32-true" if recipe.precision == "64-true" else recipe.precision
-    return Fabric(precision=precision, **device_options(FabricDDP, recipe, overrides))  # type: ignore[arg-type]
+    fabric = Fabric(precision=precision, **device_options(FabricDDP, recipe, overrides))  # type: ignore[arg-type]
+    use_scaler_of(recipe, fabric.strategy.precision)
+    return fabric
 
 
 def under_fabric(recipe: Recipe, **overrides: Any) -> Weights:
@@ -171,7 +181,9 @@ def fabric_loop(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, lis
 
         def clip(optimizer: Any) -> None:
             if recipe.clip is not None:
-                fabric.clip_gradients(model, optimizer, max_norm=recipe.clip)
+                fabric.clip_gradients(
+                    model, optimizer, max_norm=recipe.clip, error_if_nonfinite=False
+                )
 
         no_sync = lambda: fabric.no_backward_sync(model)  # noqa: E731
         run(recipe, net, optimizers, loss, fabric.backward, clip=clip, no_sync=no_sync)

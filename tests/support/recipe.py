@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -28,8 +29,8 @@ DTYPES = {"64": torch.float64, "32": torch.float32, "bf16": torch.bfloat16, "16"
 class StackedRanks:
     """A single-process stand-in for Exchange. The first tensor dimension is the rank."""
 
-    def __init__(self, size: int) -> None:
-        self.size, self.rank = size, torch.arange(size).reshape(size, 1, 1)
+    def __init__(self, size: int, device: str = "cpu") -> None:
+        self.size, self.rank = size, torch.arange(size, device=device).reshape(size, 1, 1)
 
     def shift(self, tensor: Tensor) -> Tensor:
         return tensor.roll(1, 0)
@@ -63,8 +64,8 @@ class Net(nn.Module):
 
     def __init__(self, exchange: AnyExchange, kind: str) -> None:
         super().__init__()
-        with torch.random.fork_rng():
-            torch.manual_seed(1)
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(1)
             self.encoder, self.head = nn.Linear(4, 3), nn.Linear(3, 2)
             if kind == "skip":
                 self.extra = nn.Linear(2, 2)
@@ -126,9 +127,13 @@ def evaluate(net: Net, batch: Tensor | None = None) -> Tensor:
 
 
 def full_weights(net: nn.Module) -> Weights:
-    weights = {name: parameter.detach() for name, parameter in net.named_parameters()}
-    shards = {name: w.full_tensor() for name, w in weights.items() if isinstance(w, DTensor)}
-    return {name: weight.clone() for name, weight in {**weights, **shards}.items()}
+    """Return copies of the parameters on the CPU, gathered from FSDP1 or FSDP2 if necessary."""
+    weights = {}
+    with FullyShardedDataParallel.summon_full_params(net, writeback=False):
+        for name, parameter in net.named_parameters():
+            whole = parameter.full_tensor() if isinstance(parameter, DTensor) else parameter
+            weights[name.replace("_fsdp_wrapped_module.", "")] = whole.detach().to("cpu", copy=True)
+    return weights
 
 
 def no_op(_: Net) -> None:
@@ -141,14 +146,16 @@ class Recipe:
 
     Args:
         kind: The variant of ``Net``.
-        steps: The index of optimizer steps.
-        accumulate: The index of batches per optimizer step.
+        steps: The number of optimizer steps.
+        accumulate: The number of batches per optimizer step.
         clip: The maximum gradient norm.
         split: Whether the encoder has its own optimizer. Lightning then uses manual optimization.
         precision: A Lightning precision setting.
+        device: The device type, of which each rank uses its current device.
+        overflow: Whether the second batch of the last rank is infinite.
         ddp: Keyword arguments for DistributedDataParallel.
         compiled: Whether to compile the model with ``fullgraph=True``.
-        extra_batches: The index of additional batches on rank 0.
+        extra_batches: The number of additional batches on rank 0.
         even: Whether to wrap the batches in ``even_steps``.
         after_step: Called with the model after each step. A true result stops the training.
         at_end: Called with the model on every rank after the training.
@@ -162,7 +169,9 @@ class Recipe:
     clip: float | None = None
     split: bool = False
     precision: str = "64-true"
-    ddp: Mapping[str, bool] = field(default_factory=dict)
+    device: str = "cpu"
+    overflow: bool = False
+    ddp: Mapping[str, float] = field(default_factory=dict)
     compiled: bool = False
     extra_batches: int = 0
     even: bool = False
@@ -178,7 +187,7 @@ class Recipe:
         return torch.float32 if how == "mixed" else DTYPES[bits]
 
     def net(self, exchange: AnyExchange) -> Net:
-        net = Net(exchange, self.kind).to(self.dtype)
+        net = Net(exchange, self.kind).to(self.device, self.dtype)
         if self.compiled and isinstance(exchange, Exchange):
             net.compile(fullgraph=True, backend="aot_eager")
         return net
@@ -193,7 +202,10 @@ class Recipe:
         count = self.steps * self.accumulate
         if isinstance(exchange, Exchange) and exchange.rank == 0:
             count += self.extra_batches
-        batches = [make_batch(index, exchange).to(self.dtype) for index in range(count)]
+        batches = [make_batch(i, exchange).to(self.device, self.dtype) for i in range(count)]
+        if self.overflow:
+            is_last = torch.as_tensor(exchange.rank == exchange.size - 1, device=self.device)
+            batches[1].masked_fill_(is_last, torch.inf)
         return (
             even_steps(batches, exchange)
             if self.even and isinstance(exchange, Exchange)
@@ -202,7 +214,11 @@ class Recipe:
 
     def autocast(self) -> torch.autocast:
         dtype = torch.float16 if self.precision == "16-mixed" else torch.bfloat16
-        return torch.autocast("cpu", dtype, enabled=self.precision.endswith("mixed"))
+        return torch.autocast(self.device, dtype, enabled=self.precision.endswith("mixed"))
+
+    def scaler(self) -> torch.amp.GradScaler:
+        # The default initial scale would overflow fp16 here and skip steps.
+        return torch.amp.GradScaler(self.device, 256, enabled=self.precision == "16-mixed")
 
 
 def run(
@@ -235,8 +251,7 @@ def run_with_torch(
     recipe: Recipe, net: Net, model: nn.Module, optimizers: list[torch.optim.Optimizer]
 ) -> None:
     """Train with plain PyTorch. ``model`` is either ``net`` or a wrapper around it."""
-    # The default initial scale would overflow fp16 here and skip steps.
-    scaler = torch.amp.GradScaler("cpu", 256, enabled=recipe.precision == "16-mixed")
+    scaler = recipe.scaler()
 
     def loss(batch: Tensor) -> Tensor:
         with recipe.autocast():
@@ -261,7 +276,7 @@ def reference(recipe: Recipe, *sizes: int) -> Weights:
     net = recipe.net(StackedRanks(1))
     optimizers = recipe.optimizers(net)
     for size in sizes:
-        net.exchange = StackedRanks(size)
+        net.exchange = StackedRanks(size, recipe.device)
         run_with_torch(recipe, net, net, optimizers)
     return full_weights(net)
 

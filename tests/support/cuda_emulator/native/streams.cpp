@@ -291,7 +291,9 @@ void make_stream_wait(cudaStream_t stream, const Clock& clock) {
 
 void synchronize(const Clock& clock) {
   Lock lock(state.mutex);
-  state.host_syncs++;
+  // A blocking copy synchronizes twice in a row, which counts as one sync.
+  state.host_syncs += std::ranges::any_of(
+      clock, [](auto entry) { return entry.second > tick_of(state.synchronized, entry.first); });
   state.completed.wait(lock, [&] { return is_complete(clock); });
   order_later_operations_after(clock);
   reveal_to_host(clock);

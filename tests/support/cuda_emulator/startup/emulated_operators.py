@@ -64,8 +64,8 @@ def _launches_kernels(name: str, overload: str) -> bool:
 def _wait_for_ddp_constructor() -> None:
     """Make the default stream wait for the stream on which DDP is constructed.
 
-    Lightning constructs DDP on a side stream and never waits for it, so the first forward pass races
-    with the broadcast of the parameters. test_emulator.py reproduces this without our library.
+    Lightning constructs DDP on a side stream and never waits for it, so the first forward pass
+    races with the broadcast of the parameters. test_emulator.py shows this without our library.
     """
     construct = DistributedDataParallel.__init__
 

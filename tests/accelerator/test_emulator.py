@@ -1,0 +1,382 @@
+"""The emulator detects every mistake that docs/gpu.md says it detects, and accepts the remedies.
+
+These tests use plain torch and Lightning, without our library.
+"""
+
+from __future__ import annotations
+
+import inspect
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from tests.support import accelerator, cuda_emulator
+from tests.support.docs import ROOT
+
+pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
+reports = pytest.mark.reports
+
+
+def full(value: float, size: int = 2, dtype: torch.dtype = torch.float32) -> Tensor:
+    return torch.full((size,), value, dtype=dtype, device=accelerator.device())
+
+
+def post(sends: Sequence[Tensor], receives: Sequence[Tensor]) -> dist.Work:
+    """Post a batch between two ranks, with crossed tags that NCCL must ignore."""
+    peer = 1 - dist.get_rank()
+    batch = [dist.P2POp(dist.isend, x, peer, tag=i) for i, x in enumerate(sends)]
+    batch += [dist.P2POp(dist.irecv, x, peer, tag=1 - i) for i, x in enumerate(receives)]
+    (work,) = dist.batch_isend_irecv(batch)
+    return work
+
+
+def connect() -> None:
+    """Connect both ranks, so that later operations do not block the host."""
+    post([full(0)], [full(0)]).wait()
+    dist.barrier()
+
+
+def wait_for(path: Path) -> None:
+    while not path.exists():
+        time.sleep(0.01)
+
+
+def is_stuck(function: Callable[[], object]) -> bool:
+    """Return whether a function, followed by a device sync, fails to finish in two seconds."""
+    finished = threading.Event()
+
+    def run() -> None:
+        torch.cuda.set_device(accelerator.device())
+        function()
+        torch.cuda.synchronize()
+        finished.set()
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    thread.join(2)
+    assert finished.is_set() or thread.is_alive(), "the function raised"
+    return not finished.is_set()
+
+
+# ---- Devices and memory --------------------------------------------------------------------------
+
+
+@accelerator.ranks(1, group=False)
+def test_operands_must_be_on_one_device() -> None:
+    x = torch.ones(1, 1, 2, device="cuda")
+    for other in (torch.ones(1, 1, 2), torch.ones(1, 1, 2, device="cuda:3")):
+        # torch's own code checks the first operator. The other two have no dry run.
+        for operator in (torch.add, torch.conv1d, lambda a, b: a.masked_select(b > 0)):
+            with pytest.raises(RuntimeError, match="same device"):
+                operator(x, other)
+
+
+@accelerator.ranks(1, group=False)
+def test_each_thread_has_a_current_device_and_backward_has_its_own_thread() -> None:
+    torch.cuda.set_device(2)
+    x, seen = torch.ones(1, device="cuda", requires_grad=True), []
+    x.register_hook(lambda _: seen.append(threading.get_ident() == threading.main_thread().ident))
+    x.sum().backward()
+    thread = threading.Thread(target=lambda: seen.append(torch.cuda.current_device()))
+    thread.start()
+    thread.join()
+    assert (x.device.index, seen) == (2, [False, 0])
+
+
+@accelerator.ranks(1, group=False)
+def test_memory_reads_as_nan_until_it_is_valid() -> None:
+    address = full(1).data_ptr()
+    reused = torch.empty(2, device="cuda")
+    assert reused.data_ptr() == address
+    assert reused.isnan().all()
+
+    on_host = full(1).to("cpu", non_blocking=True)
+    assert on_host.isnan().all()
+    torch.cuda.synchronize()
+    assert on_host.tolist() == [1, 1]
+    assert full(2).to("cpu", non_blocking=True).cuda(non_blocking=True).tolist() == [2, 2]
+
+
+@accelerator.ranks(1)
+def test_host_syncs_are_counted() -> None:
+    x = full(1.0)
+    blocking: list[Callable[[], object]] = [
+        *(x[0].item, x.cpu, x.tolist, x.nonzero, dist.barrier, torch.cuda.synchronize),
+        torch.cuda.current_stream().synchronize,
+        lambda: torch.cuda.current_stream().record_event().synchronize(),
+        lambda: torch.empty(2).copy_(x, non_blocking=True),  # The memory is not pinned.
+        lambda: torch.equal(x, x),
+        lambda: torch.tensor([1], device=x.device),
+        lambda: x[x > 0],
+        lambda: x[torch.tensor([0])],
+    ]
+    for call in blocking:
+        x.add_(1)
+        with accelerator.host_syncs() as syncs:
+            call()
+        assert syncs, call
+    with accelerator.host_syncs() as syncs:
+        dist.all_reduce(x + torch.ones(2).to(x.device, non_blocking=True))
+    assert syncs == []
+
+
+@accelerator.ranks(1, group=False)
+def test_fused_attention_checks_its_arguments() -> None:
+    flash = torch.ops.aten._scaled_dot_product_flash_attention
+    x = torch.randn(1, 2, 5, 24, device="cuda")
+    with pytest.raises(RuntimeError, match="fp16 and bf16"):
+        flash(x, x, x)
+    misaligned = x.half()[..., 1:17]
+    with pytest.raises(RuntimeError, match="misaligned"):
+        flash(misaligned, misaligned, misaligned)
+
+
+# ---- Races ---------------------------------------------------------------------------------------
+
+
+def read_on_a_side_stream(*, wait: bool, record: bool) -> None:
+    x, side = full(1), torch.cuda.Stream()
+    if wait:
+        side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        x.sin()
+    if record:
+        x.record_stream(side)
+    del x
+    full(2)
+
+
+@pytest.mark.parametrize(
+    ("wait", "record"),
+    [
+        (True, True),
+        pytest.param(False, True, marks=reports("race.* aten::sin reads .* aten::fill_ writes")),
+        pytest.param(True, False, marks=reports("race.* aten::fill_ writes .* aten::sin reads")),
+    ],
+)
+@accelerator.ranks(1, group=False)
+def test_side_stream_needs_wait_stream_and_record_stream(wait: bool, record: bool) -> None:
+    read_on_a_side_stream(wait=wait, record=record)
+
+
+@pytest.mark.parametrize("column", [1, pytest.param(0, marks=reports("race"))])
+@accelerator.ranks(1, group=False)
+def test_interleaved_views_race_only_if_they_overlap(column: int) -> None:
+    x = torch.empty(4, 2, device="cuda")
+    x[:, 0].zero_()
+    with torch.cuda.stream(torch.cuda.Stream()):
+        x[:, column].zero_()
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        pytest.param("read", marks=reports("race.* reads .* ncclSendRecv writes")),
+        pytest.param("overwrite", marks=reports("race.* writes .* ncclSendRecv reads")),
+    ],
+)
+@accelerator.ranks(2)
+def test_buffers_must_not_be_used_before_wait(rank: int, mistake: str, tmp_path: Path) -> None:
+    connect()
+    x, y = full(rank), full(0)
+    if rank == 1:
+        wait_for(tmp_path / "used")  # The transfer cannot complete earlier.
+    work = post([x], [y])
+    if rank == 0:
+        y.sin() if mistake == "read" else x.zero_()
+        (tmp_path / "used").touch()
+    work.wait()
+    torch.cuda.synchronize()
+
+
+@reports("race.* reads on the default stream what (ncclBroadcast|aten::copy_|memcpy).* writes")
+@pytest.mark.filterwarnings("ignore:::lightning")
+@accelerator.ranks(2, group=False)
+def test_lightning_ddp_races_and_warns_without_our_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is why the emulator wraps DDP's constructor, and why tests ignore one warning."""
+    original = inspect.unwrap(DistributedDataParallel.__init__)
+    monkeypatch.setattr(DistributedDataParallel, "__init__", original)
+    fabric = lightning.Fabric(accelerator="gpu", devices=2, strategy="ddp")
+    fabric.launch()
+    x = full(1)
+    model = fabric.setup(torch.nn.Linear(2, 2))
+    with pytest.warns(UserWarning, match="AccumulateGrad node's stream does not match"):
+        fabric.backward(model(x).sum())
+
+
+# ---- NCCL ----------------------------------------------------------------------------------------
+
+
+@accelerator.ranks(2)
+def test_messages_match_by_order_and_wait_does_not_block(rank: int, tmp_path: Path) -> None:
+    connect()
+    first, second = full(0), full(0)
+    if rank == 1:
+        wait_for(tmp_path / "waited")  # This deadlocks if wait() blocks the host of rank 0.
+    post([full(rank), full(rank + 5)], [first, second]).wait()
+    (tmp_path / "waited").touch()
+    assert (first[0].item(), second[0].item()) == (1 - rank, 6 - rank)
+
+
+@accelerator.ranks(3)
+def test_collectives(rank: int) -> None:
+    def result(collective: Callable[..., Any], out: Tensor, *arguments: object) -> list[float]:
+        collective(out, *arguments, async_op=True).wait()
+        return out.tolist()
+
+    x = torch.arange(3.0, device=accelerator.device()) + 3 * rank
+    assert result(dist.all_gather_single, full(0, 9), x) == list(range(9))
+    assert result(dist.reduce_scatter_single, full(0, 1), x) == [9 + 3 * rank]
+    assert result(dist.all_to_all_single, full(0, 3), x) == [rank, 3 + rank, 6 + rank]
+    assert result(dist.all_reduce, x.clone()) == [9, 12, 15]
+    assert result(dist.all_reduce, 3 * x, dist.ReduceOp.AVG) == [9, 12, 15]
+    assert result(dist.all_reduce, x.long(), dist.ReduceOp.MAX) == [6, 7, 8]
+    assert result(dist.broadcast, x.clone(), 1) == [3, 4, 5]
+    assert result(dist.reduce, x.clone(), 2) == ([9, 12, 15] if rank == 2 else x.tolist())
+    # The exact sum 258 is a bf16 number, but 256 + 1 rounds to 256 at each hop.
+    assert result(dist.all_reduce, full(1 if rank else 256, 1, torch.bfloat16)) == [256]
+    with pytest.raises((TypeError, RuntimeError), match=r"(?i)short|supported"):
+        dist.all_reduce(full(1).short())
+
+
+@reports(r"mismatch: (?=.*message\(8 bytes\) on rank 0)(?=.*message\(4 bytes\) on rank 1)")
+@accelerator.ranks(2)
+def test_size_mismatch(rank: int) -> None:
+    y = full(0, 2 - rank)
+    post([full(1)], [y]).wait()
+    assert y.isnan().any().item() == (rank == 1)
+
+
+@reports(r"mismatch: (?=.*ncclAllReduce.*op=0)(?=.*ncclAllReduce.*op=2)")
+@accelerator.ranks(2)
+def test_different_collectives(rank: int) -> None:
+    x = full(0)
+    dist.all_reduce(x, dist.ReduceOp.MAX if rank else dist.ReduceOp.SUM)
+    assert x.isnan().all()
+
+
+@reports(r"unmatched: ncclAllReduce\(2 x float32, op=0\) on rank 0")
+@accelerator.ranks(2)
+def test_collective_that_one_rank_skips(rank: int) -> None:
+    dist.barrier()
+    if rank == 0:
+        assert is_stuck(lambda: dist.all_reduce(full(0)))
+
+
+@reports(r"unmatched: message\(8 bytes\) on rank 0 from rank 1")
+@accelerator.ranks(2)
+def test_abort_leaves_no_valid_result(rank: int) -> None:
+    connect()
+    if rank == 0:
+        y = full(0)
+        post([], [y]).wait()
+        assert dist.group.WORLD is not None
+        dist.group.WORLD.abort()
+        assert y.isnan().all()
+
+
+@accelerator.ranks(2)
+def test_send_blocks_until_it_is_received() -> None:
+    connect()
+    x, y = full(0), full(0)
+    works = [post([x], []), post([], [y])]
+    assert is_stuck(works[1].wait)
+
+
+@pytest.mark.parametrize(
+    ("eager", "call"),
+    [
+        pytest.param(False, lambda: dist.all_reduce(full(0)), marks=reports(".*ncclCommInitRank")),
+        pytest.param(True, lambda: dist.all_reduce(full(0)), marks=reports(".*ConnectCollectives")),
+        pytest.param(True, lambda: post([full(0)], []), marks=reports(".*Connect(Send|Receiv)er")),
+        pytest.param(
+            True,
+            lambda: dist.new_group([0], use_local_synchronization=True),
+            marks=reports(".*ncclCommSplit"),
+        ),
+    ],
+    ids=["first operation", "first collective", "first message", "new_group"],
+)
+@accelerator.ranks(2, group=False)
+def test_setup_needs_the_other_ranks(rank: int, eager: bool, call: Callable[[], object]) -> None:
+    accelerator.init_process_group(eager=eager)
+    if rank == 0:
+        assert is_stuck(call)
+
+
+@accelerator.ranks(2, group=False)
+def test_two_ranks_cannot_share_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    with pytest.raises(RuntimeError, match="invalid usage"):
+        accelerator.init_process_group()
+
+
+@pytest.mark.parametrize("serial", [False, True])
+@accelerator.ranks(2)
+def test_opposite_orders_deadlock_with_one_kernel_at_a_time(
+    rank: int, serial: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    groups = [dist.new_group(), dist.new_group()]
+    for group in groups:
+        dist.barrier(group)
+    monkeypatch.setenv(cuda_emulator.SERIAL_VARIABLE, str(int(serial)))
+    buffers = [full(1), full(1)]
+    works = [dist.all_reduce(buffers[i], group=groups[i], async_op=True) for i in (rank, 1 - rank)]
+    for work in works:
+        work.wait()
+    assert is_stuck(torch.cuda.synchronize) if serial else buffers[0].tolist() == [2, 2]
+
+
+# ---- A report fails the job ----------------------------------------------------------------------
+
+RACE = """
+import torch
+x = torch.ones(1, device="cuda")
+with torch.cuda.stream(torch.cuda.Stream()):
+    print(x.item())
+"""
+
+
+def test_race_fails_a_command_that_succeeds() -> None:
+    command = [sys.executable, "-m", "tests.support.cuda_emulator", "python", "-c", RACE]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (1, "1.0\n")
+    assert "emulator: race on device 0" in result.stderr
+
+
+def test_reports_and_skips_fail_a_test(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(f"""
+        import pytest
+        from tests.support import accelerator
+
+        @accelerator.ranks(1, group=False)
+        def test_race():
+            exec({RACE!r})
+
+        @pytest.mark.reports("race")
+        @accelerator.ranks(1, group=False)
+        def test_missing_report():
+            pass
+
+        @accelerator.ranks(1, group=False)
+        def test_skip():
+            pytest.skip()
+
+        @accelerator.ranks(1, group=False)
+        def test_correct():
+            pass
+    """)
+    plugins = ["-p", "collectives.testing.plugin", "-p", "tests.support.accelerator"]
+    result = pytester.runpytest_subprocess(*plugins, "-o", f"pythonpath={ROOT}", timeout=200)
+    result.assert_outcomes(failed=3, passed=1)
