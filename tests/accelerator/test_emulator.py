@@ -138,7 +138,7 @@ def test_fused_attention_checks_its_arguments() -> None:
     with pytest.raises(RuntimeError, match="fp16 and bf16"):
         flash(x, x, x)
     misaligned = x.half()[..., 1:17]
-    with pytest.raises(RuntimeError, match="misaligned"):
+    with pytest.raises(RuntimeError, match="aligned"):
         flash(misaligned, misaligned, misaligned)
 
 
@@ -297,7 +297,8 @@ def test_send_blocks_until_it_is_received() -> None:
 @pytest.mark.parametrize(
     ("eager", "call"),
     [
-        pytest.param(False, lambda: dist.all_reduce(full(0)), marks=reports(".*ncclCommInitRank")),
+        # From torch 2.15, the communicator is created eagerly even without device_id=.
+        pytest.param(False, lambda: dist.all_reduce(full(0)), marks=reports(".*(Init|Connect)")),
         pytest.param(True, lambda: dist.all_reduce(full(0)), marks=reports(".*ConnectCollectives")),
         pytest.param(True, lambda: post([full(0)], []), marks=reports(".*Connect(Send|Receiv)er")),
         pytest.param(

@@ -293,10 +293,11 @@ class Run:
             for index, expected in self.fault.expectations.items()
             for problem in self._problems_of(index, expected)
         ]
-        for report in cuda_emulator.read_reports(self._directory):
-            if not (self.fault.leaves_nccl_waiting and report.startswith("unmatched")):
-                problems.append(f"emulator: {report}")
-        return problems
+        return problems + [
+            f"emulator: {report}"
+            for report in cuda_emulator.read_reports(self._directory)
+            if not (self.fault.leaves_nccl_waiting and report.startswith("unmatched"))
+        ]
 
     def _problems_of(self, index: int, expected: Expected) -> Iterator[str]:
         if self._find("wrong data", index):

@@ -240,7 +240,7 @@ def die_while_receiving(worker: Worker) -> None:
 
 
 def die_after_header(worker: Worker) -> None:
-    with mock.patch.object(dist, "batch_isend_irecv", lambda _: die(worker)):
+    with mock.patch.object(dist, "batch_isend_irecv", side_effect=lambda _: die(worker)):
         step(worker)
 
 
