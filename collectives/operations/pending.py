@@ -69,7 +69,8 @@ class Pending(Generic[T]):
     def wait(self) -> T:
         """Wait for the exchange and return its result. Repeated calls return the same object.
 
-        On an accelerator, this makes the current stream wait and does not block the host.
+        On an accelerator, this makes the current stream wait and does not block the host. The
+        stream may differ from the one that started the exchange.
 
         Raises:
             ExchangeError: The exchange failed, or an input was modified while it was in flight.
