@@ -85,7 +85,7 @@ def test_operands_must_be_on_one_device() -> None:
 @accelerator.ranks(1, group=False)
 def test_each_thread_has_a_current_device_and_backward_has_its_own_thread() -> None:
     torch.cuda.set_device(2)
-    x, seen = torch.ones(1, device="cuda", requires_grad=True), []
+    x, seen = torch.ones(1, device="cuda", requires_grad=True), list[int]()
     x.register_hook(lambda _: seen.append(threading.get_ident() == threading.main_thread().ident))
     x.sum().backward()
     thread = threading.Thread(target=lambda: seen.append(torch.cuda.current_device()))

@@ -7,12 +7,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import lightning.fabric.strategies as fabric_strategies
 import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import strategies
+from lightning.fabric.strategies.fsdp import FSDPStrategy as FabricFSDP
+from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
+from lightning.pytorch.strategies import FSDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -63,8 +64,8 @@ def test_fsdp1(runtime: str) -> None:
     policy = ModuleWrapPolicy([nn.Linear])
     for kind in KINDS:
         options: dict[str, Any] = {
-            "lightning": {"strategy": strategies.FSDPStrategy(auto_wrap_policy=policy)},
-            "fabric": {"strategy": fabric_strategies.FSDPStrategy(auto_wrap_policy=policy)},
+            "lightning": {"strategy": FSDPStrategy(auto_wrap_policy=policy)},
+            "fabric": {"strategy": FabricFSDP(auto_wrap_policy=policy)},
             "raw": {"wrap": partial(FullyShardedDataParallel, auto_wrap_policy=policy)},
         }
         check(runtime, replace(CUDA, kind=kind), **options[runtime])
@@ -80,9 +81,9 @@ def check_fsdp2(runtime: str, recipe: Recipe, monkeypatch: pytest.MonkeyPatch) -
     sizes: dict[str, Any] = {"data_parallel_size": dist.get_world_size(), "tensor_parallel_size": 1}
     if runtime == "lightning":
         monkeypatch.setattr(RecipeModule, "configure_model", lambda self: shard_layers(self.net))
-        check(runtime, recipe, strategy=strategies.ModelParallelStrategy(**sizes))
+        check(runtime, recipe, strategy=ModelParallelStrategy(**sizes))
     elif runtime == "fabric":
-        strategy = fabric_strategies.ModelParallelStrategy(shard_layers, **sizes)
+        strategy = FabricModelParallel(shard_layers, **sizes)
         check(runtime, recipe, strategy=strategy)
     else:
         check(runtime, recipe, wrap=shard_layers)

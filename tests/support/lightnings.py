@@ -81,6 +81,7 @@ class RecipeModule(pl.LightningModule):
         )
         self.net = recipe.net(self.exchange)
         self.automatic_optimization = not recipe.split and recipe.kind != "gossip"
+        self.final_weights: Weights = {}
 
     def train_dataloader(self) -> Iterable[Tensor]:
         batches = self.recipe.batches(self.exchange)
@@ -104,7 +105,7 @@ class RecipeModule(pl.LightningModule):
 
     def on_train_end(self) -> None:
         self.recipe.at_end(self.net)
-        self.weights = full_weights(self.net)  # FSDP cannot gather them after the teardown.
+        self.final_weights = full_weights(self.net)  # FSDP1 cannot gather them after the teardown.
         if self.recipe.save is not None:
             self.trainer.save_checkpoint(self.recipe.save)
 
@@ -145,7 +146,7 @@ def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
     if recipe.resume is not None:
         overrides["max_epochs"] = 2  # This includes the epoch in the checkpoint.
     make_trainer(recipe, **overrides).fit(module, ckpt_path=recipe.resume)
-    return module.weights
+    return module.final_weights or full_weights(module.net)  # A forked Trainer copies them back.
 
 
 # ---- Fabric --------------------------------------------------------------------------------------

@@ -29,7 +29,8 @@ void match_ends(const std::string& file, const std::string& signature, const std
   if (symlink(description.c_str(), link.c_str()) == 0 || errno != EEXIST) return;
   std::string other = fs::read_symlink(link);
   fs::remove(link);
-  if (!other.starts_with(signature + " ")) report(concat("mismatch: ", description, " met ", other));
+  if (!other.starts_with(signature + " "))
+    report(concat("mismatch: ", description, " met ", other));
 }
 
 bool runs_one_kernel_at_a_time() {
@@ -68,14 +69,16 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
     try {
       execute(transfers);
     } catch (Aborted) {
-      for (const auto& transfer : transfers) poison(transfer.call.output, transfer.call.output_bytes);
+      for (const auto& transfer : transfers)
+        poison(transfer.call.output, transfer.call.output_bytes);
     }
     complete(operation);
   }).detach();
 }
 
-// NCCL connects on first use, and blocks the host until the other ranks make the matching call. This
-// happens once for the collectives, and once per peer and direction for point-to-point messages.
+// NCCL connects on first use, and blocks the host until the other ranks make the matching call.
+// This happens once for the collectives, and once per peer and direction for point-to-point
+// messages.
 void Communicator::connect(const std::vector<Call>& calls) {
   std::vector<std::string> replies;
   for (const Call& call : calls) {

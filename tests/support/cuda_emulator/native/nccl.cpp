@@ -21,7 +21,7 @@ namespace {
 
 using Messages = std::vector<std::string>;
 
-// ---- Data types and reductions -------------------------------------------------------------------
+// ---- Data types and reductions ------------------------------------------------------------------
 
 struct BFloat16 {
   uint16_t bits;
@@ -61,7 +61,8 @@ std::string reduce(const Messages& inputs, ncclRedOp_t op) {
   for (size_t index = 0; index < result.size() / sizeof(T); index++) {
     T total = term(0, index);
     for (size_t rank = 1; rank < inputs.size(); rank++) total = apply(op, total, term(rank, index));
-    reinterpret_cast<T*>(result.data())[index] = op == ncclAvg && is_integer ? T(total / ranks) : total;
+    reinterpret_cast<T*>(result.data())[index] =
+        op == ncclAvg && is_integer ? T(total / ranks) : total;
   }
   return result;
 }
@@ -104,7 +105,7 @@ DataType data_type(ncclDataType_t type) {
   }
 }
 
-// ---- Groups of calls -----------------------------------------------------------------------------
+// ---- Groups of calls ----------------------------------------------------------------------------
 
 struct Launch {
   ncclComm_t comm;
@@ -174,7 +175,7 @@ ncclResult_t ncclGroupEnd() try {
   return ncclInternalError;
 }
 
-// ---- Communicators -------------------------------------------------------------------------------
+// ---- Communicators ------------------------------------------------------------------------------
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   *id = {};
@@ -242,7 +243,7 @@ ncclResult_t ncclCommCuDevice(ncclComm_t comm, int* device) {
   return ncclSuccess;
 }
 
-// ---- Point-to-point messages ---------------------------------------------------------------------
+// ---- Point-to-point messages --------------------------------------------------------------------
 
 ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int peer,
                       ncclComm_t comm, cudaStream_t stream) {
@@ -275,7 +276,7 @@ ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDat
   return ncclGroupEnd();
 }
 
-// ---- Collectives ---------------------------------------------------------------------------------
+// ---- Collectives --------------------------------------------------------------------------------
 
 ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type,
                            ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {

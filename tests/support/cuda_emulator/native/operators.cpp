@@ -1,6 +1,7 @@
 // Replaces the CUDA kernels of ATen operators. Each call runs twice:
 //
-// 1. torch's own CUDA implementation makes a dry run, in which launches have no effect. It checks the
+// 1. torch's own CUDA implementation makes a dry run, in which launches have no effect. It checks
+// the
 //    arguments, allocates and lays out the results, and synchronizes the host where it must.
 // 2. The CPU implementation computes the values, in the same memory.
 #include <ATen/CPUGeneratorImpl.h>
@@ -24,7 +25,7 @@ using c10::OperatorHandle;
 using emulator::Access;
 using torch::jit::Stack;
 
-// ---- Tensors in arguments and results ------------------------------------------------------------
+// ---- Tensors in arguments and results -----------------------------------------------------------
 
 IValue map_tensors(const IValue& value, const std::function<Tensor(const Tensor&)>& function) {
   if (value.isTensor()) return value.toTensor().defined() ? function(value.toTensor()) : value;
@@ -78,7 +79,7 @@ bool holds_indices(const IValue& value) {
   return value.isOptionalTensorList() && !value.isTensorList();
 }
 
-// ---- The steps of a call -------------------------------------------------------------------------
+// ---- The steps of a call ------------------------------------------------------------------------
 
 c10::Device device_of(const Stack& arguments) {
   for (const IValue& argument : arguments) {
@@ -234,7 +235,8 @@ class EmulatedKernel : public c10::OperatorKernel {
         copy_values((*results)[i], values[i]);
         stack->push_back((*results)[i]);
       } else {
-        stack->push_back(map_tensors(values[i], [&](auto& value) { return upload(schema, value); }));
+        stack->push_back(
+            map_tensors(values[i], [&](auto& value) { return upload(schema, value); }));
       }
     }
   }
@@ -275,7 +277,7 @@ struct IgnoreWarnings : c10::WarningHandler {
 
 }  // namespace
 
-// ---- Functions that Python calls -----------------------------------------------------------------
+// ---- Functions that Python calls ----------------------------------------------------------------
 
 extern "C" void emulate_operator(const char* name, const char* overload, bool can_dry_run) {
   static auto& library =

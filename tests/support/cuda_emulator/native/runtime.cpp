@@ -1,5 +1,6 @@
-// The parts of the CUDA runtime, the driver and NVML that torch calls. Device memory is host memory.
-// Any other function of the runtime reaches the real library, which finds no driver and fails.
+// The parts of the CUDA runtime, the driver and NVML that torch calls. Device memory is host
+// memory. Any other function of the runtime reaches the real library, which finds no driver and
+// fails.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
@@ -119,7 +120,7 @@ cudaError_t skip_launch(dim3 grid, dim3 block) {
 
 extern "C" {
 
-// ---- Devices -------------------------------------------------------------------------------------
+// ---- Devices ------------------------------------------------------------------------------------
 
 cudaError_t cudaGetDeviceCount(int* count) {
   *count = kDeviceCount;
@@ -182,7 +183,7 @@ cudaError_t cudaRuntimeGetVersion(int* version) { return give(version, CUDART_VE
 cudaError_t cudaPeekAtLastError() { return last_error; }
 cudaError_t cudaGetLastError() { return std::exchange(last_error, cudaSuccess); }
 
-// ---- Memory --------------------------------------------------------------------------------------
+// ---- Memory -------------------------------------------------------------------------------------
 
 cudaError_t cudaMalloc(void** data, size_t bytes) { return allocate(data, bytes, current_device); }
 
@@ -249,7 +250,7 @@ cudaError_t cudaMemsetAsync(void* data, int value, size_t bytes, cudaStream_t st
   return cudaSuccess;
 }
 
-// ---- Streams -------------------------------------------------------------------------------------
+// ---- Streams ------------------------------------------------------------------------------------
 
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
   *stream = create_stream();
@@ -296,7 +297,7 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t, cudaStreamCaptureStatus* stat
 
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
 
-// ---- Events --------------------------------------------------------------------------------------
+// ---- Events -------------------------------------------------------------------------------------
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
   *event = new CUevent_st;
@@ -331,7 +332,7 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) 
   return give(milliseconds, 1);
 }
 
-// ---- Kernels -------------------------------------------------------------------------------------
+// ---- Kernels ------------------------------------------------------------------------------------
 
 cudaError_t cudaLaunchKernel(const void*, dim3 grid, dim3 block, void**, size_t, cudaStream_t) {
   return skip_launch(grid, block);
@@ -371,7 +372,7 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* count, c
   return give(count, kThreadsPerMultiprocessor / kThreadsPerBlock);
 }
 
-// ---- The driver and NVML -------------------------------------------------------------------------
+// ---- The driver and NVML ------------------------------------------------------------------------
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned,
                                              unsigned long long,

@@ -100,7 +100,7 @@ bool is_complete(const Clock& clock) {
   });
 }
 
-// ---- Race detection ------------------------------------------------------------------------------
+// ---- Race detection -----------------------------------------------------------------------------
 
 // Returns the sorted start addresses of the contiguous pieces of an access.
 std::vector<uintptr_t> pieces(const Access& access) {
@@ -160,7 +160,7 @@ Operation append(StreamId id, const std::string& name, const std::vector<Access>
   return operation;
 }
 
-// ---- What the host knows -------------------------------------------------------------------------
+// ---- What the host knows ------------------------------------------------------------------------
 
 template <class Predicate>
 void reveal_copies(const Clock& clock, Predicate is_needed) {
@@ -196,7 +196,7 @@ bool was_launched_recently(const Clock& clock) {
 
 void poison(void* data, size_t bytes) { std::memset(data, 0xFF, bytes); }
 
-// ---- Operations ----------------------------------------------------------------------------------
+// ---- Operations ---------------------------------------------------------------------------------
 
 void launch_kernel(cudaStream_t stream, const std::string& name,
                    const std::vector<Access>& accesses) {
@@ -266,7 +266,7 @@ void on_allocation(void* data, size_t bytes) {
   if (!is_in_use) poison(data, bytes);
 }
 
-// ---- Synchronization -----------------------------------------------------------------------------
+// ---- Synchronization ----------------------------------------------------------------------------
 
 cudaStream_t create_stream() {
   Lock lock(state.mutex);
@@ -316,7 +316,7 @@ bool query(const Clock& clock) {
 
 }  // namespace emulator
 
-// ---- Functions that Python calls -----------------------------------------------------------------
+// ---- Functions that Python calls ----------------------------------------------------------------
 
 // Lets a successful query order later work. To keep finding races, the device then appears to be
 // slow: an operation is not seen complete until `kQueryLag` after its launch.

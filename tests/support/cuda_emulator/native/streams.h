@@ -45,7 +45,7 @@ extern thread_local bool dry_run;
 // Fills memory with bytes that read as NaN in every floating-point dtype, and as -1 in integers.
 void poison(void* data, size_t bytes);
 
-// ---- Operations ----------------------------------------------------------------------------------
+// ---- Operations ---------------------------------------------------------------------------------
 
 // Appends a kernel to a stream, reports its races, and blocks until the caller may execute it.
 void launch_kernel(cudaStream_t stream, const std::string& name,
@@ -69,7 +69,7 @@ void reveal_to_stream(cudaStream_t stream, const void* data, size_t bytes);
 // Called when the caching allocator hands out a block.
 void on_allocation(void* data, size_t bytes);
 
-// ---- Synchronization -----------------------------------------------------------------------------
+// ---- Synchronization ----------------------------------------------------------------------------
 
 cudaStream_t create_stream();
 Clock stream_clock(cudaStream_t stream);

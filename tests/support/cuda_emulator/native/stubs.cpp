@@ -5,7 +5,7 @@
 #define SUCCEEDS(name) \
   extern "C" int name() { return 0; }
 
-// ---- Kernel setup, which has no effect in a dry run ----------------------------------------------
+// ---- Kernel setup, which has no effect in a dry run ---------------------------------------------
 
 SUCCEEDS(__cudaGetKernel)
 SUCCEEDS(cudaFuncSetAttribute)
@@ -13,7 +13,7 @@ SUCCEEDS(cudaKernelSetAttributeForDevice)
 SUCCEEDS(nvmlInit)
 SUCCEEDS(nvmlInit_v2)
 
-// ---- Driver functions that must exist for torch to load its table of them ------------------------
+// ---- Driver functions that must exist for torch to load its table of them -----------------------
 
 SUCCEEDS(cuCtxSetCurrent)
 SUCCEEDS(cuDeviceGet)
@@ -33,7 +33,7 @@ SUCCEEDS(cuOccupancyMaxActiveBlocksPerMultiprocessor)
 SUCCEEDS(cuPointerGetAttribute)
 SUCCEEDS(cuTensorMapEncodeTiled)
 
-// ---- cuBLAS, whose results come from the CPU kernels ---------------------------------------------
+// ---- cuBLAS, whose results come from the CPU kernels --------------------------------------------
 
 extern "C" int cublasCreate_v2(void** handle) {
   *handle = handle;  // Any pointer other than null will do.
@@ -74,13 +74,13 @@ MATRIX_PRODUCTS(D)
 MATRIX_PRODUCTS(C)
 MATRIX_PRODUCTS(Z)
 
-// ---- NCCL features that are not emulated ---------------------------------------------------------
+// ---- NCCL features that are not emulated --------------------------------------------------------
 
 // The real functions would crash on an emulated communicator.
-#define UNSUPPORTED(name)                                     \
-  extern "C" int name() {                                     \
+#define UNSUPPORTED(name)                                       \
+  extern "C" int name() {                                       \
     emulator::report("unsupported: " #name " is not emulated"); \
-    return 5; /* ncclInvalidUsage */                          \
+    return 5; /* ncclInvalidUsage */                            \
   }
 
 UNSUPPORTED(ncclCommGetUniqueId)

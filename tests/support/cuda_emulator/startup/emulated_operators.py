@@ -140,7 +140,7 @@ class Attention:
         return grad_query, grad_key, self._sum_over_groups(weights.mT @ grad), grad_scores
 
     def _sum_over_groups(self, x: Tensor) -> Tensor:
-        return x.unflatten(1, (-1, self._group_size)).sum(2)
+        return torch.unflatten(x, 1, (-1, self._group_size)).sum(2)
 
 
 def _check_aligned(*tensors: Tensor) -> None:
