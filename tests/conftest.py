@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator
 
 import pytest
+import torch._inductor.pattern_matcher  # noqa: F401 - Forked ranks that compile inherit the import.
 import torch.distributed as dist
 from hypothesis import settings
 
@@ -22,6 +24,10 @@ os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # Expected failures should not 
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 # Ranks are forked from pytest, so asking whether there is a GPU must not initialize CUDA.
 os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # Full collections would otherwise scan the modules of torch and transformers.
 
 
 @pytest.fixture(autouse=True)

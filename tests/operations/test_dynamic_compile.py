@@ -54,14 +54,9 @@ def check_dynamic_shapes() -> None:
         assert counter.frame_count == 1, name
 
 
-@pytest.mark.ranks(2, timeout=240)
+@pytest.mark.matrix  # The next test makes the same check on every change.
+@pytest.mark.ranks(1, 2, 3, 5, timeout=480)
 def test_dynamic_shapes_need_no_recompilation() -> None:
-    check_dynamic_shapes()
-
-
-@pytest.mark.matrix
-@pytest.mark.ranks(1, 3, 5, timeout=480)
-def test_dynamic_shapes_at_other_world_sizes() -> None:
     check_dynamic_shapes()
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+
 import pytest
 import torch
 from torch import Tensor
@@ -130,9 +133,14 @@ def compiled(adapter: Adapter, name: str, backend: str) -> None:
 
 
 COMPILED = [(name, "aot_eager") for name, row in OPERATIONS.items() if row.compiles]
+NEEDS_COMPILER = pytest.mark.skipif(
+    not shutil.which(os.environ.get("CXX", "c++")), reason="Inductor needs a C++ compiler"
+)
 
 
-@pytest.mark.parametrize(("name", "backend"), [*COMPILED, ("exchange", "inductor")])
+@pytest.mark.parametrize(
+    ("name", "backend"), [*COMPILED, pytest.param("exchange", "inductor", marks=NEEDS_COMPILER)]
+)
 def test_compiles_without_graph_breaks(name: str, backend: str) -> None:
     Simulation(1).run(compiled, name, backend)
 
