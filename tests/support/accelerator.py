@@ -191,10 +191,13 @@ def _check_reports(item: pytest.Item) -> list[str]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """After a run with CUDA devices, print the hardware and the versions that were tested."""
-    gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
-    if not gpus:
+    """After the accelerator tests, print the hardware and the versions that were tested."""
+    if (
+        "not accelerator" in terminalreporter.config.option.markexpr
+        or not torch.cuda.device_count()
+    ):
         return
+    gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
     report = {
         "GPUs": ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items()),
         "CUDA": torch.version.cuda,
