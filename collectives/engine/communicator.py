@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import warnings
@@ -53,11 +54,14 @@ if TYPE_CHECKING:
 
     Profiler = Callable[[str], AbstractContextManager[object]]
 
+_log = logging.getLogger("collectives")
 T = TypeVar("T")
 
 _GRACE = 2.0  # extra seconds for a setup step to report its own, more specific timeout
 # Timeouts are enforced on the headers, so NCCL's own timeout is only a backstop.
 _MIN_PAYLOAD_TIMEOUT = 1800.0
+# This is logged as well as raised, because a blocked `finally` clause would hide the exception.
+_ABANDONED = "%s\nA thread is still blocked in NCCL; exit without calling destroy_process_group()"
 _NULL_CONTEXT = nullcontext()
 
 
@@ -285,11 +289,16 @@ class Communicator:
             seconds = deadline - time.monotonic()
             return call_with_timeout(function, seconds, None if self.failure else check)
         except CallTimeoutError as error:
-            raise ExchangeTimeout(
+            text = (
                 f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
                 " Check the logs of the other ranks with NCCL_DEBUG=INFO. If connecting is only"
                 " slow, increase timeout="
-            ) from error
+            )
+            _log.warning(_ABANDONED, text)
+            raise ExchangeTimeout(text) from error
+        except PeerLost as error:
+            _log.warning(_ABANDONED, error)
+            raise
 
     def _connect(self, host: HostTransport, call: PreparedCall, timeout: float) -> None:
         """Create the transports that ``call`` needs and that do not exist yet."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..errors import ExchangeError
+from ..transport.device import current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
 from ..utils.torch_internals import inside_backward, tensor_version
@@ -12,7 +13,7 @@ from ..utils.torch_internals import inside_backward, tensor_version
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from torch import Tensor
+    from torch import Stream, Tensor
 
     from ..engine.communicator import Communicator
 
@@ -57,6 +58,9 @@ class Pending(Generic[T]):
         # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
         self._result: list[T] = []
+        self._device = next((x.device for x in sent), communicator.device)
+        self._stream: Stream | None = None  # The stream that waited first.
+        self._received: Sequence[Tensor] = ()
 
     def then(self, build: Callable[[T], U]) -> Pending[U]:
         """Apply ``build`` to the eventual result, and return this handle."""
@@ -70,7 +74,7 @@ class Pending(Generic[T]):
         """Wait for the exchange and return its result. Repeated calls return the same object.
 
         On an accelerator, this makes the current stream wait and does not block the host. The
-        stream may differ from the one that started the exchange.
+        stream may differ from the one that started the exchange, and from those of earlier calls.
 
         Raises:
             ExchangeError: The exchange failed, or an input was modified while it was in flight.
@@ -88,6 +92,9 @@ class Pending(Generic[T]):
                 )
             self._versions, self._out = [], []
             self._result.append(self._build(received))
+            self._stream, self._received = current_stream(self._device), received
+        elif self._stream is not None:
+            take_over_from(self._stream, self._received)
         if not self._result:
             raise ExchangeError(f"{self._label}: an earlier wait() failed, so there is no result")
         return self._result[0]

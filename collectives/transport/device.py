@@ -155,7 +155,7 @@ def current_stream(device: torch.device) -> torch.Stream | None:
 
 
 def take_over_from(stream: torch.Stream, tensors: Iterable[Tensor]) -> None:
-    """Let the current stream finish an exchange that ``stream`` has started, if the two differ.
+    """Let the current stream use the tensors of an exchange that ``stream`` has handled so far.
 
     The caching allocator knows only the stream that allocated a tensor, and would reuse its memory
     there while NCCL or the current stream still accesses it.

@@ -142,6 +142,18 @@ def test_fused_attention_checks_its_arguments() -> None:
         flash(misaligned, misaligned, misaligned)
 
 
+@accelerator.ranks(1, group=False)
+def test_operators_without_a_cpu_kernel_have_a_reference_or_raise() -> None:
+    def gradients(device: str) -> tuple[Tensor, ...]:
+        x, weight = (t.to(device).requires_grad_() for t in inputs)
+        return torch.autograd.grad(torch.rms_norm(x, [8], weight).sin().sum(), [x, weight])
+
+    inputs = torch.randn(2, 3, 8), torch.randn(8)
+    torch.testing.assert_close(gradients("cuda"), gradients("cpu"), check_device=False)
+    with pytest.raises(NotImplementedError, match=r"emulator: .* has no CPU kernel"):
+        torch.nn.GRUCell(2, 2).cuda()(full(1))
+
+
 # ---- Races ---------------------------------------------------------------------------------------
 
 
@@ -177,6 +189,35 @@ def test_interleaved_views_race_only_if_they_overlap(column: int) -> None:
     x[:, 0].zero_()
     with torch.cuda.stream(torch.cuda.Stream()):
         x[:, column].zero_()
+
+
+@reports("race.* aten::sin reads .* aten::native_batch_norm writes")
+@accelerator.ranks(1, group=False)
+def test_batch_norm_writes_its_running_statistics() -> None:
+    mean, var = full(0), full(1)
+    torch.cuda.synchronize()
+    torch.nn.functional.batch_norm(torch.randn(3, 2, device="cuda"), mean, var, training=True)
+    with torch.cuda.stream(torch.cuda.Stream()):
+        mean.sin()
+
+
+@pytest.mark.parametrize("wait", [True, pytest.param(False, marks=reports("race: the host"))])
+@accelerator.ranks(1, group=False)
+def test_pinned_memory_must_not_change_during_a_copy(wait: bool) -> None:
+    pinned = torch.ones(2).pin_memory()
+    pinned.cuda(non_blocking=True)
+    if wait:
+        torch.cuda.synchronize()
+    pinned.zero_()
+    torch.cuda.synchronize()
+
+
+@reports("race.* ncclSendRecv overlap", "race.* ncclAllGather.* overlap")
+@accelerator.ranks(2)
+def test_buffers_of_one_kernel_must_not_overlap(rank: int) -> None:
+    x = full(1, 4)
+    post([x[:3]], [x[1:]]).wait()
+    dist.all_gather_single(x, x.chunk(2)[1 - rank])
 
 
 @pytest.mark.parametrize(

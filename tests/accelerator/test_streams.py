@@ -78,6 +78,20 @@ def test_wait_on_another_stream(rank: int, world_size: int, backend: str) -> Non
     assert_close(found, expected, check_device=False)
 
 
+@accelerator.ranks(1, 2)
+def test_every_stream_that_calls_wait_is_ordered(rank: int, world_size: int) -> None:
+    ring, x = Exchange(Ring, RawDDPAdapter()), torch.full((64,), float(rank), device="cuda")
+    delay_stream()
+    pending, found = ring.start_shift(x), []
+    for _ in range(3):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            found.append(pending.wait() + 0)
+    del pending
+    overwrite_free_memory(x)
+    torch.cuda.synchronize()
+    assert_close(found, [torch.full_like(x, (rank - 1) % world_size)] * 3)
+
+
 @accelerator.ranks(1, 2, 3, 5)
 def test_backward_of_a_wait_on_another_stream(rank: int, world_size: int) -> None:
     """Autograd runs each node on its forward stream, so the gradients also change streams."""

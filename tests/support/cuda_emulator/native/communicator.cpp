@@ -33,6 +33,31 @@ void match_ends(const std::string& file, const std::string& signature, const std
     report(concat("mismatch: ", description, " met ", other));
 }
 
+bool overlap(const void* a, size_t a_bytes, const void* b, size_t b_bytes) {
+  return a_bytes && b_bytes && uintptr_t(a) < uintptr_t(b) + b_bytes &&
+         uintptr_t(b) < uintptr_t(a) + a_bytes;
+}
+
+// A collective is in place if its smaller buffer is this rank's part of the larger one.
+bool is_in_place(const Call& call, int rank) {
+  auto input = uintptr_t(call.input), output = uintptr_t(call.output);
+  if (call.input_bytes < call.output_bytes) return input == output + rank * call.input_bytes;
+  if (call.input_bytes > call.output_bytes) return output == input + rank * call.output_bytes;
+  return input == output;
+}
+
+// The calls of a kernel run concurrently, so no output may share memory with another buffer.
+bool has_aliased_output(const std::vector<Call>& calls, int rank) {
+  for (const Call& a : calls) {
+    for (const Call& b : calls) {
+      bool is_read = overlap(a.output, a.output_bytes, b.input, b.input_bytes);
+      bool is_written = overlap(a.output, a.output_bytes, b.output, b.output_bytes);
+      if (&a == &b ? is_read && !is_in_place(a, rank) : is_read || is_written) return true;
+    }
+  }
+  return false;
+}
+
 bool runs_one_kernel_at_a_time() {
   const char* value = std::getenv("EMULATOR_SERIAL");
   return value && std::string(value) == "1";
@@ -61,6 +86,9 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
     accesses.push_back({call.output, call.output_bytes, /*is_write=*/true});
   }
   std::string kernel = calls[0].kind == Call::kCollective ? calls[0].signature : "ncclSendRecv";
+  if (has_aliased_output(calls, rank)) {
+    report(concat("race on device ", device, ": the buffers of ", kernel, " overlap"));
+  }
   Operation operation =
       launch_in_background(stream, kernel, accesses, last_launch_, runs_one_kernel_at_a_time());
 

@@ -74,6 +74,13 @@ bool is_written(const c10::Argument& argument) {
   return argument.alias_info() && argument.alias_info()->isWrite();
 }
 
+// Batch norm updates its running statistics, although its schema does not say so.
+bool updates_running_statistics(const FunctionSchema& schema, const Stack& arguments) {
+  if (schema.name() == "aten::batch_norm_update_stats") return true;
+  return schema.name() == "aten::native_batch_norm" &&
+         arguments[*schema.argumentIndexWithName("training")].toBool();
+}
+
 // Only the indexing operators take a list of optional tensors.
 bool holds_indices(const IValue& value) {
   return value.isOptionalTensorList() && !value.isTensorList();
@@ -133,6 +140,10 @@ Stack compute_on_cpu(const OperatorHandle& op, Stack stack,
   auto [name, overload] = op.operator_name();
   name.replace(0, name.find("::"), "emulator");
   auto reference = c10::Dispatcher::singleton().findSchema({name, overload});
+  TORCH_CHECK_NOT_IMPLEMENTED(
+      reference || op.hasComputedKernelForDispatchKey(c10::DispatchKey::CPU),
+      "emulator: ", op.operator_name(),
+      " has no CPU kernel; add a reference to emulated_operators.py");
   reference.value_or(op).redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), &stack);
   return stack;
 }
@@ -259,7 +270,10 @@ class EmulatedKernel : public c10::OperatorKernel {
                                       const std::optional<Stack>& results) {
     std::vector<Access> all;
     for (size_t i = 0; i < arguments.size(); i++) {
-      add_accesses(all, arguments[i], is_written(schema.arguments()[i]));
+      const c10::Argument& argument = schema.arguments()[i];
+      bool is_updated =
+          argument.name().starts_with("running_") && updates_running_statistics(schema, arguments);
+      add_accesses(all, arguments[i], is_written(argument) || is_updated);
     }
     for (size_t i = 0; results && i < results->size(); i++) {
       if (!schema.returns()[i].alias_info()) add_accesses(all, (*results)[i], /*is_write=*/true);

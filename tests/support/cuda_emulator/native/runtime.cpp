@@ -228,12 +228,14 @@ cudaError_t cudaMemcpyAsync(void* destination, const void* source, size_t bytes,
   if (!to_host) accesses.push_back({destination, bytes, /*is_write=*/true});
   if (!from_host) accesses.push_back({source, bytes, /*is_write=*/false});
   launch_kernel(stream, "memcpy", accesses);
-  if (to_host || from_host) reveal_to_stream(stream, to_host ? destination : source, bytes);
+  if (to_host || from_host) release_to_stream(stream, to_host ? destination : source, bytes);
   std::memmove(destination, source, bytes);
   if (to_host && device_of(destination) == kPinned) {
     hide_until_synchronized(stream, destination, bytes);
   } else if (to_host) {
     synchronize(stream_clock(stream));  // A copy to pageable memory always blocks the host.
+  } else if (from_host && device_of(source) == kPinned) {
+    watch_until_synchronized(stream, source, bytes);
   }
   return cudaSuccess;
 }

@@ -52,11 +52,13 @@ struct Stream {
   std::map<int64_t, std::vector<Range>> running;
 };
 
-struct HiddenCopy {
+// An asynchronous copy to or from pinned memory that the host has not waited for.
+struct PinnedCopy {
   StreamId stream;
   int64_t tick;
-  void* destination;
+  void* host_memory;
   std::string data;
+  bool to_host;
 };
 
 struct State {
@@ -68,7 +70,7 @@ struct State {
   Clock queried;       // What the host has seen complete, which depends on timing.
   bool trusts_queries = false;
   int64_t host_syncs = 0;
-  std::vector<HiddenCopy> hidden_copies;
+  std::vector<PinnedCopy> pinned_copies;
 };
 State& state = *new State;  // torch still calls CUDA while static objects are being destroyed.
 
@@ -163,16 +165,27 @@ Operation append(StreamId id, const std::string& name, const std::vector<Access>
 // ---- What the host knows ------------------------------------------------------------------------
 
 template <class Predicate>
-void reveal_copies(const Clock& clock, Predicate is_needed) {
-  std::erase_if(state.hidden_copies, [&](const HiddenCopy& copy) {
+void finish_copies(const Clock& clock, Predicate is_needed) {
+  std::erase_if(state.pinned_copies, [&](const PinnedCopy& copy) {
     if (copy.tick > tick_of(clock, copy.stream) || !is_needed(copy)) return false;
-    std::memcpy(copy.destination, copy.data.data(), copy.data.size());
+    if (copy.to_host) {
+      std::memcpy(copy.host_memory, copy.data.data(), copy.data.size());
+    } else if (std::memcmp(copy.host_memory, copy.data.data(), copy.data.size()) != 0) {
+      report("race: the host writes to pinned memory that a copy to the device still reads");
+    }
     return true;
   });
 }
 
-void reveal_to_host(const Clock& clock) {
-  reveal_copies(clock, [](const HiddenCopy&) { return true; });
+void start_copy(cudaStream_t stream, void* host_memory, size_t bytes, bool to_host) {
+  StreamId id = id_of(stream);
+  std::string data(static_cast<char*>(host_memory), bytes);
+  state.pinned_copies.push_back(
+      {id, tick_of(state.streams[id].clock, id), host_memory, data, to_host});
+}
+
+void release_to_host(const Clock& clock) {
+  finish_copies(clock, [](const PinnedCopy&) { return true; });
 }
 
 void order_later_operations_after(const Clock& clock) {
@@ -234,16 +247,19 @@ void complete(const Operation& operation) {
 
 void hide_until_synchronized(cudaStream_t stream, void* data, size_t bytes) {
   Lock lock(state.mutex);
-  StreamId id = id_of(stream);
-  int64_t tick = tick_of(state.streams[id].clock, id);
-  state.hidden_copies.push_back({id, tick, data, std::string(static_cast<char*>(data), bytes)});
+  start_copy(stream, data, bytes, /*to_host=*/true);
   poison(data, bytes);
 }
 
-void reveal_to_stream(cudaStream_t stream, const void* data, size_t bytes) {
+void watch_until_synchronized(cudaStream_t stream, const void* data, size_t bytes) {
   Lock lock(state.mutex);
-  reveal_copies(state.streams[id_of(stream)].clock, [&](const HiddenCopy& copy) {
-    return Range(copy.destination, copy.data.size()).intersects(Range(data, bytes));
+  start_copy(stream, const_cast<void*>(data), bytes, /*to_host=*/false);
+}
+
+void release_to_stream(cudaStream_t stream, const void* data, size_t bytes) {
+  Lock lock(state.mutex);
+  finish_copies(state.streams[id_of(stream)].clock, [&](const PinnedCopy& copy) {
+    return Range(copy.host_memory, copy.data.size()).intersects(Range(data, bytes));
   });
 }
 
@@ -296,7 +312,7 @@ void synchronize(const Clock& clock) {
       clock, [](auto entry) { return entry.second > tick_of(state.synchronized, entry.first); });
   state.completed.wait(lock, [&] { return is_complete(clock); });
   order_later_operations_after(clock);
-  reveal_to_host(clock);
+  release_to_host(clock);
 }
 
 // In CUDA, a successful query orders all later work. NCCL's watchdog queries all the time, so that
@@ -310,7 +326,7 @@ bool query(const Clock& clock) {
     order_later_operations_after(clock);
   }
   merge(state.queried, clock);
-  reveal_to_host(clock);
+  release_to_host(clock);
   return true;
 }
 

@@ -63,8 +63,11 @@ void complete(const Operation& operation);
 // Poisons the destination of an asynchronous copy to the host, which the stream has just made,
 // until the host has waited for that copy.
 void hide_until_synchronized(cudaStream_t stream, void* data, size_t bytes);
-// Restores the hidden data that the next operation on the stream may read or overwrite.
-void reveal_to_stream(cudaStream_t stream, const void* data, size_t bytes);
+// Reports a race if the host changes the source of an asynchronous copy to the device, which the
+// stream has just made, before it has waited for that copy.
+void watch_until_synchronized(cudaStream_t stream, const void* data, size_t bytes);
+// Ends both for the host memory that the next operation on the stream reads or overwrites.
+void release_to_stream(cudaStream_t stream, const void* data, size_t bytes);
 
 // Called when the caching allocator hands out a block.
 void on_allocation(void* data, size_t bytes);

@@ -216,7 +216,7 @@ def _efficient_backward(
     ).backward(grad, output, lse)
 
 
-# ---- Mixed dtypes that only the CUDA kernels accept ----------------------------------------------
+# ---- Operators and mixed dtypes that only CUDA has ----------------------------------------------
 # The results are rounded when they are copied into the outputs of the dry run.
 
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
@@ -234,6 +234,15 @@ def _in_float32(function: Callable[..., object]) -> Callable[..., object]:
     return lambda *arguments: function(*map(_upcast, arguments))
 
 
+def _rms_norm_backward(
+    grad: Tensor, x: Tensor, shape: list[int], rstd: Tensor, weight: Tensor | None, _mask: object
+) -> tuple[Tensor, Tensor]:
+    normalized, dims = x * rstd, list(range(-len(shape), 0))
+    scaled = grad if weight is None else grad * weight
+    grad_x = rstd * (scaled - normalized * (scaled * normalized).mean(dims, keepdim=True))
+    return grad_x, (grad * normalized).reshape(-1, *shape).sum(0)
+
+
 _REFERENCES: dict[str, Callable[..., object]] = {
     "_scaled_dot_product_flash_attention": _flash_forward,
     "_scaled_dot_product_flash_attention_backward": _flash_backward,
@@ -245,6 +254,7 @@ _REFERENCES: dict[str, Callable[..., object]] = {
     "_log_softmax_backward_data": _in_float32(aten._log_softmax_backward_data),
     "native_layer_norm": _in_float32(aten.native_layer_norm),
     "native_layer_norm_backward": _in_float32(aten.native_layer_norm_backward),
+    "_fused_rms_norm_backward": _in_float32(_rms_norm_backward),
     "mm.dtype": _in_float32(lambda a, b, _out_dtype: a @ b),
     "bmm.dtype": _in_float32(lambda a, b, _out_dtype: a @ b),
     # The CPU kernel needs a buffer that the CUDA forward leaves empty.
