@@ -466,7 +466,7 @@ class Communicator:
         if self._deferred:
             self.check_ready()
 
-    def release(self, reason: str) -> None:
+    def release(self, reason: str, *, at_exit: bool = False) -> None:
         """Free all threads and sockets. The next exchange on the group gets a new communicator."""
         if not self._release_lock.acquire(blocking=False):
             return
@@ -474,7 +474,7 @@ class Communicator:
         self.failure = self.failure or f"this rank {reason}"
         if self._watchdog is not None:
             self._watchdog.announce_exit(reason)
-            self._watchdog.stop()
+            self._watchdog.stop(at_exit=at_exit)
         if self._host is not None:
             self._host.close()
         self._watchdog = None

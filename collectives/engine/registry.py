@@ -151,7 +151,7 @@ class Registry:
         for communicator in list(self._communicators.values()):
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)
-            communicator.release("exited")
+            communicator.release("exited", at_exit=True)
         join_threads(WATCHDOG_THREAD, 3.0)  # one may still be releasing a destroyed group
         self._signals.stop()
 

@@ -43,7 +43,10 @@ _MAX_POLL_INTERVAL = 2.0
 _PUBLISH_INTERVAL = 5.0  # The interval between flight records of a rank that is making progress.
 _WARN_AFTER = (10.0, 60.0)
 _STORE_TIMEOUT = 1.5
-_LINGER = 1.5  # How long rank 0 keeps the store alive so that all ranks can read the cause.
+# How long rank 0 keeps the store alive so that all ranks can read the cause. The first delays an
+# exception. The second delays only the exit, so it can cover a peer's stall and polling intervals.
+_LINGER = 1.5
+_LINGER_AT_EXIT = 5.0
 
 
 class Watchdog:
@@ -131,9 +134,9 @@ class Watchdog:
         fields = {"exit_reason": self._exit_reason, "closed": self._closed, "failure": failure}
         return self._recorder.snapshot(self._rank, self._size, self._run, **fields)
 
-    def stop(self) -> None:
+    def stop(self, *, at_exit: bool = False) -> None:
         """Stop the thread. After a failure, rank 0 first lets the others read the cause."""
-        deadline = time.monotonic() + _LINGER
+        deadline = time.monotonic() + (_LINGER_AT_EXIT if at_exit else _LINGER)
         while self._rank == 0 and self.cause is not None and time.monotonic() < deadline:
             if self._try_store(lambda: self._store.add("readers", 0), self._size) >= self._size:
                 break

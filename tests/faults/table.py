@@ -291,6 +291,11 @@ LOSSES = (
           peer_lost("rank 2", "the disk is full"), EXCEPT_2),
     Fault("early close", loop(chain(lambda worker: worker.exchange.close(), idle)),
           peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
+    # Rank 3 can learn the cause only from the store, which rank 0 takes with it when it exits.
+    Fault("early close while a neighbor is suspended",
+          loop(chain(sleep(1.0), suspend(3, 2.5), sleep(0.1),
+                     lambda worker: worker.exchange.close(), idle)),
+          peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
     Fault("SIGKILL at startup", at_startup(die), peer_lost("rank 2", latency=3), EXCEPT_2,
           not_applicable={ACCELERATOR: "No gloo connection exists yet, so the peers time out."}),
     Fault("SIGKILL of the store's host at startup", at_startup(die, rank=0),
