@@ -36,6 +36,7 @@ _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
 WATCHDOG_THREAD = "collectives-watchdog"
+_READERS = "cause/readers"  # The rendezvous counts its own "readers" under the same prefix.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
@@ -138,7 +139,7 @@ class Watchdog:
         """Stop the thread. After a failure, rank 0 first lets the others read the cause."""
         deadline = time.monotonic() + (_LINGER_AT_EXIT if at_exit else _LINGER)
         while self._rank == 0 and self.cause is not None and time.monotonic() < deadline:
-            if self._try_store(lambda: self._store.add("readers", 0), self._size) >= self._size:
+            if self._try_store(lambda: self._store.add(_READERS, 0), self._size) >= self._size:
                 break
             time.sleep(0.02)
         self._stopped.set()
@@ -254,7 +255,7 @@ class Watchdog:
 
     def _acknowledge(self, published: bytes) -> Cause:
         if self._store.add(f"reader/{self._rank}", 1) == 1:
-            self._store.add("readers", 1)
+            self._store.add(_READERS, 1)
         return Cause(*json.loads(published))
 
 
