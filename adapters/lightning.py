@@ -203,7 +203,7 @@ class _ExchangeHooks:
         for exchange in exchanges:
             if exchange not in self._logged_stats and _is_usable(exchange):
                 self._logged_stats[exchange] = exchange.stats()
-                exchange.communicator.set_profiler(self._profile)
+                exchange.communicator.profiler = self._profile
 
     def evaluation_batch(self, adapter: LightningAdapter) -> tuple[int, ...]:
         """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
@@ -297,7 +297,7 @@ class _ExchangeHooks:
         """Remove the callback. The first exchange of the next stage installs a new one."""
         self._end_step()
         for exchange in self._exchanges():
-            exchange.communicator.set_profiler(None)
+            exchange.communicator.profiler = None
         self._logged_stats.clear()
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
 

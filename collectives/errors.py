@@ -10,7 +10,6 @@
         ├── ExchangeMismatch
         ├── PeerLost
         ├── ExchangeTimeout (TimeoutError)
-        ├── DeadExchange
         ├── PendingDropped
         └── ExchangeClosed
 
@@ -51,10 +50,6 @@ class PeerLost(ExchangeError):  # noqa: N818
 
 class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818
     """An exchange did not complete within its timeout."""
-
-
-class DeadExchange(ExchangeError):  # noqa: N818
-    """The backward pass skipped an exchange on this rank, usually because ``join`` is missing."""
 
 
 class PendingDropped(ExchangeError):  # noqa: N818

@@ -12,10 +12,11 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from .autograd import compile as compiled
 from .autograd.join import join
-from .engine.messages import Identity, differentiable
-from .engine.prepared import CallCache, Statistics, Verify
+from .engine.call import Call, Statistics
+from .engine.description import Description
+from .engine.messages import differentiable
 from .engine.registry import registry
-from .errors import ArgumentError, ContextError, ExchangeClosed, ExchangeError, TopologyError
+from .errors import ArgumentError, ContextError, ExchangeClosed, TopologyError
 from .operations import collective, halo, neighborhood, p2p, ring
 from .runtime.bind import GroupAdapter, group_of_device_mesh
 from .topology import Mesh, Topology
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from .engine.communicator import Communicator
-    from .engine.flight_recorder import FlightRecord
     from .engine.plan import Axis
     from .runtime.context import Adapter
     from .topology.mesh import Periodic
@@ -55,11 +55,10 @@ class Exchange:
         adapter: Provides the rank, device and process group. See the ``adapters`` package.
         name: A label for error messages and profilers. It must be the same on all ranks.
         timeout: The timeout of each exchange in seconds.
-        verify: How mismatched calls are detected, the same on all ranks. With "auto", peers compare
-            a header on the host before each exchange of accelerator tensors, and CPU tensors are
-            protected by message tags. "always" compares headers for CPU tensors too, which reports
-            a mismatch sooner. "off" sends no control messages: a mismatch on an accelerator is then
-            undefined behavior, and absent gradients arrive as zeros.
+        verify: Whether peers compare their calls on the host before they exchange tensors on an
+            accelerator. It must be the same on all ranks. With ``False``, a mismatch is undefined
+            behavior, and absent gradients arrive as zeros. Exchanges of CPU tensors are always
+            verified.
 
     Raises:
         ArgumentError: An argument has the wrong type or value.
@@ -103,7 +102,7 @@ class Exchange:
         *,
         name: str | None = None,
         timeout: float = 300.0,
-        verify: Verify = "auto",
+        verify: bool = True,
     ) -> None:
         if isinstance(adapter, type) or not callable(getattr(adapter, "context", None)):
             raise ArgumentError(
@@ -117,14 +116,14 @@ class Exchange:
                 " ranks, such as Ring or partial(Mesh.balanced, ndim=2), got"
                 f" {topology!r}"
             )
-        if verify not in ("auto", "always", "off"):
-            raise ArgumentError(
-                f"Exchange: verify must be 'auto', 'always' or 'off', got {verify!r}"
-            )
-        self.identity = Identity(name or "", "", verify)
+        if not isinstance(cast("object", verify), bool):
+            raise ArgumentError(f"Exchange: verify must be True or False, got {verify!r}")
+        self.description = Description(name=name or "")
+        self.verify = verify
         self.timeout = check_timeout(timeout)
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
-        self.calls = CallCache()
+        self.calls: dict[object, Call] = {}
+        self.sequence_numbers: dict[int, int] = {}
         self.handle = compiled.register(self)
         self.read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
         self._topology_source, self._adapter = topology, adapter
@@ -181,7 +180,7 @@ class Exchange:
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; create a new Exchange")
         check_settings()
-        self._communicator, self.calls = None, CallCache()
+        self._communicator, self.calls, self.sequence_numbers = None, {}, {}
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
@@ -192,8 +191,9 @@ class Exchange:
         self._topology = _resolve(self._topology_source, context.size)
         text = repr(self._topology)
         # Abbreviate the repr of a large graph.
-        digest = f"{text[:80]}... #{zlib.crc32(text.encode()):08x}"
-        self.identity = self.identity._replace(topology=text if len(text) < 1000 else digest)
+        if len(text) >= 1000:
+            text = f"{text[:60]}... #{zlib.crc32(text.encode()):08x}"
+        self.description = self.description._replace(topology=text)
         self._communicator = registry.get(context)
         self._last_size = context.size
         attach = getattr(self._adapter, "attach", None)
@@ -248,20 +248,20 @@ class Exchange:
         """Mark a step boundary, so that exchanges from different steps can never match.
 
         Exchanges of the previous step that were never joined are dropped and their graphs freed.
+        Under a Lightning Trainer, ranks compare these numbers in addition to its progress.
 
         Args:
             numbers: Identifies the step, such as the epoch and batch index. The same on all ranks.
 
         Raises:
-            DeadExchange: The last backward pass skipped some exchanges of its step.
             PendingDropped: A ``Pending`` was discarded without ``wait()``.
         """
         if any(type(n) is not int for n in numbers):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
         communicator = self.communicator
         communicator.check_ready()
-        communicator.set_step(numbers)
-        communicator.order.check()
+        communicator.step = numbers
+        communicator.order.end_step()
 
     # ---- introspection ---------------------------------------------------------------------------
 
@@ -281,17 +281,6 @@ class Exchange:
                 total[name] += value
                 total[f"{operation}/{name}"] = value
         return dict(total)
-
-    def flight_record(self) -> FlightRecord:
-        """Return the names, shapes and timestamps of the group's last 64 exchanges on this rank.
-
-        Call ``.save(folder)`` on every rank, then analyze the files with ``python -m collectives
-        flight-record folder`` or plot them with ``python -m collectives timeline folder``.
-        """
-        if self._closed:
-            raise ExchangeClosed(f"{self!r} was closed; call flight_record() before close()")
-        # Use the existing communicator to avoid rebinding.
-        return (self._communicator or self.communicator).flight_record()
 
     def explain(
         self,
@@ -324,10 +313,15 @@ class Exchange:
 
     def close(self) -> None:
         """Close this Exchange, but not its process group. Peers that wait for it raise."""
-        communicator, self._communicator = self._communicator, None
-        closed, self._closed = self._closed, True
-        if communicator is not None and not closed and communicator.usable():
-            communicator.close(self)
+        communicator = self._unbind()
+        if communicator is not None:
+            communicator.progress.closed.append(self.sequence_numbers)
+            communicator.run_deferred()
+
+    def _unbind(self) -> Communicator | None:
+        """Mark this Exchange as closed, and return its communicator if it has a usable one."""
+        communicator, self._communicator, self._closed = self._communicator, None, True
+        return communicator if communicator is not None and communicator.usable() else None
 
     def __enter__(self: E) -> E:
         return self
@@ -338,12 +332,10 @@ class Exchange:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if error is not None and not (isinstance(error, SystemExit) and not error.code):
-            if self._communicator is not None and not isinstance(error, ExchangeError):
-                self._communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
-            self._communicator, self._closed = None, True
-            return
-        self.close()
+        if error is None or (isinstance(error, SystemExit) and not error.code):
+            self.close()
+        elif (communicator := self._unbind()) is not None and communicator.size > 1:
+            communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the process-local state."""
@@ -352,7 +344,8 @@ class Exchange:
             "_communicator": None,
             "statistics": None,
             "read_step": None,
-            "calls": CallCache(),
+            "calls": {},
+            "sequence_numbers": {},
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -362,7 +355,7 @@ class Exchange:
         self.handle = compiled.register(self)
 
     def __repr__(self) -> str:
-        name = f", name={self.identity.name!r}" if self.identity.name else ""
+        name = f", name={self.description.name!r}" if self.description.name else ""
         topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
         return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from ..engine.call import prepare_call
 from ..engine.messages import Spec, differentiable
-from ..engine.prepared import Options, prepare_call
+from ..engine.request import Options
 from ..errors import ArgumentError
 from ..utils.settings import check_timeout
 from ..utils.torch_internals import transforms_active
@@ -17,9 +18,9 @@ from ..utils.torch_internals import transforms_active
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from ..engine.call import Call, ExchangeLike
     from ..engine.communicator import Communicator
     from ..engine.plan import Plan
-    from ..engine.prepared import ExchangeLike, PreparedCall
 
 
 def make_call(
@@ -32,7 +33,7 @@ def make_call(
     out: Sequence[Tensor] | None,
     timeout: float | None,
     device: torch.device | None = None,
-) -> tuple[PreparedCall, Options, list[Tensor]]:
+) -> tuple[Call, Options, list[Tensor]]:
     """Validate a forward exchange, and return its prepared call, options and plain tensors.
 
     Raises:
@@ -51,7 +52,7 @@ def make_call(
         check_fill(communicator, plan, call.expected, fill)
     if out is not None:
         _check_out(communicator, call, out, tensors)
-    return call, Options(0, fill, out, timeout or 0), tensors
+    return call, Options(None, fill, out, timeout or 0), tensors
 
 
 def common_device(
@@ -111,12 +112,12 @@ def _has_storage(x: Tensor) -> bool:
 
 
 def send_tangents(
-    call: PreparedCall,
+    call: Call,
     tangents: Sequence[Tensor | None],
-    run: Callable[[PreparedCall, Sequence[Tensor]], Sequence[Tensor]],
+    run: Callable[[Call, Sequence[Tensor]], Sequence[Tensor]],
 ) -> list[Tensor | None]:
     """Send the tangents of the inputs along the same plan, and return those of the outputs."""
-    communicator, tangents = call.exchange.communicator, drop_integers(call.sent, tangents)
+    communicator, tangents = call.communicator, drop_integers(call.sent, tangents)
     check_not_vectorized(communicator, call.plan, tangents)
     filled = zeros_for_absent(call.device, call.tangent.sent, tangents)
     return none_for_integers(call.expected, run(call.tangent, filled))
@@ -200,7 +201,7 @@ def _can_hold(dtype: torch.dtype, number: complex) -> bool:
 
 def _check_out(
     communicator: Communicator,
-    call: PreparedCall,
+    call: Call,
     out: Sequence[Tensor],
     tensors: Sequence[Tensor],
 ) -> None:

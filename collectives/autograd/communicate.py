@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..engine.prepared import Options, prepare_call
+from ..engine import request
+from ..engine.call import prepare_call
+from ..engine.request import Options
 from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
 from . import compile as compiled
 from . import transforms
@@ -28,10 +30,10 @@ from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.flight_recorder import Entry
+    from ..engine.call import Call, ExchangeLike
+    from ..engine.description import Label
     from ..engine.messages import Spec
     from ..engine.plan import Plan
-    from ..engine.prepared import ExchangeLike, PreparedCall
     from ..engine.request import Request
 
 
@@ -71,7 +73,7 @@ def communicate(
     if transforms_active():
         return transforms.communicate(call, options, tensors)
     if not _needs_autograd(call):
-        return communicator.run(call, tensors, options)[1]
+        return request.run(call, tensors, options)[1]
     return _run_recorded(call, options, tensors)
 
 
@@ -100,9 +102,9 @@ def start_communicate(
         )
         return lambda: arrived
     if not _needs_autograd(call):
-        return communicator.start(call, tensors, options).wait
+        return request.start(call, tensors, options).wait
     state = _ExchangeState(call, options)
-    inputs, _ = prepare_inputs(communicator, tensors)
+    inputs = prepare_inputs(communicator, tensors)
     buffers = _Start.apply(state, *inputs)  # type: ignore[no-untyped-call]
     # Only the wait is on the token chain, because a backward pass may run before it.
     return lambda: apply_ordered(_Wait, communicator, state, *buffers)
@@ -126,15 +128,15 @@ def start_gradient_exchange(
     call = prepare_call(
         exchange, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
     )
-    return exchange.communicator.start(call, gradients, Options(timeout=timeout or 0)).wait
+    return request.start(call, gradients, Options(timeout=timeout or 0)).wait
 
 
-def _needs_autograd(call: PreparedCall) -> bool:
+def _needs_autograd(call: Call) -> bool:
     return call.differentiable and (call.grad or forward_ad_active())
 
 
 def _run_recorded(
-    call: PreparedCall,
+    call: Call,
     options: Options,
     tensors: Sequence[Tensor | None],
     gradient_of: Tensor | None = None,
@@ -147,24 +149,24 @@ def _run_recorded(
 class _ExchangeState:
     """The communication of one exchange in both passes, shared by its autograd nodes."""
 
-    entry: Entry
+    label: Label
     _request: Request
     _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
 
-    def __init__(self, call: PreparedCall, options: Options) -> None:
+    def __init__(self, call: Call, options: Options) -> None:
         self.call, self._options = call, options
         self._exchange = call.exchange  # The call holds only a weak reference.
-        self.communicator = self._exchange.communicator
+        self.communicator = call.communicator
 
     def run(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         """Run the forward exchange and return the received tensors."""
-        self.entry, results = self.communicator.run(self.call, tensors, self._options)
+        self.label, results = request.run(self.call, tensors, self._options)
         return self._as_outputs(results)
 
     def start(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         """Start the forward exchange and return its receive buffers."""
-        self._request = self.communicator.start(self.call, tensors, self._options)
-        self.entry = self._request.entry
+        self._request = request.start(self.call, tensors, self._options)
+        self.label = self._request.label
         return self._as_outputs(self._request.results)
 
     def wait(self) -> None:
@@ -174,18 +176,14 @@ class _ExchangeState:
     def start_backward(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
         """Start sending the gradients of the received tensors back to their source ranks."""
         call = self.call.gradient
-        options = Options(
-            self.entry.sequence_number,
-            timeout=self._options.timeout,
-            call_site=self.entry.call_site,
-        )
+        options = Options(self.label, timeout=self._options.timeout)
         gradients = drop_integers(self.call.expected, grad_outputs)
         check_not_vectorized(self.communicator, call.plan, gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received
         else:
-            self._wait_for_gradients = self.communicator.start(call, gradients, options).wait
+            self._wait_for_gradients = request.start(call, gradients, options).wait
 
     def finish_backward(self, ctx: Any) -> list[Tensor | None]:
         """Wait for the gradients of the sent tensors and return them."""
@@ -250,7 +248,7 @@ class _Wait(torch.autograd.Function):
         ctx.state, ctx.start_node = state, started.grad_fn
         state.wait()
         ctx.mark_dirty(*buffers)
-        return link.finish_forward(ctx, buffers, entry=state.entry)
+        return link.finish_forward(ctx, buffers, label=state.label)
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:

@@ -1,8 +1,8 @@
 """Custom operators that represent exchanges in ``torch.compile`` graphs.
 
 Besides the data, the ``communicate`` operator takes the token (see ``engine/order.py``) and the
-sequence number of the previous exchange. These data dependencies keep the compiler from reordering
-exchanges. In the backward pass, it takes the sequence number of its forward exchange instead.
+number of the previous exchange. These data dependencies keep the compiler from reordering
+exchanges. In the backward pass, it takes the number and the sequence numbers of its forward.
 
 Eager mode does not use the operators, because they are slower and do not support forward-mode AD.
 """
@@ -19,9 +19,11 @@ import torch
 from torch import Tensor
 from torch.fx.node import has_side_effect
 
+from ..engine import request
+from ..engine.call import only_differentiable, phase_of_gradient, prepare_call
+from ..engine.description import Description, Label
 from ..engine.messages import Spec
 from ..engine.plan import Plan, Transfer
-from ..engine.prepared import Options, only_differentiable, phase_of_gradient, prepare_call
 from ..errors import ArgumentError, ContextError
 from ..utils.compiler import assume_constant_result, specialize
 from ..utils.settings import check_timeout
@@ -31,8 +33,10 @@ from .arguments import check_fill, common_device, drop_integers, none_for_intege
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from ..engine.call import ExchangeLike
     from ..engine.communicator import Communicator
-    from ..engine.prepared import ExchangeLike
+
+_MAX_COLLECTIVE_PEERS = 32  # A native collective sends 2 * log3(n) envelopes.
 
 # Operators cannot take Python objects, so compiled graphs refer to an Exchange by its handle.
 _handles = count()
@@ -124,10 +128,10 @@ def communicate(
     sizes = [size for shape, _ in specs for size in shape]
     token = order.token if linked else None
     received: list[Tensor]
-    token, sequence_number, *received = torch.ops.collectives.communicate(
-        list(tensors), token, order.compiled_sequence_number, sizes, text
+    token, number, _, *received = torch.ops.collectives.communicate(
+        list(tensors), token, order.compiled_number, None, sizes, text
     )
-    order.set_compiled_sequence_number(sequence_number)
+    order.set_compiled_number(number)
     if linked:
         order.advance(token)
     return received
@@ -147,7 +151,8 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
 def _run(
     tensors: Sequence[Tensor],
     token: Tensor | None,
-    sequence_number: Tensor,
+    number: Tensor,
+    sequence_numbers: Tensor | None,
     sizes: Sequence[int],
     text: str,
 ) -> list[Tensor]:
@@ -158,8 +163,6 @@ def _run(
             f"{constants.plan.operation}: this compiled code belongs to an Exchange that no"
             " longer exists; call torch.compiler.reset() to recompile it"
         )
-    backward = constants.phase != "forward"
-    number = int(sequence_number) if backward else 0
     call = prepare_call(
         exchange, constants.plan, tuple([(x.shape, x.dtype) for x in tensors]),
         _specs(constants, sizes), device=torch.device(constants.device), grad=constants.grad,
@@ -168,25 +171,28 @@ def _run(
     if constants.fill != 0:
         check_fill(exchange.communicator, constants.plan, call.expected, constants.fill)
     timeout = 0 if constants.timeout is None else check_timeout(constants.timeout)
-    options = Options(number, constants.fill, timeout=timeout)
-    order = exchange.communicator.order
-    if backward:
-        order.record_backward(order.find_chain(number), number)
-    entry, received = exchange.communicator.run(call, tensors, options)
+    order, forward = call.communicator.order, None
+    if sequence_numbers is not None:
+        forward = Label(int(number), Description(), "", dict(sequence_numbers.tolist()))
+        order.record_backward(order.find_chain(forward.number))
+    options = request.Options(forward, constants.fill, timeout=timeout)
+    label, received = request.run(call, tensors, options)
     received = zeros_for_absent(call.device, call.expected, received)
-    if not backward and token is not None and not inside_backward():
-        chain = order.open_chain()
-        chain.add(entry, needs_gradient=False)
-        chain.keep_alive(exchange)
+    if forward is None and token is not None and not inside_backward():
+        order.open_chain().add(label)
+        order.compiled_exchanges.add(exchange)
+    rows = list(label.sequence_numbers.items())
+    rows += [(-1, 0)] * (_max_peers(call.plan) - len(rows))
     with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
-        new_sequence_number = torch.tensor([entry.sequence_number], device="cpu")
-        return [torch.empty(0, device="cpu"), new_sequence_number, *received]
+        numbers = [torch.tensor(values, device="cpu") for values in ([label.number], rows)]
+        return [torch.empty(0, device="cpu"), *numbers, *received]
 
 
 def _fake(
     tensors: Sequence[Tensor],
     token: Tensor | None,
-    sequence_number: Tensor,
+    number: Tensor,
+    sequence_numbers: Tensor | None,
     sizes: Sequence[int],
     text: str,
 ) -> list[Tensor]:
@@ -195,8 +201,14 @@ def _fake(
     received = [
         torch.empty(shape, dtype=dtype, device=device) for shape, dtype in _specs(constants, sizes)
     ]
-    new_sequence_number = torch.empty(1, dtype=torch.int64, device="cpu")
-    return [torch.empty(0, device="cpu"), new_sequence_number, *received]
+    new_number = torch.empty(1, dtype=torch.int64, device="cpu")
+    table = torch.empty(_max_peers(constants.plan), 2, dtype=torch.int64, device="cpu")
+    return [torch.empty(0, device="cpu"), new_number, table, *received]
+
+
+def _max_peers(plan: Plan) -> int:
+    """Return the number of rows in the table of (peer, sequence number) pairs of an exchange."""
+    return _MAX_COLLECTIVE_PEERS if plan.collective else len(plan.sends) + len(plan.receives) + 1
 
 
 def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
@@ -210,10 +222,10 @@ def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
 
 
 def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
-    tensors, token, _, ctx.sizes, ctx.text = inputs
+    tensors, token, _, _, ctx.sizes, ctx.text = inputs
     ctx.linked = token is not None
     ctx.sent = [Spec(tuple(x.shape), x.dtype) for x in tensors]
-    ctx.save_for_backward(output[1])
+    ctx.save_for_backward(output[1], output[2])
 
 
 def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
@@ -221,20 +233,20 @@ def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
     plan, specs = constants.plan, _specs(constants, ctx.sizes)
     linear, sent, arriving = only_differentiable(plan.reverse(), specs, ctx.sent)
     device = torch.device(constants.device)
-    filled = zeros_for_absent(device, sent, drop_integers(specs, gradients[2:]))
+    filled = zeros_for_absent(device, sent, drop_integers(specs, gradients[3:]))
     outputs = [(dtype, len(shape)) for shape, dtype in arriving]
     phase = phase_of_gradient(constants.phase)
     text = _serialize(
         constants.exchange, linear, outputs, device, constants.grad, phase, 0, constants.timeout
     )
     sizes = [size for shape, _ in arriving for size in shape]
-    token, _, *received = torch.ops.collectives.communicate(
-        filled, gradients[0], ctx.saved_tensors[0], sizes, text
+    token, _, _, *received = torch.ops.collectives.communicate(
+        filled, gradients[0], *ctx.saved_tensors, sizes, text
     )
     results = none_for_integers(ctx.sent, received)
     # PyTorch treats an empty list as a list of tensors, and expects a list as its gradient.
     grad_sizes: list[None] | None = None if ctx.sizes else []
-    return results, token if ctx.linked else None, None, grad_sizes, None
+    return results, token if ctx.linked else None, None, None, grad_sizes, None
 
 
 _communicate = torch.library.custom_op(
@@ -242,8 +254,8 @@ _communicate = torch.library.custom_op(
     _run,
     mutates_args=(),
     schema=(
-        "(Tensor[] tensors, Tensor? token, Tensor sequence_number, SymInt[] sizes, str text)"
-        " -> Tensor[]"
+        "(Tensor[] tensors, Tensor? token, Tensor number, Tensor? sequence_numbers, SymInt[] sizes,"
+        " str text) -> Tensor[]"
     ),
     # Replaying a CUDA graph would skip the host-side work of an exchange.
     tags=(torch.Tag.cudagraph_unsafe,),

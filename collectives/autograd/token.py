@@ -20,7 +20,6 @@ the outputs::
 
 from __future__ import annotations
 
-from enum import IntEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -35,19 +34,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..engine.communicator import Communicator
-    from ..engine.flight_recorder import Entry
+    from ..engine.description import Label
     from ..engine.order import Chain
 
 _MAX_VISITED_NODES = 1000
-
-
-class Origin(IntEnum):
-    """The kind of node that a tensor's autograd graph reaches. The highest value wins."""
-
-    NOTHING = 0
-    FREED_GRAPH = 1
-    REMOTE = 2  # An exchange of local constants, which may carry gradients to other ranks.
-    LEAF = 3
 
 
 def apply_ordered(
@@ -70,12 +60,11 @@ def apply_ordered(
     recomputing = gradient_of is None and inside_backward()
     chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
     token = previous = order.root_token if chain is None else order.token
-    origin = Origin.NOTHING
     if gradient_of is not None:
         token = token + gradient_of  # The forward node may belong to a chain that is closed.
     elif chain is not None:
-        args, origin = prepare_inputs(communicator, args)
-    link = Link(communicator, chain, origin)
+        args = prepare_inputs(communicator, args)
+    link = Link(communicator, chain)
     token, *outputs = function.apply(link, token, *args)
     if chain is not None:
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
@@ -84,17 +73,12 @@ def apply_ordered(
 
 
 class Link:
-    """The position of one autograd node on the token chain, available as ``ctx.link``.
+    """The position of one autograd node on the token chain, available as ``ctx.link``."""
 
-    Attributes:
-        origin: The origin of the node's outputs. The token does not count as an input.
-    """
-
-    def __init__(self, communicator: Communicator, chain: Chain | None, origin: Origin) -> None:
-        self.origin = Origin.REMOTE if origin is Origin.NOTHING else origin
+    def __init__(self, communicator: Communicator, chain: Chain | None) -> None:
         self._communicator, self._chain = communicator, chain
-        self._previous_sequence_number = communicator.sequence_number
-        self._entry: Entry | None = None
+        self._previous_count = communicator.progress.count
+        self._label: Label | None = None
 
     def finish_forward(
         self,
@@ -102,7 +86,7 @@ class Link:
         outputs: Sequence[Tensor | None],
         *,
         save: Sequence[Tensor | None] = (),
-        entry: Entry | None = None,
+        label: Label | None = None,
     ) -> tuple[Tensor | None, ...]:
         """Set up ``ctx`` and return the result of ``forward``: a new token, then ``outputs``.
 
@@ -110,14 +94,14 @@ class Link:
             ctx: The context of the Function. Absent gradients will reach it as ``None``.
             outputs: The outputs of the Function.
             save: The tensors to save for backward.
-            entry: The exchange to name in error messages. Defaults to the last one that
+            label: The exchange to name in error messages. Defaults to the last one that
                 ``forward`` started.
         """
-        if entry is None and self._communicator.sequence_number > self._previous_sequence_number:
-            entry = self._communicator.recorder.entries[-1]
-        if entry is not None and self._chain is not None:
-            self._chain.add(entry, needs_gradient=self.origin is Origin.LEAF)
-        self._entry, ctx.link = entry, self
+        if label is None and self._communicator.progress.count > self._previous_count:
+            label = self._communicator.progress.latest
+        if label is not None and self._chain is not None:
+            self._chain.add(label)
+        self._label, ctx.link = label, self
         # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
         token = torch.empty(0, dtype=torch.float32, device="cpu")
         # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
@@ -138,7 +122,7 @@ class Link:
         """Like :meth:`begin_backward`, but also return the token for ``gradient_of``."""
         if saved_tensors_freed(ctx):
             raise ExchangeError(
-                f"the backward of {self._entry or 'an exchange'} has already run and freed its"
+                f"the backward of {self._label or 'an exchange'} has already run and freed its"
                 f" graph {self._communicator.here}. A backward pass covers every exchange since the"
                 " previous join, even through detach(). Join a tensor that is backpropagated later"
                 " where you compute it, as in fake = exchange.join(generator(x)), or pass"
@@ -146,8 +130,7 @@ class Link:
                 " across steps under torch.no_grad()"
             )
         token, *saved = ctx.saved_tensors
-        sequence_number = 0 if self._entry is None else self._entry.sequence_number
-        self._communicator.order.record_backward(self._chain, sequence_number)
+        self._communicator.order.record_backward(self._chain)
         return token, saved
 
 
@@ -159,44 +142,37 @@ def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:
     )
 
 
-def prepare_inputs(
-    communicator: Communicator, args: Sequence[object]
-) -> tuple[tuple[object, ...], Origin]:
-    """Return the inputs for a new node, and their combined origin.
+def prepare_inputs(communicator: Communicator, args: Sequence[object]) -> tuple[object, ...]:
+    """Return the inputs for a new node.
 
     A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
     detached. Otherwise the token would lead the next backward pass into that graph.
     """
-    inputs, combined = list(args), Origin.NOTHING
+    inputs = list(args)
     for index, x in enumerate(args):
-        if isinstance(x, Tensor) and x.requires_grad:
-            origin = _find_origin(x)
-            combined = max(combined, origin)
-            if origin is Origin.FREED_GRAPH and not forward_ad_active():
-                inputs[index] = leaf = x.detach().requires_grad_()
-                leaf.register_hook(partial(_reject_gradient, communicator.here))
-    return tuple(inputs), combined
+        if isinstance(x, Tensor) and _is_freed(x) and not forward_ad_active():
+            inputs[index] = leaf = x.detach().requires_grad_()
+            leaf.register_hook(partial(_reject_gradient, communicator.here))
+    return tuple(inputs)
 
 
-def _find_origin(x: Tensor) -> Origin:
-    """Search the graph of ``x`` for a leaf, stopping at exchanges and at freed nodes."""
+def _is_freed(x: Tensor) -> bool:
+    """Return whether every path from ``x`` ends at a freed node, and none at a leaf or exchange."""
     if x.grad_fn is None:
-        return Origin.LEAF
-    stack, visited, origin = [x.grad_fn], {x.grad_fn}, Origin.NOTHING
-    while stack and origin is not Origin.LEAF:
+        return False
+    stack, visited, freed = [x.grad_fn], {x.grad_fn}, False
+    while stack:
         node = stack.pop()
-        link = getattr(node, "link", None)
         if saved_tensors_freed(node):
-            origin = max(origin, Origin.FREED_GRAPH)
-        elif isinstance(link, Link):
-            origin = max(origin, link.origin)
-        elif not node.next_functions or len(visited) > _MAX_VISITED_NODES:
-            origin = Origin.LEAF
-        else:
-            parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
-            visited |= parents
-            stack += parents
-    return origin
+            freed = True
+            continue
+        is_exchange = isinstance(getattr(node, "link", None), Link)
+        if is_exchange or not node.next_functions or len(visited) > _MAX_VISITED_NODES:
+            return False
+        parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
+        visited |= parents
+        stack += parents
+    return freed
 
 
 def _reject_gradient(here: str, gradient: Tensor | None) -> None:

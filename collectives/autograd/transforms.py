@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from ..engine import request
+from ..engine.call import prepare_call
 from ..engine.messages import Spec
-from ..engine.prepared import Options, prepare_call
+from ..engine.request import Options
 from ..errors import ArgumentError
 from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
 from .token import configure_outputs
@@ -21,11 +23,11 @@ from .token import configure_outputs
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.prepared import PreparedCall
+    from ..engine.call import Call
 
 
 def communicate(
-    call: PreparedCall, options: Options, tensors: Sequence[Tensor], marker: Tensor | None = None
+    call: Call, options: Options, tensors: Sequence[Tensor], marker: Tensor | None = None
 ) -> Sequence[Tensor]:
     """Send tensors that a transform has wrapped, and return the received tensors.
 
@@ -35,7 +37,7 @@ def communicate(
     if options.out is not None:
         raise ArgumentError(
             f"{call.plan.operation}: out= cannot be used inside torch.func transforms"
-            f" {call.exchange.communicator.here}; omit it"
+            f" {call.communicator.here}; omit it"
         )
     apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
     return apply(call, options, marker, *tensors)[1:]
@@ -46,10 +48,9 @@ class _Transformed(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        call: PreparedCall, options: Options, _: Tensor | None, *tensors: Tensor
+        call: Call, options: Options, _: Tensor | None, *tensors: Tensor
     ) -> tuple[Tensor, ...]:
-        communicator = call.exchange.communicator
-        received = communicator.run(call, tensors, options)[1]
+        received = request.run(call, tensors, options)[1]
         marker = torch.empty(0, dtype=torch.bool, device="cpu")
         return marker, *zeros_for_absent(call.device, call.expected, received)
 
@@ -62,7 +63,7 @@ class _Transformed(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, _: None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
-        call: PreparedCall = ctx.call
+        call: Call = ctx.call
         gradients = drop_integers(call.expected, grad_outputs)
         filled = zeros_for_absent(call.device, call.gradient.sent, gradients)
         received = communicate(call.gradient, Options(), filled, *ctx.saved_tensors)
@@ -70,7 +71,7 @@ class _Transformed(torch.autograd.Function):
 
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
-        def run(call: PreparedCall, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
             return communicate(call, Options(), tensors, *ctx.saved_tensors)
 
         return None, *send_tangents(ctx.call, tangents[3:], run)
@@ -79,7 +80,7 @@ class _Transformed(torch.autograd.Function):
     def vmap(
         info: Any,
         in_dims: tuple[int | None, ...],
-        call: PreparedCall,
+        call: Call,
         options: Options,
         marker: Tensor | None,
         *tensors: Tensor,

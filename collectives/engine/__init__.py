@@ -1,15 +1,17 @@
-"""Executes plans, and diagnoses exchanges that do not complete.
+"""Executes plans, and explains exchanges that do not complete. See ``docs/inside.md``.
 
-``plan``             which tensors each rank sends and receives in an operation
-``messages``         buckets those tensors into tagged messages
-``prepared``         caches the messages per plan and input signature
-``communicator``     the state of one process group: sequence numbers, transports, failures
-``request``          one exchange in flight
-``headers``          verifies that peers are in the same exchange before the payload is posted
-``order``            the order of exchanges in the backward pass
-``rendezvous``       the startup handshake through the store
-``registry``         the communicators of this process and their lifetime
-``watchdog``         diagnoses stalls and propagates failures
-``signals``          makes waits interruptible
-``flight_recorder``  the recent exchanges of each rank
+Each module imports only those above it:
+
+``plan``          which tensors each rank sends and receives in an operation
+``description``   what the ranks must agree on, in readable form
+``envelope``      the message with which two ranks begin every exchange
+``messages``      groups the tensors of a plan by peer, and small ones into buckets
+``order``         the order of exchanges in the backward pass
+``rendezvous``    the startup handshake through the store
+``watchdog``      explains stalls, and shares the cause of a failure
+``communicator``  the state of one process group: transports, progress and failure
+``call``          a plan specialized to its tensors, and cached
+``request``       one exchange in flight
+``signals``       makes waits interruptible by Ctrl-C
+``registry``      the communicators of this process and their lifetime
 """

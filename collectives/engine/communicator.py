@@ -6,51 +6,31 @@ import logging
 import threading
 import time
 import warnings
-import weakref
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager
+from enum import Enum, auto
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
-from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
-from ..errors import (
-    ArgumentError,
-    CollectivesError,
-    ExchangeError,
-    ExchangeTimeout,
-    PeerLost,
-    PendingDropped,
-)
+from ..errors import CollectivesError, ExchangeError, ExchangeTimeout, PeerLost, PendingDropped
 from ..transport.device import DeviceTransport, StagedTransport, bind_to_current_stream
 from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
-from ..utils.torch_internals import (
-    disable_dispatch_modes,
-    dispatch_modes_active,
-    inside_backward,
-    profiler_enabled,
-)
-from .flight_recorder import Description, Entry, FlightRecorder, at_step, format_ranks
+from ..utils.torch_internals import inside_backward
+from .description import Description, Label, describe, format_ranks
 from .order import BackwardOrder
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
-from .request import Request
-from .watchdog import Watchdog, describe
+from .watchdog import Cause, Progress, Wait, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator
     from contextlib import AbstractContextManager
 
-    from torch import Tensor
-
     from ..transport import PayloadTransport, Transport
-    from .flight_recorder import FlightRecord
-    from .messages import Identity
-    from .prepared import ExchangeLike, Options, PreparedCall
 
     Profiler = Callable[[str], AbstractContextManager[object]]
 
@@ -58,30 +38,48 @@ _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
 _GRACE = 2.0  # extra seconds for a setup step to report its own, more specific timeout
-# Timeouts are enforced on the headers, so NCCL's own timeout is only a backstop.
+# Timeouts are enforced on the envelopes, so NCCL's own timeout is only a backstop.
 _MIN_PAYLOAD_TIMEOUT = 1800.0
 # This is logged as well as raised, because a blocked `finally` clause would hide the exception.
 _ABANDONED = "%s\nA thread is still blocked in NCCL; exit without calling destroy_process_group()"
-_NULL_CONTEXT = nullcontext()
+
+
+class State(Enum):
+    """The life of a communicator, which only moves down this list."""
+
+    OPEN = auto()
+    FAILED = auto()  # Exchanges raise. The watchdog still explains this to other ranks.
+    CLOSED = auto()  # The resources are gone. The group's next Exchange gets a new communicator.
 
 
 class Communicator:
-    """Runs and monitors the exchanges of one process group, and assigns sequence numbers.
+    """Owns the transports of one process group, its progress, and its failure.
 
     Args:
         transport: The control-plane transport, or ``None`` in single-process mode.
         device: The device of this rank.
+
+    Attributes:
+        failure: The first reason why the communicator is no longer open.
+        step: The numbers that were last passed to ``mark_step``.
+        iteration: The iteration of the latest ``even_steps`` loop, unless it has run to its end.
+        profiler: A framework's profiler, to which exchanges are reported.
+        thread: The user thread that issues the exchanges. It is never an autograd thread.
     """
 
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
         self.rank, self.size = (transport.rank, transport.size) if transport else (0, 1)
         self.here = f"(rank {self.rank} of {self.size})"
-        self.sequence_number = 0
+        self.state = State.OPEN
+        self.failure: Cause | None = None
+        self.progress = Progress()
         self.order = BackwardOrder()
-        self.recorder = FlightRecorder()
+        self.step: tuple[int, ...] = ()
+        self.iteration: int | None = None
+        self.profiler: Profiler | None = None
+        self.thread: threading.Thread | None = None
         self.receiving: set[int] = set()  # Storages that pending exchanges will write to.
-        self.failure = ""  # Why the communicator can no longer be used.
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
         self.has_device_backend = (
@@ -92,64 +90,10 @@ class Communicator:
         self._device_transport: PayloadTransport | None = None
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None
-        self._step: tuple[int, ...] | None = None
-        self._runtime_step: tuple[int, ...] = ()
-        self.loop: tuple[int, ...] = ()
         self._deferred: list[tuple[Callable[[], object], str]] = []
-        # These are kept alive because a transport may still write to their buffers.
-        self._failed_requests: list[Request] = []
-        self._exchange_ids: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
-        self._next_exchange_id = count(1)
-        self._profiler: Profiler | None = None
+        self._failed_requests: list[object] = []
         self._was_initialized = dist.is_initialized()
-        self._released = False
         self._release_lock = threading.Lock()
-
-    # ---- exchanges -------------------------------------------------------------------------------
-
-    def run(
-        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
-    ) -> tuple[Entry, list[Tensor]]:
-        """Run an exchange, and return its entry and one tensor per receive of the plan.
-
-        In a backward phase, ``None`` stands for an absent gradient in both inputs and results.
-
-        Raises:
-            ExchangeError: This exchange or an earlier one failed.
-        """
-        with self.profiling_context(call, ""):
-            request = self._start(call, tensors, options)
-            return request.entry, request.finish()
-
-    def start(
-        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
-    ) -> Request:
-        """Post an exchange without waiting for its payload."""
-        with self.profiling_context(call, "post"):
-            return self._start(call, tensors, options)
-
-    def _start(
-        self, call: PreparedCall, tensors: Sequence[Tensor | None], options: Options
-    ) -> Request:
-        exchange = call.exchange
-        timeout = options.timeout or exchange.timeout
-        self.check_ready()
-        if self._host is not None and not self._host.is_open:
-            self._connect(self._host, call, timeout)
-        if exchange.read_step is not None:
-            self._runtime_step = exchange.read_step()
-        if not options.sequence_number:
-            self.sequence_number += 1
-        step = self._runtime_step if self._step is None else self._step
-        entry = Entry(
-            options.sequence_number or self.sequence_number,
-            at_step(call.messages.description, step, self.loop),
-            call.messages.peers,
-            options.call_site or find_call_site(),
-            call.exchange_id,
-            call.plan.name,
-        )
-        return Request(self, call, tensors, self.recorder.start(entry), options, timeout)
 
     def check_ready(self) -> None:
         """Raise any error left behind by an earlier exchange.
@@ -158,13 +102,13 @@ class Communicator:
             ExchangeError: An earlier exchange failed, or another thread uses this group.
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
-        if self.failure:
+        if self.failure is not None:
             raise ExchangeError(
                 f"this group can no longer be used for exchanges {self.here}, because"
-                f" {self.failure}. Restart from the last checkpoint, or create a new process group"
-                " and a new Exchange"
+                f" {self.failure.text.splitlines()[0]}. Restart from the last checkpoint, or create"
+                " a new process group and a new Exchange"
             )
-        thread, owner = threading.current_thread(), self.recorder.thread
+        thread, owner = threading.current_thread(), self.thread
         if owner is not thread and not inside_backward():
             if owner is not None and owner.is_alive():
                 raise ExchangeError(
@@ -172,49 +116,8 @@ class Communicator:
                     f" {owner.name!r} {self.here}; exchange from a single thread, or give each"
                     " thread its own process group"
                 )
-            self.recorder.set_thread(thread)
-        if self._deferred:
-            deferred, self._deferred = self._deferred, []
-            for function, _ in deferred:
-                function()
-            if dropped := next((label for _, label in deferred if label), ""):
-                raise PendingDropped(
-                    f"{dropped}: the Pending was discarded without wait() {self.here}; call wait()"
-                    " on every rank, or use the blocking operation"
-                )
-
-    def profiling_context(self, call: PreparedCall, suffix: str) -> AbstractContextManager[object]:
-        """Return a context that labels an exchange for profilers and disables dispatch modes.
-
-        Selective checkpointing, for example, would otherwise cache and replay our buffers.
-        """
-        if not (self._profiler or profiler_enabled() or dispatch_modes_active()):
-            return _NULL_CONTEXT
-        if get_proxy_mode() is not None:
-            raise ArgumentError(
-                f"{call.plan.operation}: make_fx would record the received tensors as constants;"
-                " trace the code without its exchanges, or use torch.compile"
-            )
-        stack, label = ExitStack(), f"{call.profiler_label} {suffix}".rstrip()
-        stack.enter_context(disable_dispatch_modes())
-        if self._profiler is not None:
-            stack.enter_context(self._profiler(label))
-        stack.enter_context(torch.profiler.record_function(label))
-        return stack
-
-    # ---- state set by the layers above -----------------------------------------------------------
-
-    def set_step(self, step: tuple[int, ...]) -> None:
-        """Set the training step. From then on, the step reported by the adapter is ignored."""
-        self._step = step
-
-    def set_loop(self, loop: tuple[int, ...]) -> None:
-        """Set the iteration of the enclosing ``even_steps`` loop, or ``()`` outside of one."""
-        self.loop = loop
-
-    def set_profiler(self, profiler: Profiler | None) -> None:
-        """Report exchanges to a framework's profiler, in addition to ``torch.profiler``."""
-        self._profiler = profiler
+            self.thread = thread
+        self.run_deferred()
 
     def defer(self, function: Callable[[], object], dropped: str = "") -> None:
         """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
@@ -225,25 +128,24 @@ class Communicator:
         """
         self._deferred.append((function, dropped))
 
-    def lock_buffers(self, storages: set[int]) -> None:
-        """Mark the storages at these addresses as receive buffers of a pending exchange."""
-        self.receiving |= storages
-
-    def unlock_buffers(self, storages: set[int]) -> None:
-        """Undo :meth:`lock_buffers`."""
-        self.receiving -= storages
-
-    def exchange_id(self, exchange: ExchangeLike) -> int:
-        """Return the 1-based index of an Exchange, in order of first use."""
-        if exchange not in self._exchange_ids:
-            self._exchange_ids[exchange] = next(self._next_exchange_id)
-        return self._exchange_ids[exchange]
+    def run_deferred(self) -> None:
+        """Call the functions that were passed to :meth:`defer`."""
+        if not self._deferred or self.failure is not None:
+            return
+        deferred, self._deferred = self._deferred, []
+        for function, _ in deferred:
+            function()
+        if dropped := next((label for _, label in deferred if label), ""):
+            raise PendingDropped(
+                f"{dropped}: the Pending was discarded without wait() {self.here}; call wait()"
+                " on every rank, or use the blocking operation"
+            )
 
     # ---- transports ------------------------------------------------------------------------------
 
     @property
     def control(self) -> Transport:
-        """The transport for control messages and CPU tensors."""
+        """The transport for envelopes and CPU tensors."""
         assert self._transport is not None
         return self._transport
 
@@ -253,10 +155,39 @@ class Communicator:
             return self.control
         return self._device_transport
 
-    def connect_peers(self, peers: Iterable[int], timeout: float) -> None:
-        """Make sure that the control plane is connected to ``peers``."""
-        if self._host is not None:
-            self._host.connect_peers(peers, timeout)
+    @property
+    def is_connected(self) -> bool:
+        """Whether all transports exist."""
+        return self._host is None or self._host.is_open
+
+    def connect(
+        self, settings: dict[str, str], timeout: float, unverified_timeout: float | None
+    ) -> None:
+        """Create the transports that an exchange needs and that do not exist yet.
+
+        Args:
+            settings: What all ranks must agree on at the rendezvous.
+            timeout: The timeout of each step in seconds.
+            unverified_timeout: For an exchange without envelopes, which needs no gloo, the timeout
+                that NCCL must enforce instead.
+        """
+        host = self._host
+        assert host is not None
+        try:
+            if self._rendezvous is None:
+                self._rendezvous = self._run_rendezvous(host, settings, timeout)
+            if unverified_timeout is None:
+                self._open_host(host, self._rendezvous, timeout)
+            if self._device_transport is None and self.device.type != "cpu":
+                backstop = max(timeout, unverified_timeout or _MIN_PAYLOAD_TIMEOUT)
+                self._device_transport = self._open_device(host, timeout, backstop)
+        except BaseException as error:
+            if isinstance(error, CollectivesError) and self._watchdog is None:
+                # The rendezvous has informed the other ranks.
+                self._set_failure(Cause(type(error).__name__, self.rank, describe(error)))
+            else:
+                self.leave(f"raised {type(error).__name__}: {error}", failed=True)
+            raise
 
     def connect_device(
         self, function: Callable[[], T], peers: Collection[int], deadline: float
@@ -276,18 +207,19 @@ class Communicator:
         assert watchdog is not None
 
         def check() -> None:
-            self._check_failure(earlier_failure="")
+            self._check_failure(earlier=None)
             for peer in filter(host.is_disconnected, peers):
                 if cause := watchdog.read_cause():
                     raise PeerLost(cause.text)
-                if not watchdog.has_announced_exit(peer):
+                if not watchdog.exit_reason(peer):
                     raise PeerLost(f"rank {peer} exited before NCCL had connected; check its logs")
 
         function = bind_to_current_stream(function, self.device)
         try:
             # A rank that has already failed is only posting what it has agreed on.
             seconds = deadline - time.monotonic()
-            return call_with_timeout(function, seconds, None if self.failure else check)
+            with self._waiting_for_setup():
+                return call_with_timeout(function, seconds, None if self.failure else check)
         except CallTimeoutError as error:
             text = (
                 f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
@@ -300,34 +232,15 @@ class Communicator:
             _log.warning(_ABANDONED, error)
             raise
 
-    def _connect(self, host: HostTransport, call: PreparedCall, timeout: float) -> None:
-        """Create the transports that ``call`` needs and that do not exist yet."""
-        identity = call.exchange.identity
-        unchecked = identity.verify == "off"
-        try:
-            if self._rendezvous is None:
-                self._rendezvous = self._run_rendezvous(host, identity, timeout)
-            if not (unchecked and self.has_device_backend and call.device == self.device):
-                self._open_host(host, self._rendezvous, timeout)
-            if self._device_transport is None and self.device.type != "cpu":
-                backstop = call.exchange.timeout if unchecked else _MIN_PAYLOAD_TIMEOUT
-                self._device_transport = self._open_device(host, timeout, max(timeout, backstop))
-        except BaseException as error:
-            if isinstance(error, CollectivesError) and self._watchdog is None:
-                self.failure = describe(error)  # The rendezvous has informed the other ranks.
-            else:
-                self.leave(f"raised {type(error).__name__}: {error}", failed=True)
-            raise
-
     def _run_rendezvous(
-        self, host: HostTransport, identity: Identity, timeout: float
+        self, host: HostTransport, settings: dict[str, str], timeout: float
     ) -> RendezvousResult:
-        settings = {**identity._asdict(), "device": self.device.type}
+        settings = {**settings, "device": self.device.type}
         purpose = f"the first exchange of this group ({find_call_site()})"
         result = self._wait_for_ranks(host, "start", settings, purpose, timeout)
         store = PrefixStore(result.run, group_store(host.group))
-        on_destroyed = partial(self.release, "destroyed its process group")
-        self._watchdog = Watchdog(host, self.recorder, store, result.run, on_destroyed)
+        self._watchdog = Watchdog(self.rank, self.size, self.progress, store, self._abort)
+        self._watchdog.start(host.alive, partial(self.release, "destroyed its process group"))
         return result
 
     def _wait_for_ranks(
@@ -365,8 +278,7 @@ class Communicator:
             create = partial(DeviceTransport, host.group, self.device, payload_timeout)
             # Each rank watches its two neighbors, and the watchdog informs the others.
             neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
-            with self._waiting_for_setup():
-                return self.connect_device(create, neighbors, time.monotonic() + timeout)
+            return self.connect_device(create, neighbors, time.monotonic() + timeout)
         if self.rank == 0:
             warnings.warn(
                 f"tensors on {self.device} are staged through host memory because their process"
@@ -377,7 +289,7 @@ class Communicator:
 
     def _run_blocking(self, function: Callable[[], T], timeout: float) -> T:
         """Run a setup step on a helper thread, so that signals and failures can end the wait."""
-        check = partial(self._check_failure, earlier_failure=self.failure)
+        check = partial(self._check_failure, earlier=self.failure)
         try:
             with self._waiting_for_setup():
                 return call_with_timeout(function, timeout + _GRACE, check)
@@ -390,38 +302,47 @@ class Communicator:
     @contextmanager
     def _waiting_for_setup(self) -> Iterator[None]:
         """Record a wait outside of an exchange, so that the watchdog looks for failures."""
-        entry = Entry(0, Description("rendezvous"), {}, find_call_site())
-        self.recorder.begin_wait(entry)
+        label = Label(self.progress.count, Description("connect"), find_call_site(), {})
+        self.progress.wait = Wait(label, time.monotonic())
         try:
             yield
         finally:
-            entry.finish()
+            self.progress.wait = None
 
-    def _check_failure(self, *, earlier_failure: str) -> None:
+    def _check_failure(self, *, earlier: Cause | None) -> None:
         """Raise ``PeerLost`` if a signal or another rank has failed the group during a wait."""
-        if self.failure != earlier_failure:
-            raise PeerLost(f"{self.failure} {self.here}")
-        if self._watchdog is not None and self._watchdog.cause is not None:
-            raise PeerLost(f"{self._watchdog.cause.text} {self.here}")
+        if self.failure is not None and self.failure is not earlier:
+            raise PeerLost(f"{self.failure.text} {self.here}")
 
     # ---- failure and shutdown --------------------------------------------------------------------
 
-    def fail(self, request: Request, error: BaseException, timeout: float) -> BaseException:
-        """Mark the communicator as failed, and return the exception to raise for ``error``."""
+    def explain(
+        self, error: BaseException, label: Label, started: float, timeout: float
+    ) -> BaseException:
+        """Fail the group because of an error in an exchange, and return the exception to raise."""
+        wait, watchdog = self.progress.wait, self._watchdog
+        try:
+            if not isinstance(error, Exception):  # KeyboardInterrupt and SystemExit propagate.
+                self.leave(f"was interrupted: {type(error).__name__}", failed=True)
+                return error
+            if watchdog is None:
+                self._abort(Cause.from_error(error, self.rank))
+                return error
+            cause = self.failure or watchdog.read_cause() or watchdog.classify(error, timeout)
+            cause = watchdog.share(cause)
+            self._abort(cause)
+        finally:
+            self.progress.wait = None
+        elapsed = time.monotonic() - (started if wait is None else wait.since)
+        reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
+        return cause.exception_type(
+            f"{label} failed after {elapsed:.2f} s of {timeout:g} s {self.here}:"
+            f" {cause.text}{reporter}"
+        )
+
+    def keep_alive(self, request: object) -> None:
+        """Hold a failed request, because a transport may still write to its buffers."""
         self._failed_requests.append(request)
-        entry = request.entry
-        if self._watchdog is not None:
-            error = self._watchdog.explain(entry, error, timeout)
-        self.recorder.end_wait()
-        summary = str(error).splitlines()[0] if isinstance(error, ExchangeError) else ""
-        self.failure = self.failure or summary or f"{entry} failed: {describe(error)}"
-        skipped = self.order.skipped(entry.sequence_number if entry.is_backward else 0)
-        if skipped is not None and isinstance(error, ExchangeError):
-            return type(error)(
-                f"{error}\nThis rank never ran the backward of {skipped} because its loss does not"
-                " depend on it, and other ranks are waiting there. Use loss = exchange.join(loss)"
-            )
-        return error
 
     def leave(self, reason: str, *, failed: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
@@ -430,13 +351,25 @@ class Communicator:
             reason: The predicate of a sentence about this rank, such as "raised ValueError".
             failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
         """
-        if (watchdog := self._watchdog) is not None:
-            if failed:
-                watchdog.abort(reason)
-            watchdog.announce_exit(reason)
-        elif self._host is not None and not self.failure and self._host.alive():
+        cause, watchdog = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"), self._watchdog
+        if watchdog is None and self._host is not None and self.failure is None and self.usable():
             announce_exit([self._host.group], reason)
-        self.failure = self.failure or f"this rank {reason}"
+        if failed:
+            self._abort(cause if watchdog is None else watchdog.share(cause))
+        self._set_failure(cause)
+        if watchdog is not None:
+            watchdog.announce_exit(reason)
+
+    def _abort(self, cause: Cause) -> None:
+        """Fail the waits of this rank and of its peers, which then look for the cause."""
+        self._set_failure(cause)
+        if self._transport is not None:
+            self._transport.abort(cause.exception_type(cause.text))
+
+    def _set_failure(self, cause: Cause) -> None:
+        self.failure = self.failure or cause
+        if self.state is State.OPEN:
+            self.state = State.FAILED
 
     def exit_barrier(self, timeout: float) -> None:
         """Wait until all ranks are done, so that none closes a connection that is still in use.
@@ -453,25 +386,18 @@ class Communicator:
                 self._wait_for_ranks(host, "exit", {}, "shutdown", timeout)
         except (RuntimeError, CallTimeoutError) as error:
             cause = self._watchdog.read_cause() if self._watchdog is not None else None
-            host.abort()  # Other ranks may be waiting for this one.
+            host.abort(error)  # Other ranks may be waiting for this one.
             reason = cause.text if cause else str(error) or "timed out"
             raise PeerLost(
                 f"not all ranks reached the exit barrier {self.here}: {reason}"
             ) from error
 
-    def close(self, exchange: ExchangeLike) -> None:
-        """Tell the other ranks that one Exchange on this group has been closed."""
-        if self._watchdog is not None and exchange in self._exchange_ids:
-            self._watchdog.announce_close(self._exchange_ids[exchange])
-        if self._deferred:
-            self.check_ready()
-
     def release(self, reason: str, *, at_exit: bool = False) -> None:
         """Free all threads and sockets. The next exchange on the group gets a new communicator."""
         if not self._release_lock.acquire(blocking=False):
             return
-        self.invalidate()
-        self.failure = self.failure or f"this rank {reason}"
+        self.state = State.CLOSED
+        self._set_failure(Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"))
         if self._watchdog is not None:
             self._watchdog.announce_exit(reason)
             self._watchdog.stop(at_exit=at_exit)
@@ -481,21 +407,10 @@ class Communicator:
         self._failed_requests.clear()
         self.order = BackwardOrder()  # The last token's graph refers back to this object.
 
-    def invalidate(self) -> None:
-        """Mark the communicator as unusable without touching its resources, as after a fork."""
-        self._released = True
-
     def usable(self) -> bool:
         """Return whether this communicator still represents the caller's group."""
-        if self._released:
+        if self.state is State.CLOSED:
             return False
         if self._transport is None:
             return self._was_initialized == dist.is_initialized()
         return self._transport.alive()
-
-    def flight_record(self) -> FlightRecord:
-        """Return the recent exchanges of this rank."""
-        if self._watchdog is not None:
-            return self._watchdog.record(self.failure)
-        run = self._rendezvous.run if self._rendezvous else ""
-        return self.recorder.snapshot(self.rank, self.size, run, failure=self.failure)

@@ -1,4 +1,4 @@
-"""Owns the communicators of this process, and handles its signals, forks and exit."""
+"""Owns the communicators of this process, and handles Ctrl-C, forks and its exit."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ import torch
 import torch.distributed as dist
 
 from ..errors import ContextError
-from ..transport import same_host
 from ..transport.host import HostTransport
 from ..utils.timeouts import join_threads
 from ..utils.torch_internals import process_groups
-from .communicator import Communicator
+from .communicator import Communicator, State
+from .description import describe
 from .rendezvous import announce_exit
 from .signals import SignalListener
-from .watchdog import WATCHDOG_THREAD, describe
+from .watchdog import WATCHDOG_THREAD
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
     from ..runtime.context import Context
 
-_SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after a signal.
+_SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after Ctrl-C.
 
 
 class Registry:
@@ -58,7 +58,8 @@ class Registry:
         if context.group is not None or context.rank == 0:  # Once per simulation is enough.
             self.release_destroyed()
         key = id(context.transport or context.group), context.device
-        if key not in self._communicators:
+        known = self._communicators.get(key)
+        if known is None or _can_start_afresh(known):
             transport = context.transport
             if transport is None:
                 assert context.group is not None
@@ -70,7 +71,8 @@ class Registry:
 
     def _get_single_process(self, device: torch.device) -> Communicator:
         by_device: dict[str, Communicator] = vars(self._single_process)
-        if str(device) not in by_device or not by_device[str(device)].usable():
+        known = by_device.get(str(device))
+        if known is None or not known.usable() or _can_start_afresh(known):
             by_device[str(device)] = Communicator(None, device)
         return by_device[str(device)]
 
@@ -105,7 +107,7 @@ class Registry:
         self.leave_all(reason, failed=failed)
         if not failed:
             unused = Communicator(HostTransport(group), torch.device("cpu"))
-            next((c for c in communicators if c.sequence_number), unused).exit_barrier(timeout)
+            next((c for c in communicators if c.progress.count), unused).exit_barrier(timeout)
 
     def destroy_default_group(self) -> None:
         """Destroy the default process group, and keep its object alive while others refer to it.
@@ -131,20 +133,18 @@ class Registry:
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit)
 
-    def _interrupt(self, signal_name: str) -> None:
-        """Abort a wait that keeps the main thread from handling a signal."""
+    def _interrupt(self) -> None:
+        """Abort a wait that keeps the main thread from raising ``KeyboardInterrupt``."""
         main = threading.main_thread()
         blocked = [
-            (communicator, entry)
+            (communicator, wait.label)
             for communicator in list(self._communicators.values())
-            if communicator.recorder.thread is main and (entry := communicator.recorder.waiting)
+            if communicator.thread is main and (wait := communicator.progress.wait)
         ]
         time.sleep(_SIGNAL_GRACE)
-        if same_host.is_polling(main.ident or 0):
-            return  # The handler has already run and returned.
-        for communicator, entry in blocked:
-            if communicator.recorder.waiting is entry:
-                communicator.leave(f"was interrupted by {signal_name}", failed=True)
+        for communicator, label in blocked:
+            if (wait := communicator.progress.wait) and wait.label is label:
+                communicator.leave("was interrupted by SIGINT", failed=True)
 
     def _at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # An uncaught exception sets this.
@@ -161,8 +161,13 @@ class Registry:
         self._inherited_groups += process_groups()
         self._communicators.clear()
         for communicator in self._inherited:
-            communicator.invalidate()
+            communicator.state = State.CLOSED
         self._signals.stop()
+
+
+def _can_start_afresh(communicator: Communicator) -> bool:
+    """Return whether a communicator has failed, and has no peers that would have to follow."""
+    return communicator.size == 1 and communicator.state is not State.OPEN
 
 
 registry = Registry()

@@ -29,8 +29,7 @@ from ..runtime.launch import find_launch
 from ..transport.same_host import host_identity
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import process_groups
-from .flight_recorder import format_ranks
-from .messages import digest
+from .description import digest, format_ranks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,39 +1,81 @@
-"""One exchange in flight: verify the headers, post the payload, and wait for it.
+"""One exchange in flight: trade envelopes with the peers, post the payload, and wait for it.
 
-In the backward pass a gradient may be absent (``None``), which differs from zero. Its payload is
-sent as zeros, so that message sizes stay fixed, and a presence mask is sent on the control plane.
-The receiver thus learns which gradients are absent without reading device memory.
+In the backward pass a gradient may be absent (``None``), which differs from zero. It is sent as
+zeros, so that message sizes stay fixed, and the envelope says that it is absent. The receiver thus
+learns which gradients are absent without reading device memory.
 """
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, cast
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 
 import torch
 from torch.autograd.graph import increment_version
+from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
-from ..transport import Message
+from ..errors import ArgumentError
+from ..transport import Message, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
+from ..utils.call_site import find_call_site
 from ..utils.memory import allocate
-from .headers import HeaderCheck, control_message, time_until
-from .messages import dissemination, step_digest
-from .watchdog import describe
+from ..utils.torch_internals import disable_dispatch_modes, dispatch_modes_active, profiler_enabled
+from .description import Label, at_step, describe
+from .envelope import Envelopes
+from .messages import dissemination
+from .watchdog import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
+    from contextlib import AbstractContextManager
 
     from torch import Tensor
 
-    from ..transport import PayloadTransport, Work
-    from .communicator import Communicator
-    from .flight_recorder import Entry
-    from .messages import Bucket
-    from .prepared import Options, PreparedCall
+    from ..transport import Work
+    from .call import Call
+    from .messages import Bucket, Payload
 
 _LAST_POST_TIMEOUT = 1.0  # Seconds that a failed exchange waits for NCCL to connect.
+_NULL_CONTEXT = nullcontext()
+
+
+class Options(NamedTuple):
+    """The arguments of a call that do not affect its messages.
+
+    Args:
+        forward: The forward exchange, if this one returns its gradients.
+        fill: The value of results that have no sender.
+        out: Buffers to receive into.
+        timeout: The timeout in seconds, or 0 for that of the Exchange.
+    """
+
+    forward: Label | None = None
+    fill: float = 0
+    out: Sequence[Tensor] | None = None
+    timeout: float = 0
+
+
+def run(
+    call: Call, tensors: Sequence[Tensor | None], options: Options
+) -> tuple[Label, list[Tensor]]:
+    """Run an exchange, and return its label and one tensor per receive of the plan.
+
+    In a backward phase, ``None`` stands for an absent gradient in both inputs and results.
+
+    Raises:
+        ExchangeError: This exchange or an earlier one failed.
+    """
+    with _profiling_context(call, ""):
+        request = Request(call, tensors, options)
+        return request.label, request.finish()
+
+
+def start(call: Call, tensors: Sequence[Tensor | None], options: Options) -> Request:
+    """Like :func:`run`, but return as soon as the payload has been posted."""
+    with _profiling_context(call, "post"):
+        return Request(call, tensors, options)
 
 
 class Request:
@@ -42,53 +84,65 @@ class Request:
     gloo loses a message whose handle is dropped, and may write into freed memory.
     """
 
-    def __init__(
-        self,
-        communicator: Communicator,
-        call: PreparedCall,
-        tensors: Sequence[Tensor | None],
-        entry: Entry,
-        options: Options,
-        timeout: float,
-    ) -> None:
-        self.entry = entry
-        self._communicator, self._call = communicator, call
-        self._options, self._timeout = options, timeout
+    def __init__(self, call: Call, tensors: Sequence[Tensor | None], options: Options) -> None:
+        exchange, communicator = call.exchange, call.communicator
+        self._call, self._options = call, options
+        self._exchange, self._communicator = exchange, communicator
+        self._timeout = options.timeout or exchange.timeout
+        communicator.check_ready()
+        if not communicator.is_connected:
+            settings = {"topology": call.description.topology, "verify": str(exchange.verify)}
+            unverified_timeout = None if call.has_envelopes else exchange.timeout
+            communicator.connect(settings, self._timeout, unverified_timeout)
+        self.label = communicator.progress.latest = self._make_label()
+        self._started = time.monotonic()
         self._stream = current_stream(call.device)
+        self._envelopes = Envelopes(communicator.rank, self.label, options.forward)
+        self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
+        self._matched: set[int] = set()
         self._works: list[Work] = []
-        self._headers: HeaderCheck | None = None
-        self._header_seconds = 0.0
         self._unpack: list[tuple[Bucket, Tensor]] = []
-        # Each entry pairs result indices with their presence mask.
-        self._masks: list[tuple[Sequence[int], bytearray]] = []
-        # Multiplying by an odd constant maps distinct sequence numbers to distinct tags.
-        step = step_digest(entry.description.step, entry.description.loop)
-        self._salt = entry.sequence_number * 0x9E3779B1 ^ step
+        self._absent: list[int] = []  # The indices of the results that are absent gradients.
         try:
-            self._inputs = self._fill_absent(tensors)
+            self._inputs = self._prepare_inputs(tensors)
             self.results = self._allocate_results()
-            self._messages = [self._message(bucket) for bucket in call.messages.buckets]
+            self._messages = [self._message(bucket) for bucket in call.buckets]
         except BaseException as error:  # a local failure, such as running out of memory
             if communicator.size > 1:
                 communicator.leave(f"raised {describe(error)}", failed=True)
             raise
         try:
-            if entry.peers:
-                self._post(tensors)
+            if call.peers and call.plan.collective:
+                self._post_collective(tensors)
+            elif call.peers:
+                self._post_messages(tensors)
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
+        self._posting_seconds = time.monotonic() - self._started
+
+    def _make_label(self) -> Label:
+        call, communicator, forward = self._call, self._communicator, self._options.forward
+        if forward is not None:
+            # An autograd device thread has no user frames, so the call site is also inherited.
+            description = call.description
+            if step := forward.description.step:
+                description = description._replace(step=step)
+            return Label(forward.number, description, forward.call_site or find_call_site(), {})
+        read_step = self._exchange.read_step
+        step_numbers = communicator.step if read_step is None else read_step() + communicator.step
+        description = at_step(call.description, step_numbers, communicator.iteration)
+        communicator.progress.count += 1
+        return Label(communicator.progress.count, description, find_call_site(), {})
 
     # ---- buffers ---------------------------------------------------------------------------------
 
-    def _fill_absent(self, tensors: Sequence[Tensor | None]) -> Sequence[Tensor]:
+    def _prepare_inputs(self, tensors: Sequence[Tensor | None]) -> list[Tensor]:
         """Replace absent gradients with zeros, and record the absences that are known locally."""
         call = self._call
-        if not call.is_backward:
-            return cast("Sequence[Tensor]", tensors)
-        absent = [*call.messages.fills, *(j for i, j in call.messages.copies if tensors[i] is None)]
-        self._masks.append((absent, bytearray(len(absent))))
+        if call.is_backward:
+            self._absent += [*call.fills, *(j for i, j in call.copies if tensors[i] is None)]
         return [
-            torch.zeros(shape, dtype=dtype, device=call.device) if x is None else x
+            torch.zeros(shape, dtype=dtype, device=call.device) if x is None else _materialize(x)
             for x, (shape, dtype) in zip(tensors, call.sent, strict=True)
         ]
 
@@ -98,12 +152,12 @@ class Request:
             results = [allocate(shape, dtype, call.device) for shape, dtype in call.expected]
         else:
             results = list(options.out)
-        for i, j in call.messages.copies:
+        for i, j in call.copies:
             source, result = self._inputs[i], results[j]
             if source.dtype.itemsize == 1:  # copy_() does not support every packed dtype
                 source, result = source.view(torch.uint8), result.view(torch.uint8)
             result.copy_(source)
-        for j in call.messages.fills:
+        for j in call.fills:
             # Some dtypes, such as float4, support zero_() but not fill_().
             results[j].fill_(options.fill) if options.fill else results[j].zero_()
         return results
@@ -118,92 +172,109 @@ class Request:
         elif others:
             buffer = torch.cat([self._inputs[i].flatten() for i in bucket.indices])
         else:
-            buffer = _materialize(self._inputs[first])
-        return Message(buffer, bucket.peer, self._tag(bucket.digest), bucket.receive)
+            buffer = self._inputs[first]
+        return Message(buffer, bucket.peer, bucket.receive)
 
-    def _tag(self, digest: int) -> int:
-        return (digest ^ self._salt) & 0x7FFFFFFF
+    def _copy_from_envelope(self, incoming: Payload, envelope: bytes) -> None:
+        data = memoryview(envelope)[len(envelope) - incoming.nbytes :]
+        for i in incoming.inline:
+            result = self.results[i]
+            buffer = result if result.is_contiguous() else result.new_empty(result.shape)
+            memory = memory_of(buffer)
+            memory[:], data = data[: len(memory)], data[len(memory) :]
+            if buffer is not result:
+                result.copy_(buffer)
 
     # ---- posting ---------------------------------------------------------------------------------
 
-    def _post(self, tensors: Sequence[Tensor | None]) -> None:
-        communicator, call, entry = self._communicator, self._call, self.entry
-        transport, verify = communicator.payload_transport(call.device), entry.description.verify
-        start = communicator.recorder.begin_wait(entry)
-        deadline = start + self._timeout
-        if transport.tagged or verify != "off":
-            communicator.connect_peers(entry.peers, self._timeout)
-        if call.plan.collective:
-            if verify != "off":
-                self._verify_collective(tensors, deadline)
-            self._post_collective(transport, deadline)
-        else:
-            if call.is_backward and verify != "off":
-                self._post_masks(tensors)
-            if verify == "always" or (verify == "auto" and not transport.tagged):
-                self._headers = HeaderCheck(communicator.control, entry)
-                self._headers.run(entry.peers, deadline)
-                self._headers = None
-            self._post_payload(transport, partial(transport.post, self._messages, entry), deadline)
-        self._header_seconds = time.monotonic() - start
-        communicator.recorder.end_wait()
+    def _post_messages(self, tensors: Sequence[Tensor | None]) -> None:
+        call = self._call
+        if call.has_envelopes:
+            for peer, (outgoing, _) in call.peers.items():
+                absent = _absence_bits(tensors, outgoing.indices) if call.is_backward else 0
+                self._send_envelope(peer, absent)
+            for peer, absent in self._receive_envelopes().items():
+                self._absent += _select(call.peers[peer][1].indices, absent)
+        if self._messages:
+            transport = self._communicator.payload_transport(call.device)
+            self._post(partial(transport.post, self._messages, self.label))
 
-    def _post_payload(
-        self, transport: PayloadTransport, post: Callable[[], Sequence[Work]], deadline: float
-    ) -> None:
-        """Call ``post``, which can block until NCCL has connected if this call is new."""
-        if self._call.is_connected or not isinstance(transport, DeviceTransport):
-            self._works += post()
-        else:
-            self._works += self._communicator.connect_device(post, self.entry.peers, deadline)
-            self._call.is_connected = True
-
-    def _post_masks(self, gradients: Sequence[Tensor | None]) -> None:
-        messages = []
-        for (peer, receive), indices in self._call.indices_by_peer.items():
-            if receive:
-                mask = bytearray(len(indices))
-                self._masks.append((indices, mask))
-            else:
-                mask = bytearray([gradients[i] is not None for i in indices])
-            tag = self._tag(self.entry.peers[peer][receive])
-            messages.append(control_message(mask, peer, tag, receive=receive))
-        self._works += self._communicator.control.post(messages, self.entry)
-
-    def _verify_collective(self, tensors: Sequence[Tensor | None], deadline: float) -> None:
-        """Verify in O(log n) rounds that all ranks have reached this collective.
-
-        The rounds also OR the presence masks: a result is absent only if every rank's input is.
-        """
-        control, entry = self._communicator.control, self.entry
-        self._headers = HeaderCheck(control, entry)
-        mask = bytearray([x is not None for x in tensors])
-        for peers in dissemination(control.rank, control.size):
-            masks, messages = [mask], []
-            for peer in peers if self._call.is_backward else ():
-                masks.append(bytearray(len(mask)))
-                tag = self._tag(entry.peers[peer][0])
-                messages.append(control_message(mask, peer, tag, receive=False))
-                messages.append(control_message(masks[-1], peer, tag, receive=True))
-            self._works += control.post(messages, entry)
-            self._headers.run(peers, deadline)
-            self._wait_for_works(deadline)
-            mask = bytearray(map(any, zip(*masks, strict=True)))
-        self._masks.append((range(len(mask)), mask))
-
-    def _post_collective(self, transport: PayloadTransport, deadline: float) -> None:
-        plan = self._call.plan
-        root = plan.sends[0].peer or 0
-        self._inputs = [_materialize(x) for x in self._inputs]
-        post = cast("DeviceTransport", transport).post_collective
+    def _post_collective(self, tensors: Sequence[Tensor | None]) -> None:
+        """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
+        plan, communicator = self._call.plan, self._communicator
+        indices, root = range(len(tensors)), plan.sends[0].peer or 0
+        if self._call.has_envelopes:
+            absent = _absence_bits(tensors, indices)
+            for peers in dissemination(communicator.rank, communicator.size):
+                for peer in peers:
+                    self._send_envelope(peer, absent)
+                for bits in self._receive_envelopes().values():
+                    absent &= bits  # A result is absent only if the input of every rank is.
+            self._absent += _select(indices, absent)
+        if plan.collective == "reduce" and root != communicator.rank:
+            self._absent += indices
+        post = cast("DeviceTransport", communicator.payload_transport(self._call.device))
 
         def post_all() -> list[Work]:
-            pairs = zip(self._inputs, self.results, strict=True)
-            return [work for x, result in pairs for work in post(plan.collective, x, result, root)]
+            return [
+                work
+                for x, result in zip(self._inputs, self.results, strict=True)
+                for work in post.post_collective(plan.collective, x, result, root)
+            ]
 
-        self._post_payload(transport, post_all, deadline)
-        if plan.collective == "reduce" and root != self._communicator.rank:
-            self._masks.append((range(len(self.results)), bytearray(len(self.results))))
+        self._post(post_all)
+
+    def _send_envelope(self, peer: int, absent: int) -> None:
+        communicator, label = self._communicator, self.label
+        progress, (outgoing, incoming) = communicator.progress, self._call.peers[peer]
+        previous = progress.envelopes.get(peer, 0)
+        label.sequence_numbers[peer] = progress.envelopes[peer] = previous + 1
+        if not previous:
+            self._begin_wait(peer, self._started)
+            communicator.control.connect(peer, self._started + self._timeout)
+        header = self._envelopes.header(peer, outgoing.digest, incoming.digest, absent)
+        inline = [self._inputs[i] for i in outgoing.inline]
+        communicator.control.send_envelope(peer, header, inline, label)
+        self._unverified.append(peer)
+
+    def _receive_envelopes(self) -> dict[int, int]:
+        """Verify the envelopes of all peers, and return the bits of those that report absences."""
+        absences = {}
+        for peer in self._communicator.control.waiting_order(self._unverified):
+            self._begin_wait(peer, self._started)
+            if absent := self._receive_envelope(peer, self._started + self._timeout):
+                absences[peer] = absent
+        self._communicator.progress.wait = None
+        if not self._call.is_backward:
+            self._exchange.sequence_numbers.update(self.label.sequence_numbers)
+        return absences
+
+    def _receive_envelope(self, peer: int, deadline: float) -> int:
+        outgoing, incoming = self._call.peers[peer]
+        envelope = self._communicator.control.receive_envelope(peer, deadline, self.label)
+        self._unverified.remove(peer)
+        absent = self._envelopes.verify(peer, outgoing.digest, incoming.digest, envelope)
+        self._matched.add(peer)
+        if incoming.inline:
+            self._copy_from_envelope(incoming, envelope)
+        return absent
+
+    def _post(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
+        """Call ``post``, which can block until NCCL has connected if this call is new."""
+        call, communicator = self._call, self._communicator
+        communicator.progress.payloads.update(self.label.sequence_numbers)
+        if call.is_connected:
+            self._works += post()
+            return
+        deadline = time.monotonic() + timeout if timeout else self._started + self._timeout
+        self._works += communicator.connect_device(post, call.peers, deadline)
+        call.is_connected = True
+
+    def _begin_wait(self, peer: int, since: float, *, payload: bool = False) -> None:
+        """Record what this rank is blocked on, for the watchdog."""
+        label, previous = self.label, self._exchange.sequence_numbers.get(peer, 0)
+        wait = Wait(label, since, peer, label.sequence_numbers[peer], payload, previous)
+        self._communicator.progress.wait = wait
 
     # ---- completion ------------------------------------------------------------------------------
 
@@ -211,22 +282,28 @@ class Request:
         """Return one tensor per receive of the plan, or ``None`` for an absent gradient.
 
         Raises:
-            ExchangeError: The exchange timed out, was mismatched, or lost a peer.
+            ExchangeError: The exchange timed out, or lost a peer.
         """
-        with self._communicator.profiling_context(self._call, "wait"):
+        with _profiling_context(self._call, "wait"):
             if self._stream is not None:
                 take_over_from(self._stream, [*self.results, *(m.tensor for m in self._messages)])
             results = self.finish()
         # The results own the autograd graph, which owns this object. Break the cycle.
-        self.results, self._inputs, self._messages, self._unpack = [], (), [], []
+        self.results, self._inputs, self._messages, self._unpack = [], [], [], []
         return results
 
     def finish(self) -> list[Tensor]:
         """Do the same as :meth:`wait`, inside the caller's profiler range."""
-        entry, results = self.entry, self.results
-        start = self._communicator.recorder.begin_wait(entry) - self._header_seconds
+        results = self.results
+        # The timeout covers the time in which the host is blocked, and not computation in between.
+        since = time.monotonic() - self._posting_seconds
         try:
-            self._wait_for_works(start + self._timeout)
+            for work in self._works:
+                if work.peer is not None:
+                    self._begin_wait(work.peer, since, payload=True)
+                work.wait(since + self._timeout)
+            self._communicator.progress.wait = None
+            self._works.clear()
             for bucket, buffer in self._unpack:
                 for i, piece in zip(bucket.indices, buffer.split(bucket.sizes), strict=True):
                     results[i].copy_(piece.view_as(results[i]))
@@ -235,34 +312,42 @@ class Request:
         for buffer in self._options.out or ():
             if not buffer.is_inference():
                 increment_version(buffer)  # The transport wrote to it without telling autograd.
-        for indices, mask in self._masks:
-            for i, present in zip(indices, mask, strict=True):
-                if not present:
-                    results[i] = cast("Tensor", None)
-        entry.finish()
-        seconds, waited = entry.finished - entry.started, entry.finished - start
-        self._call.statistics.add(self._call.messages, seconds, waited)
+        for i in self._absent:
+            results[i] = cast("Tensor", None)
+        now = time.monotonic()
+        self._call.statistics.add(self._call, now - self._started, now - since)
         return results
 
-    def _wait_for_works(self, deadline: float) -> None:
-        for work in self._works:
-            work.wait(time_until(deadline))
-        self._works.clear()
-
     def _fail(self, error: BaseException) -> NoReturn:
-        failure = self._communicator.fail(self, error, self._timeout)
-        transport = self._communicator.payload_transport(self._call.device)
-        if self._headers is not None and not transport.tagged:
-            # A peer whose header matched posts its payload regardless of our other peers. Complete
-            # those transfers, or its stream would hang until NCCL's timeout.
-            matched = self._headers.matched_peers()
-            messages = [message for message in self._messages if message.peer in matched]
-            post = partial(transport.post, messages, self.entry)
-            with suppress(RuntimeError):
-                self._post_payload(transport, post, time.monotonic() + _LAST_POST_TIMEOUT)
+        communicator = self._communicator
+        communicator.keep_alive(self)
+        failure = communicator.explain(error, self.label, self._started, self._timeout)
+        transport = communicator.payload_transport(self._call.device)
+        if isinstance(transport, DeviceTransport) and len(self._matched) < len(self._call.peers):
+            self._honor_matched_envelopes(transport)
         if failure is error:
             raise error
         raise failure from error
+
+    def _honor_matched_envelopes(self, transport: DeviceTransport) -> None:
+        """Post the payloads that peers count on, or their streams would hang until NCCL's timeout.
+
+        A peer whose envelope matched posts its payload regardless of this rank's other peers.
+        """
+        for peer in list(self._unverified):
+            with suppress(RuntimeError):  # The envelope may have arrived before the failure.
+                self._receive_envelope(peer, deadline=0)
+        if messages := [message for message in self._messages if message.peer in self._matched]:
+            with suppress(RuntimeError):
+                self._post(partial(transport.post, messages, self.label), _LAST_POST_TIMEOUT)
+
+
+def _absence_bits(tensors: Sequence[Tensor | None], indices: Sequence[int]) -> int:
+    return sum([1 << bit for bit, i in enumerate(indices) if tensors[i] is None])
+
+
+def _select(indices: Collection[int], bits: int) -> list[int]:
+    return [i for bit, i in enumerate(indices) if bits >> bit & 1]
 
 
 def _materialize(tensor: Tensor) -> Tensor:
@@ -271,3 +356,24 @@ def _materialize(tensor: Tensor) -> Tensor:
         # A gradient can be a wrapper subclass, such as AsyncCollectiveTensor.
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return (tensor.resolve_conj() if tensor.is_complex() else tensor).resolve_neg().contiguous()
+
+
+def _profiling_context(call: Call, suffix: str) -> AbstractContextManager[object]:
+    """Return a context that labels an exchange for profilers and disables dispatch modes.
+
+    Selective checkpointing, for example, would otherwise cache and replay our buffers.
+    """
+    profiler = call.communicator.profiler
+    if not (profiler or profiler_enabled() or dispatch_modes_active()):
+        return _NULL_CONTEXT
+    if get_proxy_mode() is not None:
+        raise ArgumentError(
+            f"{call.plan.operation}: make_fx would record the received tensors as constants;"
+            " trace the code without its exchanges, or use torch.compile"
+        )
+    stack, label = ExitStack(), f"{call.profiler_label} {suffix}".rstrip()
+    stack.enter_context(disable_dispatch_modes())
+    if profiler is not None:
+        stack.enter_context(profiler(label))
+    stack.enter_context(torch.profiler.record_function(label))
+    return stack

@@ -1,4 +1,4 @@
-"""Detects signals while the main thread is blocked in C++, where Python cannot run handlers."""
+"""Detects Ctrl-C while the main thread is blocked in C++, where Python cannot run handlers."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..utils.settings import interrupting_signals
-
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
 class SignalListener:
-    """Observes signals through ``signal.set_wakeup_fd``, without replacing any handler.
+    """Observes SIGINT through ``signal.set_wakeup_fd``, without replacing any handler.
+
+    Only Python's default handler is known to raise. Any other handler, for any signal, may just set
+    a flag, so it runs when the wait is over, as it would after ``dist.barrier()``.
 
     Args:
-        on_signal: Called on a background thread with the name of each interrupting signal.
+        on_interrupt: Called on a background thread when a ``KeyboardInterrupt`` is due.
     """
 
-    def __init__(self, on_signal: Callable[[str], None]) -> None:
-        self._on_signal = on_signal
+    def __init__(self, on_interrupt: Callable[[], None]) -> None:
+        self._on_interrupt = on_interrupt
         self._writer: socket.socket | None = None
         # Signals are forwarded to the previous descriptor, which asyncio and Jupyter rely on.
         self._previous_fd = -1
@@ -60,6 +61,6 @@ class SignalListener:
                 if self._previous_fd >= 0:
                     with suppress(OSError):
                         os.write(self._previous_fd, numbers)
-                for number in set(numbers) & interrupting_signals():
-                    if callable(signal.getsignal(number)):
-                        self._on_signal(signal.Signals(number).name)
+                raises = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+                if signal.SIGINT in numbers and raises:
+                    self._on_interrupt()

@@ -1,8 +1,14 @@
-"""Diagnoses stalled exchanges and propagates failures to all ranks.
+"""Explains stalled exchanges, and shares the first cause of a failure with all ranks.
 
-Each communicator has one watchdog thread. When an exchange stalls, the thread publishes this rank's
-flight record in the store and compares it with those of its peers. The first rank to find a cause
-publishes it, and every stalled rank then aborts its own wait and reports that cause.
+Envelopes reveal a mismatch between two ranks that address each other. What remains is a rank that
+waits for an envelope that will never be sent, because its peer has left, has closed the Exchange,
+or is itself waiting, in a cycle. Only that peer can tell this from being late, so the waiting rank
+asks it, through these keys of the store:
+
+``status/<rank>``  What a rank is doing. It is written after a second without progress.
+``left/<rank>``    A rank that waits for this one, which has left or has closed an Exchange.
+``cycle/<rank>``   A rank that waits for this one, in what looks like a cycle.
+``cause``          Why the group has failed. The first rank to write it wins.
 
 A store whose host is suspended blocks its clients indefinitely, so other threads access it only
 through ``_try_store``.
@@ -14,161 +20,235 @@ import json
 import logging
 import threading
 import time
+from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from .. import errors
 from ..errors import CollectivesError
 from ..transport import ConnectionLostError, TransportTimeoutError
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
-from .flight_recorder import Cause, FlightRecord, diagnose, dump, format_count, format_ranks
+from .description import SKIPPED_BACKWARD, Description, Label, describe, digest, format_ranks
+from .envelope import truncate
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Mapping
 
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
-
-    from ..transport import Transport
-    from .flight_recorder import Entry, FlightRecorder
 
 _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
 WATCHDOG_THREAD = "collectives-watchdog"
-_READERS = "cause/readers"  # The rendezvous counts its own "readers" under the same prefix.
+_READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
+_MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
+_MAX_TEXT_LENGTH = 300
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
 _MAX_POLL_INTERVAL = 2.0
-_PUBLISH_INTERVAL = 5.0  # The interval between flight records of a rank that is making progress.
 _WARN_AFTER = (10.0, 60.0)
 _STORE_TIMEOUT = 1.5
+# How long the last messages of a rank that has left, and no longer answers, may take to arrive.
+_DELIVERY_TIMEOUT = 5.0
 # How long rank 0 keeps the store alive so that all ranks can read the cause. The first delays an
 # exception. The second delays only the exit, so it can cover a peer's stall and polling intervals.
 _LINGER = 1.5
 _LINGER_AT_EXIT = 5.0
 
 
+class Cause(NamedTuple):
+    """The root cause of a group's failure.
+
+    Args:
+        error_type: The name of the exception class to raise.
+        rank: The rank that found the cause.
+        text: The message that all ranks report.
+    """
+
+    error_type: str
+    rank: int
+    text: str
+
+    @classmethod
+    def from_error(cls, error: Exception, rank: int) -> Cause:
+        """Return the cause for an exception that an exchange has raised on ``rank``."""
+        if isinstance(error, CollectivesError):
+            return cls(type(error).__name__, rank, str(error))
+        return cls("ExchangeError", rank, describe(error))
+
+    @property
+    def exception_type(self) -> type[CollectivesError]:
+        """The exception class to raise."""
+        kind: type[CollectivesError] = getattr(errors, self.error_type)
+        return kind
+
+
+class Wait(NamedTuple):
+    """What a rank is blocked on.
+
+    Args:
+        label: The exchange.
+        since: The ``time.monotonic()`` value at which the exchange began to block.
+        peer: The rank that it waits for, or ``None`` while a transport is being set up.
+        sequence_number: The sequence number of the exchange with that peer.
+        payload: Whether it waits for the payload, as opposed to the envelope.
+        previous: The sequence number of the same Exchange's previous use with that peer.
+    """
+
+    label: Label
+    since: float
+    peer: int | None = None
+    sequence_number: int = 0
+    payload: bool = False
+    previous: int = 0
+
+
+class Progress:
+    """How far a rank has come. The exchanging thread writes this, and the watchdog reads it.
+
+    Attributes:
+        count: The number of exchanges so far, without those that return their gradients.
+        latest: The exchange that was started last.
+        wait: What the rank is blocked on.
+        envelopes: For each peer, the sequence number of the last envelope sent to it.
+        payloads: For each peer, the sequence number of the last payload posted.
+        closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
+            counterpart of an Exchange is the one that has the same number.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.latest: Label | None = None
+        self.wait: Wait | None = None
+        self.envelopes: dict[int, int] = {}
+        self.payloads: dict[int, int] = {}
+        self.closed: deque[Mapping[int, int]] = deque(maxlen=64)
+
+
+class Status(NamedTuple):
+    """What a rank publishes about itself. Its size is bounded, whatever the number of peers.
+
+    Args:
+        exchange: The exchange that the rank is blocked in or, if it is not, its latest one.
+        description: The description of that exchange.
+        peer: The rank that it waits for, if any. The next three fields are those of ``Wait``.
+        blocks: The :meth:`edge` of a rank whose wait cannot end before this rank's does.
+        exit_reason: Why the rank has left the group, or "".
+        has_closed: Whether the rank has closed an Exchange.
+    """
+
+    exchange: str = ""
+    description: Description = Description()
+    peer: int | None = None
+    sequence_number: int = 0
+    payload: bool = False
+    previous: int = 0
+    blocks: str = ""
+    exit_reason: str = ""
+    has_closed: bool = False
+
+    def edge(self, rank: int) -> str:
+        """Return a name for this wait of ``rank`` that no other wait has."""
+        return f"{rank} {self.peer} {self.sequence_number} {self.payload}"
+
+
 class Watchdog:
     """Monitors the exchanges of one communicator.
 
     Args:
-        transport: The transport to abort on failure.
-        recorder: The flight recorder of the communicator.
+        rank: The rank of this process.
+        size: The number of ranks.
+        progress: The progress of this rank.
         store: A store reserved for this communicator.
-        run: The ID from the rendezvous.
-        on_destroyed: Called on the watchdog thread once the process group has been destroyed.
+        on_failure: Called by :meth:`poll` with the cause, to end this rank's wait.
     """
 
     def __init__(
         self,
-        transport: Transport,
-        recorder: FlightRecorder,
+        rank: int,
+        size: int,
+        progress: Progress,
         store: Store,
-        run: str,
-        on_destroyed: Callable[[], None],
+        on_failure: Callable[[Cause], None],
     ) -> None:
-        self._rank, self._size = transport.rank, transport.size
-        self._transport, self._recorder, self._store, self._run = transport, recorder, store, run
-        self._store_unresponsive = False
+        self._rank, self._size, self._progress = rank, size, progress
+        self._store, self._on_failure = store, on_failure
+        self._store_unresponsive = self._has_read_cause = False
         self._exit_reason = ""
-        self._closed: tuple[int, ...] = ()
-        # The stalled entry, entry count and time of the last published record.
-        self._published: tuple[Entry | None, int, float] = (None, 0, 0.0)
+        self._published, self._publish_lock = Status(), threading.Lock()
+        self._activity: object = None  # The exchange and the wait that the last poll saw.
+        self._quiet_since = self._next_poll = 0.0
+        self._peer_left_at: float | None = None
         self._warnings = 0  # The number of warnings logged for the current stall.
-        self.cause: Cause | None = None
         self._stopped = threading.Event()
-        self._thread = threading.Thread(
-            target=self._watch, args=(on_destroyed,), name=WATCHDOG_THREAD, daemon=True
-        )
+        self._thread: threading.Thread | None = None
+
+    def start(self, alive: Callable[[], bool], on_destroyed: Callable[[], None]) -> None:
+        """Poll on a thread, which calls ``on_destroyed`` and ends once ``alive()`` is false."""
+
+        def watch() -> None:
+            while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
+                if not alive():
+                    on_destroyed()
+                    return
+                with suppress(RuntimeError, ValueError):  # Without the store, timeouts still apply.
+                    self.poll(time.monotonic())
+
+        self._thread = threading.Thread(target=watch, name=WATCHDOG_THREAD, daemon=True)
         self._thread.start()
-
-    # ---- called by other threads -----------------------------------------------------------------
-
-    def explain(self, entry: Entry, error: BaseException, timeout: float) -> BaseException:
-        """Publish a failed exchange, abort the transport, and return the exception to raise."""
-        # KeyboardInterrupt and SystemExit propagate unchanged.
-        if not isinstance(error, Exception):
-            self.abort(f"was interrupted: {type(error).__name__}")
-            return error
-        cause = self.read_cause() or self._report(self._classify(entry, error, timeout))
-        self._transport.abort()  # This keeps peers from waiting for their own timeouts.
-        elapsed = time.monotonic() - (entry.waited or entry.started)
-        reporter = f" [reported by rank {cause.rank}]" if cause.rank != self._rank else ""
-        text = (
-            f"{entry} failed after {elapsed:.2f} s of {timeout:g} s (rank {self._rank} of"
-            f" {self._size}): {cause.text}{reporter}"
-        )
-        saved = dump(self.record(failure=text.splitlines()[0]))
-        error_type: type[Exception] = getattr(errors, cause.error_type)
-        return error_type(f"{text}\n{saved}".rstrip())
-
-    def read_cause(self) -> Cause | None:
-        """Return the cause of the group's failure, if any rank has published one."""
-        self.cause = self.cause or self._try_store(self._get_cause, None)
-        return self.cause
-
-    def has_announced_exit(self, rank: int) -> bool:
-        """Return whether a rank has left in an orderly way, after posting all of its exchanges."""
-        record = self._try_store(lambda: self._get_record(rank), None)
-        return record is not None and bool(record.exit_reason)
-
-    def abort(self, reason: str) -> None:
-        """Fail the exchanges of all ranks with ``PeerLost("rank <r> <reason>")``."""
-        self._report(Cause("PeerLost", self._rank, f"rank {self._rank} {reason}"))
-        self._transport.abort()
-
-    def announce_exit(self, reason: str) -> None:
-        """Publish that this rank will post no more exchanges. Only ranks that wait for it fail."""
-        if not self._exit_reason:
-            self._exit_reason = f"{reason} after {format_count(list(self._recorder.entries))}"
-            self._try_store(self._publish, None)
-
-    def announce_close(self, exchange_id: int) -> None:
-        """Publish that this rank has closed one of its Exchange objects."""
-        self._closed += (exchange_id,)
-        self._try_store(self._publish, None)
-
-    def record(self, failure: str = "") -> FlightRecord:
-        """Return this rank's current flight record."""
-        fields = {"exit_reason": self._exit_reason, "closed": self._closed, "failure": failure}
-        return self._recorder.snapshot(self._rank, self._size, self._run, **fields)
 
     def stop(self, *, at_exit: bool = False) -> None:
         """Stop the thread. After a failure, rank 0 first lets the others read the cause."""
         deadline = time.monotonic() + (_LINGER_AT_EXIT if at_exit else _LINGER)
-        while self._rank == 0 and self.cause is not None and time.monotonic() < deadline:
+        while self._rank == 0 and self._has_read_cause and time.monotonic() < deadline:
             if self._try_store(lambda: self._store.add(_READERS, 0), self._size) >= self._size:
                 break
             time.sleep(0.02)
         self._stopped.set()
-        if self._thread is not threading.current_thread():
+        if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(1.0)
 
-    def _classify(self, entry: Entry, error: Exception, timeout: float) -> Cause:
-        """Derive a cause from a local error, when no rank has published one."""
+    # ---- called by other threads -----------------------------------------------------------------
+
+    def share(self, cause: Cause) -> Cause:
+        """Publish a cause unless another rank already has, and return the published one."""
+        return self._try_store(partial(self._set_cause, cause), cause)
+
+    def read_cause(self) -> Cause | None:
+        """Return the cause of the group's failure, if any rank has published one."""
+        return self._try_store(self._get_cause, None)
+
+    def announce_exit(self, reason: str) -> None:
+        """Publish that this rank will post no more exchanges. Only ranks that wait for it fail."""
+        if not self._exit_reason:
+            self._exit_reason = f"{reason[:_MAX_TEXT_LENGTH]} after {self._format_count()}"
+            self._try_store(lambda: self._publish(self._status(None)), None)
+
+    def exit_reason(self, rank: int) -> str:
+        """Return why a rank has left in an orderly way, or "" if it has not."""
+        return self._try_store(lambda: self._get_status(rank).exit_reason, "")
+
+    def classify(self, error: Exception, timeout: float) -> Cause:
+        """Derive a cause from the error that ended this rank's wait."""
         if isinstance(error, TransportTimeoutError):
-            status = self._try_store(lambda: self._find_stragglers(entry), "the store is down")
-            peers = format_ranks(list(entry.peers), "or")
-            text = f"rank {self._rank} got no response from {peers} within {timeout:g} s; {status}."
+            status = self._status(self._progress.wait)
+            straggler = self._try_store(partial(self._find_straggler, status), "the store is down")
+            text = f"rank {self._rank} got no response from rank {status.peer} within {timeout:g} s"
+            text += f"; {straggler}."
             if isinstance(error.__cause__, CollectivesError):
                 text += f" It also {error.__cause__}."
-            return Cause("ExchangeTimeout", self._rank, f"{text}\n{_remedy(entry)}")
+            return Cause("ExchangeTimeout", self._rank, f"{text}\n{_remedy(status)}")
         if isinstance(error, ConnectionLostError):
             # A gloo timeout closes the connection before the peer can publish the cause.
             time.sleep(0.3)
-            record = self._try_store(lambda: self._get_record(error.peer), None)
-            reason = record.exit_reason if record else ""
-            reason = reason or "exited or closed its connection; check its logs"
-            return Cause("PeerLost", self._rank, f"rank {error.peer} {reason}")
-        if isinstance(error, CollectivesError):
-            return Cause(type(error).__name__, self._rank, str(error))
-        return Cause("ExchangeError", self._rank, describe(error))
-
-    def _report(self, cause: Cause) -> Cause:
-        self.cause = self.cause or self._try_store(lambda: self._set_cause(cause), cause)
-        return self.cause
+            if reason := self.exit_reason(error.peer):
+                return self._peer_lost(self._rank, self._status(self._progress.wait), reason)
+            text = f"rank {error.peer} exited or closed its connection; check its logs"
+            return Cause("PeerLost", self._rank, text)
+        return Cause.from_error(error, self._rank)
 
     def _try_store(self, call: Callable[[], T], default: T) -> T:
         """Run a function that uses the store, or return ``default`` if the store is down."""
@@ -182,101 +262,196 @@ class Watchdog:
 
     # ---- the watchdog thread ---------------------------------------------------------------------
 
-    def _watch(self, on_destroyed: Callable[[], None]) -> None:
-        interval = min_interval = min(_POLL_INTERVAL, stall_seconds() / 2)
-        while not self._stopped.wait(interval):
-            if not self._transport.alive():
-                on_destroyed()
-                return
-            with suppress(RuntimeError, ValueError):  # Without the store, timeouts still apply.
-                self._poll()
-            interval = max(min_interval, min(_MAX_POLL_INTERVAL, self._recorder.wait_seconds / 8))
-
-    def _poll(self) -> None:
-        entry, waited = self._recorder.waiting, self._recorder.wait_seconds
-        stalled = entry if waited > stall_seconds() else None
-        count, now = self._recorder.count, time.monotonic()
-        last_stalled, last_count, last_time = self._published
-        outdated = count > last_count and now - last_time > _PUBLISH_INTERVAL
-        if stalled is not last_stalled or outdated:
-            self._published = stalled, count, now
-            self._publish()
-        if stalled is None or self.cause is not None:
-            self._warnings = 0
+    def poll(self, now: float) -> None:
+        """Look at this rank's progress once. The store is not used while exchanges complete."""
+        wait, activity = self._progress.wait, (self._progress.latest, self._progress.wait)
+        if activity != self._activity:
+            self._activity, self._quiet_since = activity, now if wait is None else wait.since
+            self._next_poll, self._peer_left_at, self._warnings = 0.0, None, 0
+        quiet = now - self._quiet_since
+        if quiet < stall_seconds():
+            if self._published.peer is not None:  # That wait is over.
+                self._publish(self._status(None))
             return
-        cause = self._get_cause() or self._diagnose(stalled)
-        if cause is not None and self._recorder.waiting is stalled:
-            self.cause = cause
-            self._transport.abort()
-        elif self._warnings < len(_WARN_AFTER) and waited > _WARN_AFTER[self._warnings]:
+        if now < self._next_poll:
+            return
+        self._next_poll = now + min(_MAX_POLL_INTERVAL, (quiet - stall_seconds()) / 8)
+        status = self._status(wait)
+        if status.peer is not None and (blocked := self._blocked_rank("cycle")):
+            status = status._replace(blocks=blocked[1].edge(blocked[0]))
+        self._publish(status)
+        cause = self._find_abandoned_rank(status)
+        if wait is not None:
+            cause = cause or self._get_cause()
+            cause = cause or self._check_peer(status, now) or self._find_cycle(status)
+        if cause is not None:
+            if self._progress.wait is wait:
+                self._on_failure(self._set_cause(cause))
+        elif wait is not None and self._warnings < sum(quiet > after for after in _WARN_AFTER):
             self._warnings += 1
-            status = self._find_stragglers(stalled)
-            _log.warning("%s has waited %.0f s: %s. %s", stalled, waited, status, _remedy(stalled))
+            straggler = self._find_straggler(status)
+            _log.warning(
+                "%s has waited %.0f s: %s. %s", wait.label, quiet, straggler, _remedy(status)
+            )
 
-    def _diagnose(self, stalled: Entry) -> Cause | None:
-        local = self.record()
-        for peer in stalled.peers:
-            remote = self._get_record(peer)
-            cause = diagnose(local, remote) if remote is not None else None
-            if cause is not None:
-                return self._set_cause(cause)
+    def _status(self, wait: Wait | None) -> Status:
+        status = Status(exit_reason=self._exit_reason, has_closed=bool(self._progress.closed))
+        label = self._progress.latest if wait is None else wait.label
+        if label is not None:
+            description = truncate(label.description)
+            call_site = str(label.call_site)[-_MAX_TEXT_LENGTH:]
+            text = str(label._replace(description=description, call_site=call_site))
+            status = status._replace(exchange=text, description=description)
+        if wait is None:
+            return status
+        return status._replace(
+            peer=wait.peer,
+            sequence_number=wait.sequence_number,
+            payload=wait.payload,
+            previous=wait.previous,
+        )
+
+    def _blocked_rank(self, question: str) -> tuple[int, Status] | None:
+        """Return the rank that has asked, if it waits for something that has not been sent."""
+        key = f"{question}/{self._rank}"
+        if not self._store.check([key]):
+            return None
+        rank = int(self._store.get(key))
+        waiter = self._get_status(rank)
+        sent = self._progress.payloads if waiter.payload else self._progress.envelopes
+        blocked = waiter.peer == self._rank and sent.get(rank, 0) < waiter.sequence_number
+        return (rank, waiter) if blocked else None
+
+    def _find_abandoned_rank(self, status: Status) -> Cause | None:
+        """Return the cause if a rank waits for this one, which has left or closed that Exchange."""
+        if not (status.exit_reason or status.has_closed):
+            return None
+        if (blocked := self._blocked_rank("left")) is None:
+            return None
+        rank, waiter = blocked
+        if status.exit_reason:
+            return self._peer_lost(rank, waiter, status.exit_reason)
+        closed = any(
+            numbers.get(rank) == waiter.previous for numbers in list(self._progress.closed)
+        )
+        # The backward pass is still allowed after close().
+        if closed and not waiter.payload and not waiter.description.is_backward:
+            return self._peer_lost(
+                rank, waiter, f"closed that Exchange after {self._format_count()}"
+            )
         return None
 
-    def _find_stragglers(self, entry: Entry) -> str:
-        """Follow the wait-for graph from ``entry``, and describe the ranks that are not blocked."""
-        visited, queue, stragglers = {self._rank}, list(entry.peers), list[str]()
-        while queue and len(visited) < 32:
-            rank = queue.pop(0)
-            if rank in visited:
-                continue
+    def _check_peer(self, status: Status, now: float) -> Cause | None:
+        """Ask a peer that has left, or has closed an Exchange, whether this wait is in vain."""
+        peer = Status() if status.peer is None else self._get_status(status.peer)
+        if peer.exit_reason or peer.has_closed:
+            self._store.set(f"left/{status.peer}", str(self._rank))
+        if peer.exit_reason:
+            self._peer_left_at = self._peer_left_at or now
+            if now > self._peer_left_at + _DELIVERY_TIMEOUT:
+                return self._peer_lost(self._rank, status, peer.exit_reason)
+        return None
+
+    def _find_cycle(self, status: Status) -> Cause | None:
+        """Return the cause if this rank is in a cycle of waits that all its ranks have confirmed.
+
+        A status may be out of date, so a cycle of statuses alone proves nothing. But if none of
+        these waits can end before the next one does, then none of them has ended.
+        """
+        cycle = {self._rank: status}
+        for rank, found in self._follow(status):
+            # One rank of a cycle is enough to find it. In a random order, most ranks stop early.
+            if digest(rank) < digest(self._rank):
+                return None
+            cycle[rank] = found
+        ranks = list(cycle)
+        if cycle[ranks[-1]].peer != self._rank:
+            return None
+        unconfirmed = [
+            (waiter, rank)
+            for waiter, rank in zip(ranks, [*ranks[1:], self._rank], strict=True)
+            if cycle[rank].blocks != cycle[waiter].edge(waiter)
+        ]
+        for waiter, rank in unconfirmed:
+            self._store.set(f"cycle/{rank}", str(waiter))
+        return None if unconfirmed else self._describe_cycle(cycle)
+
+    def _describe_cycle(self, cycle: Mapping[int, Status]) -> Cause:
+        local = cycle[self._rank].description
+        other = next((r for r, s in cycle.items() if s.description != local), self._rank)
+        remote = cycle[other].description
+        differences = local.difference(remote)
+        text = f"{format_ranks(sorted(cycle))} are waiting for each other"
+        if differences:
+            text += f"; {differences} (rank {self._rank} / rank {other})"
+        for rank, status in list(cycle.items())[:8]:
+            text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
+        return Cause("ExchangeMismatch", self._rank, f"{text}\n{local.remedy(remote)}")
+
+    def _follow(self, status: Status) -> Iterator[tuple[int, Status]]:
+        """Yield the rank that ``status`` waits for, the one that this rank waits for, and so on."""
+        visited = {self._rank}
+        while (
+            (rank := status.peer) is not None and rank not in visited and len(visited) < _MAX_HOPS
+        ):
             visited.add(rank)
-            record = self._get_record(rank)
-            if record is not None and record.waiting is not None and not record.exit_reason:
-                queue += record.waiting.peers
-            else:
-                stragglers.append(f"rank {rank} {_status(record, entry)}")
-        return "; ".join(stragglers[:4]) or "the ranks are waiting for each other"
+            status = self._get_status(rank)
+            yield rank, status
+
+    def _find_straggler(self, status: Status) -> str:
+        """Describe the rank at the end of the chain of waits."""
+        chain = list(self._follow(status))
+        if not chain:
+            return "the ranks are connecting"
+        rank, last = chain[-1]
+        if last.exit_reason:
+            return f"rank {rank} {last.exit_reason}"
+        if last.peer is not None:
+            return f"rank {rank} is waiting too, for rank {last.peer} in {last.exchange}"
+        if not last.exchange:
+            return f"rank {rank} has not published its status"
+        return f"rank {rank} is not in an exchange; it was last seen after {last.exchange}"
+
+    def _peer_lost(self, rank: int, waiter: Status, reason: str) -> Cause:
+        text = f"rank {rank} waits in {waiter.exchange} for rank {waiter.peer}, which {reason}"
+        remedy = f"\n{SKIPPED_BACKWARD}" if waiter.description.is_backward else ""
+        return Cause("PeerLost", self._rank, text + remedy)
+
+    def _format_count(self) -> str:
+        count = self._progress.count
+        return f"{count} exchange{'' if count == 1 else 's'}"
 
     # ---- store access ----------------------------------------------------------------------------
 
-    def _publish(self) -> None:
-        self._store.set(f"record/{self._rank}", self.record().to_json())
+    def _publish(self, status: Status) -> None:
+        with self._publish_lock:  # A poll that began earlier must not erase the exit reason.
+            status = status._replace(exit_reason=self._exit_reason)
+            if status != self._published:
+                self._store.set(f"status/{self._rank}", json.dumps(status))
+                self._published = status
 
-    def _get_record(self, rank: int) -> FlightRecord | None:
-        key = f"record/{rank}"
-        return FlightRecord.from_json(self._store.get(key)) if self._store.check([key]) else None
+    def _get_status(self, rank: int) -> Status:
+        key = f"status/{rank}"
+        if not self._store.check([key]):
+            return Status()
+        exchange, description, *others = json.loads(self._store.get(key))
+        return Status(exchange, Description(*description), *others)
 
     def _set_cause(self, cause: Cause) -> Cause:
-        """Publish a cause unless another rank already has, and return the published one."""
         return self._acknowledge(self._store.compare_set("cause", "", json.dumps(cause)))
 
     def _get_cause(self) -> Cause | None:
         return self._acknowledge(self._store.get("cause")) if self._store.check(["cause"]) else None
 
     def _acknowledge(self, published: bytes) -> Cause:
+        self._has_read_cause = True
         if self._store.add(f"reader/{self._rank}", 1) == 1:
             self._store.add(_READERS, 1)
         return Cause(*json.loads(published))
 
 
-def describe(error: BaseException) -> str:
-    """Return the type and the first line of an exception."""
-    return f"{type(error).__name__}: {str(error)[:300]}".splitlines()[0].removesuffix(": ")
-
-
-def _status(record: FlightRecord | None, entry: Entry) -> str:
-    if record is None:
-        return "has not published its status"
-    if record.exit_reason:
-        return record.exit_reason
-    last = f", after {record.entries[-1]}" if record.entries else ""
-    started = record.find(entry.key)
-    state = "started the exchange but not called wait()" if started else "not reached the exchange"
-    return f"has {state}; it was last seen at {record.call_site}{last}"
-
-
-def _remedy(entry: Entry) -> str:
-    if entry.is_backward:
+def _remedy(status: Status) -> str:
+    if status.description.is_backward:
         return (
             "If that rank's loss does not depend on all of its exchanges, use"
             " loss = exchange.join(loss)"

@@ -328,7 +328,7 @@ class _ReduceBlocks(torch.autograd.Function):
         if grads[0] is None:
             propagate_absence(ctx)
         needs_text_grad = ctx.needs_input_grad[-3]
-        # Only the local loss uses the first statistic. With verify="off", the others receive zeros
+        # Only the local loss uses the first statistic. With verify=False, the others receive zeros
         # from their peers even if no rank uses its loss.
         flags = loss._gather_ints("backward", grads[0] is not None, needs_text_grad)
         any_has_grad, any_needs_text_grad = map(any, flags)

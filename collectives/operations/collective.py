@@ -363,20 +363,14 @@ def _scale(call: _Collective, total: Leaves, op: Op) -> Leaves:
     return [x / call.size for x in total] if op == "mean" else total
 
 
-# All ranks must use the same number of exchanges to keep their sequence numbers equal. Sizes may
-# differ between the rows of a mesh, so only a whole-group collective picks its algorithm by size.
-
-
 def _use_ring(call: _Collective, blocks: Sequence[Specs]) -> bool:
     # In torch 2.9, Dynamo cannot trace the property Spec.nbytes with a symbolic shape.
     nbytes = sum([math.prod(shape) * dtype.itemsize for specs in blocks for shape, dtype in specs])
-    return call.whole_group and call.size > 2 and nbytes > MAX_DIRECT_BYTES
+    return call.size > 2 and nbytes > MAX_DIRECT_BYTES
 
 
 def _use_chunks(call: _Collective, leaves: Leaves) -> bool:
-    if call.whole_group:
-        return _use_ring(call, [_specs(leaves)] * call.size)
-    return call.size > 2 and len(leaves) > 0
+    return _use_ring(call, [_specs(leaves)] * call.size)
 
 
 def _all_equal(values: Sequence[object]) -> bool:
@@ -466,7 +460,6 @@ class _Collective:
         self._name, self._arguments = name, formatted
         self._operation = f"{name}({formatted})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
-        self.whole_group = self.size == exchange.size
         if tree is None:  # The usual cause is broadcast(x if rank == 0 else None, 0).
             raise self._error(
                 "expected tensors, got None", "pass a placeholder such as torch.empty_like(x)"
@@ -484,7 +477,7 @@ class _Collective:
             communicator.has_device_backend
             and len(self.leaves) > 0
             and device == communicator.device
-            and self.whole_group
+            and self.size == exchange.size
             and not (eager and transforms_active())  # vmap would prepend a dimension
         )
 

@@ -251,8 +251,8 @@ def start_shift(
 
     Do not modify ``tree`` or ``out`` before ``wait()`` returns. All ranks must wait for their
     pending exchanges in the same order. Communication also overlaps with computation in the
-    backward pass. On an accelerator, this call blocks the host until the peers have reached the
-    same call, unless the Exchange has ``verify="off"``.
+    backward pass. This call blocks the host until the peers have reached the same call, unless the
+    tensors are on an accelerator and the Exchange has ``verify=False``.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
     pending = start_trees(

@@ -50,7 +50,7 @@ class Pending(Generic[T]):
         self._build = build
         self._storages = {x.untyped_storage().data_ptr() for x in out or ()}
         self._out = list(out or ())
-        communicator.lock_buffers(self._storages)
+        communicator.receiving |= self._storages
         # Inference tensors have no version counter.
         self._versions = [
             (x, tensor_version(x)) for x in (*sent, *self._out) if not x.is_inference()
@@ -83,7 +83,7 @@ class Pending(Generic[T]):
         if wait is not None:
             modified = any(tensor_version(x) != version for x, version in self._versions)
             modified |= self._storages != {x.untyped_storage().data_ptr() for x in self._out}
-            self._communicator.unlock_buffers(self._storages)
+            self._communicator.receiving -= self._storages
             received = wait()
             if modified:
                 raise ExchangeError(
@@ -101,7 +101,7 @@ class Pending(Generic[T]):
 
     def __del__(self) -> None:
         if getattr(self, "_wait", None) is not None:
-            self._communicator.unlock_buffers(self._storages)
+            self._communicator.receiving -= self._storages
             label = "" if self._may_be_dropped else self._label
             self._communicator.defer(cast("Any", self._wait), dropped=label)
 

@@ -480,11 +480,11 @@ class _Body:
         carry = [] if self._carry_spec is None else [unflatten(self._carry_spec, remaining)]
         tensors = [x for x in (*block, *inputs) if isinstance(x, Tensor) and not x.is_inference()]
         versions = [tensor_version(x) for x in tensors]
-        sequence_number = self._communicator.sequence_number
+        count = self._communicator.progress.count
         source = self._loop.route.source(hop)
         with no_autocast_cache():
             result = self._fn(source, *carry, unflatten(self._block_spec, iter(block)), *remaining)
-        if self._communicator.sequence_number != sequence_number:
+        if self._communicator.progress.count != count:
             raise ArgumentError(
                 f"{operation}: fn must not exchange tensors {here}, because it is recomputed in"
                 " backward; move the exchange out of fn, or write the loop with ring_pass"
@@ -634,8 +634,8 @@ class _Boundary(torch.autograd.Function):
         if hop < ring.num_hops:
             return link.finish_forward(ctx, outputs)
         # The last boundary saves the local block, and represents the loop in error messages.
-        entry = ring.loop.exchange.communicator.recorder.entries[-1] if hop > 1 else None
-        return link.finish_forward(ctx, outputs, save=tensors[:num_leaves], entry=entry)
+        label = ring.loop.exchange.communicator.progress.latest if hop > 1 else None
+        return link.finish_forward(ctx, outputs, save=tensors[:num_leaves], label=label)
 
     @staticmethod
     @disable_compile

@@ -184,18 +184,17 @@ class _EvenSteps:
         return self._track_steps(self._iterate_sized(batches, self._num_steps))
 
     def _track_steps(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Label exchanges with the loop index, so that a rank that left the loop is detected."""
+        """Label exchanges with the iteration, so that a rank that left the loop is detected.
+
+        A loop that is abandoned keeps its last iteration. Its generator is finalized whenever the
+        garbage collector gets to it, which differs between ranks.
+        """
         communicator = self._exchange.communicator
-        outer = current = communicator.loop
-        try:
-            for index, batch in enumerate(batches):
-                current = (index,)
-                communicator.set_loop(current)
-                yield batch
-        finally:
-            # An abandoned generator can be finalized at any time, even during a later loop.
-            if communicator.loop is current:
-                communicator.set_loop(outer)
+        outer = communicator.iteration
+        for index, batch in enumerate(batches):
+            communicator.iteration = index
+            yield batch
+        communicator.iteration = outer
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)

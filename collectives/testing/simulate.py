@@ -67,7 +67,6 @@ class Simulation:
         seed: The seed of a reproducible random schedule. By default, ranks run round-robin.
         buffered: Whether sends copy their data and complete immediately. Programs that rely on
             this can deadlock on gloo and NCCL.
-        tags: Whether messages are matched by tag, as in gloo, or only by order, as in NCCL.
 
     Raises:
         ArgumentError: ``world_size`` is not a positive integer.
@@ -80,19 +79,12 @@ class Simulation:
         {}
     """
 
-    def __init__(
-        self,
-        world_size: int,
-        *,
-        seed: int | None = None,
-        buffered: bool = False,
-        tags: bool = True,
-    ) -> None:
+    def __init__(self, world_size: int, *, seed: int | None = None, buffered: bool = False) -> None:
         if type(world_size) is not int or world_size < 1:
             raise ArgumentError(
                 f"simulate: expected at least 1 rank, got {world_size!r}; try simulate(4, program)"
             )
-        self._new_world = partial(World, world_size, seed=seed, buffered=buffered, tags=tags)
+        self._new_world = partial(World, world_size, seed=seed, buffered=buffered)
         #: The messages and bytes delivered in the last run, by (source, destination).
         self.traffic: Mapping[tuple[int, int], Traffic] = {}
 

@@ -29,7 +29,7 @@ import torch
 from torch import distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
-from ..engine.flight_recorder import format_ranks
+from ..engine.description import format_ranks
 from ..engine.registry import registry
 from ..engine.rendezvous import Rendezvous
 from ..errors import ArgumentError, CollectivesError, ContextError

@@ -1,6 +1,6 @@
 """Transports move bytes between ranks.
 
-``host``       CPU tensors and control messages, over a private gloo backend
+``host``       envelopes and CPU tensors, over a private gloo backend
 ``same_host``  the same between ranks on one Linux host, over Unix sockets
 ``device``     accelerator tensors, over the user's process group (NCCL)
 ``simulator``  many ranks in one process
@@ -8,18 +8,32 @@
 
 from __future__ import annotations
 
+import ctypes
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from datetime import timedelta
 
     from torch import Tensor
 
-# All other tags are 31-bit hashes, which collide with these with a probability of about 1e-9.
-HEADER_TAG = 0x7FFFFFF0
-BARRIER_TAG = 0x7FFFFFF1
-PROBE_TAG = 0x7FFFFFF2  # No message is ever sent with this tag.
+MAX_HEADER_BYTES = 4 << 10  # The part of an envelope that precedes its payload.
+MAX_EAGER_BYTES = 128 << 10
+# A rank keeps a receive posted for each peer that it has had, and these share a budget.
+_EAGER_BUDGET_BYTES = 32 << 20
+_Memory = ctypes.c_char * (1 << 40)
+
+
+def eager_limit(size: int) -> int:
+    """Return the size of the largest payload inside an envelope, in a group of ``size`` ranks."""
+    return min(MAX_EAGER_BYTES, _EAGER_BUDGET_BYTES // size)
+
+
+def memory_of(tensor: Tensor) -> memoryview:
+    """Return the bytes of a contiguous CPU tensor, which the caller must keep alive.
+
+    Unlike ``Tensor.numpy()``, this supports every dtype, and costs less than any torch operation.
+    """
+    return memoryview(_Memory.from_address(tensor.data_ptr() or 1)).cast("B")[: tensor.nbytes]
 
 
 class Message(NamedTuple):
@@ -28,16 +42,12 @@ class Message(NamedTuple):
     Args:
         tensor: The send or receive buffer.
         peer: The group rank of the other process.
-        tag: A number in ``[0, 2**31)`` that is the same on both ends.
         receive: ``True`` for a receive, ``False`` for a send.
-        control: Whether the message belongs to the control plane, which always matches by tag.
     """
 
     tensor: Tensor
     peer: int
-    tag: int
     receive: bool
-    control: bool = False
 
 
 class TransportTimeoutError(RuntimeError):
@@ -55,31 +65,30 @@ class ConnectionLostError(RuntimeError):
 class Work(Protocol):
     """A handle to messages in flight. It must be kept alive until ``wait`` returns."""
 
-    def wait(self, timeout: timedelta) -> object:
+    @property
+    def peer(self) -> int | None:
+        """The rank for which ``wait`` may block the host, if any."""
+        ...
+
+    def wait(self, deadline: float) -> None:
         """Wait for the messages to complete. This may be called only once.
 
         Raises:
-            TransportTimeoutError: The timeout expired.
+            TransportTimeoutError: The ``time.monotonic()`` value ``deadline`` passed.
             ConnectionLostError: The peer exited, or either end aborted.
         """
         ...
 
 
 class PayloadTransport(Protocol):
-    """Sends and receives tensors within one group.
+    """Moves tensors. As in NCCL, the k-th send to a peer meets its k-th receive from this rank."""
 
-    If ``tagged`` is true, sends and receives are matched by tag. Otherwise the k-th send to a peer
-    matches that peer's k-th receive from this rank, as in NCCL.
-    """
-
-    tagged: bool
-
-    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+    def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post all messages of one exchange.
 
         Args:
             messages: The sends and receives, in an order that both ends agree on.
-            description: The exchange, for the simulator's deadlock reports.
+            label: The exchange, for the simulator's deadlock reports.
 
         Returns:
             The handles to wait on, in order.
@@ -88,15 +97,37 @@ class PayloadTransport(Protocol):
 
 
 class Transport(PayloadTransport, Protocol):
-    """A transport that the library owns and may abort. It carries the control plane."""
+    """A transport that the library owns and may abort. It also carries the envelopes.
+
+    For each peer, ``send_envelope`` and ``receive_envelope`` must alternate. Methods that take a
+    deadline raise the errors of :meth:`Work.wait`.
+    """
 
     rank: int
     size: int
+
+    def connect(self, peer: int, deadline: float) -> None:
+        """Prepare for the first envelope to ``peer``, which may block until it does the same."""
+        ...
+
+    def send_envelope(
+        self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
+    ) -> None:
+        """Send a header, followed by the bytes of contiguous CPU tensors. This does not block."""
+        ...
+
+    def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
+        """Return the next envelope from ``peer``, once the one to that peer has been sent."""
+        ...
+
+    def waiting_order(self, peers: Sequence[int]) -> list[int]:
+        """Return the peers in the order in which it is cheapest to wait for them."""
+        ...
 
     def alive(self) -> bool:
         """Return whether the group still exists."""
         ...
 
-    def abort(self) -> None:
-        """Fail all pending and future waits. This may be called from any thread."""
+    def abort(self, error: Exception) -> None:
+        """Fail all pending and future waits because of ``error``. Any thread may call this."""
         ...

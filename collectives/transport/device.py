@@ -1,6 +1,6 @@
 """Carries accelerator tensors, using only public ``torch.distributed`` calls.
 
-NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares headers
+NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares envelopes
 on the host before it posts anything here. Nothing in this module aborts a process group.
 """
 
@@ -44,8 +44,6 @@ class DeviceTransport:
         timeout: The timeout of the duplicated group in seconds, enforced by NCCL's watchdog.
     """
 
-    tagged = False
-
     def __init__(self, group: ProcessGroup, device: torch.device, timeout: float) -> None:
         self._rank, self._size, self._device = group.rank(), group.size(), device
         if group is dist.group.WORLD:
@@ -54,9 +52,9 @@ class DeviceTransport:
         # The first operation on an NCCL group must involve all of its ranks.
         dist.all_reduce(torch.zeros(1, device=device), group=group)
 
-    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+    def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages with ``batch_isend_irecv``."""
-        del description
+        del label
         works: list[Work] = []
         nonempty = [message for message in messages if message.tensor.numel()]
         for batch in split_into_batches(nonempty, self._rank, self._size):
@@ -131,12 +129,10 @@ def _post_sum(
 class StagedTransport:
     """Stages accelerator tensors through host memory, for groups without a device backend."""
 
-    tagged = True
-
     def __init__(self, host: PayloadTransport) -> None:
         self._host = host
 
-    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+    def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Copy the send buffers to the host, which synchronizes the device, and post them."""
         staged, copies = [], []
         for message in messages:
@@ -146,7 +142,7 @@ class StagedTransport:
             else:
                 buffer.copy_(message.tensor)
             staged.append(message._replace(tensor=buffer))
-        return [*self._host.post(staged, description), *copies]
+        return [*self._host.post(staged, label), *copies]
 
 
 def current_stream(device: torch.device) -> torch.Stream | None:
@@ -183,22 +179,26 @@ def bind_to_current_stream(function: Callable[[], T], device: torch.device) -> C
 class _StreamWork:
     """Makes the current stream wait for an operation without blocking the host."""
 
+    peer = None
+
     def __init__(self, work: Any) -> None:
         self._work = work
 
-    def wait(self, timeout: timedelta) -> None:
-        del timeout  # Passing a timeout would make NCCL block the host.
+    def wait(self, deadline: float) -> None:
+        del deadline  # Passing a timeout would make NCCL block the host.
         self._work.wait()
 
 
 class _Copy:
     """A copy that runs after the preceding handles have been waited on."""
 
+    peer = None
+
     def __init__(self, destination: Tensor, source: Tensor) -> None:
         self._destination, self._source = destination, source
 
-    def wait(self, timeout: timedelta) -> None:
-        del timeout
+    def wait(self, deadline: float) -> None:
+        del deadline
         self._destination.copy_(self._source, non_blocking=True)
 
 

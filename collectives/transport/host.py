@@ -1,4 +1,4 @@
-"""Carries control messages and CPU tensors over a private gloo backend.
+"""Carries envelopes and CPU tensors over a private gloo backend.
 
 The members of a group create the backend among themselves, and it is never registered with
 ``torch.distributed``. Aborting it leaves the user's process groups usable, for example to save a
@@ -8,6 +8,7 @@ checkpoint after a failure.
 from __future__ import annotations
 
 import os
+import struct
 import time
 import weakref
 from contextlib import suppress
@@ -23,29 +24,38 @@ from ..errors import ContextError
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import new_gloo_backend, process_groups
 from . import (
-    BARRIER_TAG,
-    PROBE_TAG,
+    MAX_HEADER_BYTES,
     ConnectionLostError,
     Message,
     TransportTimeoutError,
     Work,
+    eager_limit,
+    memory_of,
     same_host,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
+    from torch import Tensor
     from torch.distributed import ProcessGroup
 
 # Larger groups connect each pair of ranks on first use. Smaller ones connect eagerly, which reports
 # network problems at startup and keeps working if the store goes away later.
 MAX_FULL_MESH_SIZE = 32
 
+# Messages with the same tag are matched by order. No message is ever sent with the last one.
+_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _PROBE_TAG = (
+    0x7FFFFFF0,
+    0x7FFFFFF1,
+    0x7FFFFFF2,
+    0x7FFFFFF3,
+)
+_LENGTH = struct.Struct("<I")  # gloo accepts a short message, but does not report its length.
+
 
 class HostTransport:
     """The :class:`~collectives.transport.Transport` between the members of a process group."""
-
-    tagged = True
 
     def __init__(self, group: ProcessGroup) -> None:
         self.rank, self.size = group.rank(), group.size()
@@ -54,6 +64,7 @@ class HostTransport:
         self._backend: Any = None
         self._same_host: same_host.SameHost | None = None
         self._unconnected = set(range(self.size)) - {self.rank}
+        self._mailboxes: dict[int, _Mailbox] = {}
         self._connecting = False
         self._aborted = False
 
@@ -89,7 +100,7 @@ class HostTransport:
                 self.rank,
                 self.size,
                 _gloo_device(lazy=lazy),
-                # connect_peers() enforces the timeout of each call on lazy connections.
+                # connect() enforces the timeout of each call on lazy connections.
                 timedelta(days=1) if lazy else timedelta(seconds=timeout),
             )
         except (RuntimeError, ValueError) as error:
@@ -106,33 +117,31 @@ class HostTransport:
         return ContextError(
             f"could not connect to the other ranks over gloo (rank {self.rank} of {self.size}):"
             f" {error}. Set GLOO_SOCKET_IFNAME to a network interface that reaches all hosts. On an"
-            ' accelerator, Exchange(..., verify="off") skips the checks that need gloo'
+            " accelerator, Exchange(..., verify=False) skips the checks that need gloo"
         )
 
-    def connect_peers(self, peers: Iterable[int], timeout: float) -> None:
-        """Connect to those of ``peers`` that have not been used yet. They must do the same.
+    def connect(self, peer: int, deadline: float) -> None:
+        """Connect to ``peer`` unless that has been done. The peer must do the same.
 
         gloo would connect inside the first send or receive, where it cannot be interrupted.
         """
-        if not self._unconnected:
+        if peer not in self._unconnected:
             return
-        deadline = time.monotonic() + timeout
-        for peer in sorted(self._unconnected.intersection(peers)):
-            self._connecting = True
-            try:
-                call_with_timeout(
-                    partial(_post_probe, self._backend, peer),
-                    deadline - time.monotonic(),
-                    partial(self._check_aborted, peer),
-                )
-            except CallTimeoutError as error:
-                raise TransportTimeoutError from self.connection_error(error)
-            except ConnectionLostError:
-                raise
-            except RuntimeError as error:
-                raise self.connection_error(error) from error
-            self._connecting = False
-            self._unconnected.remove(peer)
+        self._connecting = True
+        try:
+            call_with_timeout(
+                partial(_post_probe, self._backend, peer),
+                deadline - time.monotonic(),
+                partial(self._check_aborted, peer),
+            )
+        except CallTimeoutError as error:
+            raise TransportTimeoutError from self.connection_error(error)
+        except ConnectionLostError:
+            raise
+        except RuntimeError as error:
+            raise self.connection_error(error) from error
+        self._connecting = False
+        self._unconnected.remove(peer)
 
     def is_disconnected(self, peer: int) -> bool:
         """Return whether the connection to ``peer`` was open and has been closed."""
@@ -143,15 +152,41 @@ class HostTransport:
         if self._aborted:
             raise ConnectionLostError(peer)
 
-    def post(self, messages: Sequence[Message], description: object) -> Sequence[Work]:
+    def send_envelope(
+        self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
+    ) -> None:
+        """Send an envelope. A closed connection is reported by ``receive_envelope``, not here."""
+        del label
+        parts = [header, *map(memory_of, payload)]
+        if self._same_host is not None and peer in self._same_host.connections:
+            self._same_host.send_envelope(peer, parts)
+            return
+        if peer not in self._mailboxes:
+            capacity = MAX_HEADER_BYTES + eager_limit(self.size)
+            self._mailboxes[peer] = _Mailbox(self._backend, peer, capacity)
+        self._mailboxes[peer].send(parts)
+
+    def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
+        """Return the next envelope from ``peer``."""
+        del label
+        if self._same_host is not None and peer in self._same_host.connections:
+            return self._same_host.receive_envelope(peer, deadline)
+        if (mailbox := self._mailboxes.get(peer)) is None:  # Another thread has called close().
+            raise ConnectionLostError(peer)
+        return mailbox.receive(deadline)
+
+    def waiting_order(self, peers: Sequence[int]) -> list[int]:
+        """Put the peers on this host first, so that no socket needs attention in a gloo wait."""
+        return sorted(peers, key=self._mailboxes.__contains__)
+
+    def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages. A closed connection is reported by ``wait``, not here."""
-        del description
+        del label
         works: list[Work] = []
         # Same-host messages come first because they only make progress while they are waited on.
         if self._same_host is not None:
             works, messages = self._same_host.post(messages)
-        if messages:
-            works += [_GlooWork(self._backend, message) for message in messages]
+        works += [_GlooWork(self._backend, message, _PAYLOAD_TAG) for message in messages]
         return works
 
     def barrier(self, timeout: float) -> None:
@@ -160,24 +195,26 @@ class HostTransport:
         gloo's own barrier takes the GIL on a worker thread after it returns, which aborts the
         process if the interpreter is shutting down by then.
         """
-        buffers = torch.zeros(2, 1, device="cpu")
+        buffers, deadline = torch.zeros(2, 1, device="cpu"), time.monotonic() + timeout
         for exponent in range((self.size - 1).bit_length()):
             source = (self.rank - 2**exponent) % self.size
             destination = (self.rank + 2**exponent) % self.size
-            self.connect_peers((source, destination), timeout)
+            for peer in sorted({source, destination}):
+                self.connect(peer, deadline)
             messages = [
-                Message(buffers[0], source, BARRIER_TAG, receive=True),
-                Message(buffers[1], destination, BARRIER_TAG, receive=False),
+                Message(buffers[0], source, receive=True),
+                Message(buffers[1], destination, receive=False),
             ]
-            for work in self.post(messages, "barrier"):
-                work.wait(timedelta(seconds=timeout))
+            for work in [_GlooWork(self._backend, message, _BARRIER_TAG) for message in messages]:
+                work.wait(deadline)
 
     def alive(self) -> bool:
         """Return whether the user's process group has not been destroyed."""
         return self._group() in process_groups()
 
-    def abort(self) -> None:
+    def abort(self, error: Exception) -> None:
         """Close all connections, which fails the waits on both ends."""
+        del error  # The peers read it from the store.
         self._aborted = True
         backend, sockets = self._backend, self._same_host
         if sockets is not None:
@@ -192,35 +229,72 @@ class HostTransport:
     def close(self) -> None:
         """Release all sockets and threads."""
         self._backend = self._same_host = None
+        # A posted receive keeps gloo's connections open, and gloo may write to its buffer until
+        # they are closed. The buffers are therefore freed last.
+        buffers = [mailbox.inbox for mailbox in self._mailboxes.values()]
+        self._mailboxes = {}
+        buffers.clear()
+
+
+class _Mailbox:
+    """The envelopes to and from one peer over gloo.
+
+    gloo sends nothing until the receiver has announced a buffer. The receive for the next envelope
+    is therefore always posted in advance, which saves that round trip.
+    """
+
+    def __init__(self, backend: Any, peer: int, capacity: int) -> None:
+        self.inbox = bytearray(_LENGTH.size + capacity)
+        self._backend = backend
+        self._message = Message(torch.frombuffer(self.inbox, dtype=torch.uint8), peer, receive=True)
+        self._receiving = _GlooWork(backend, self._message, _ENVELOPE_TAG)
+        self._works: list[_GlooWork] = []
+
+    def send(self, parts: Sequence[bytes | memoryview]) -> None:
+        """Post the concatenation of ``parts``."""
+        data = bytearray().join([_LENGTH.pack(sum(map(len, parts))), *parts])
+        tensor = torch.frombuffer(data, dtype=torch.uint8)
+        message = Message(tensor, self._message.peer, receive=False)
+        self._works = [self._receiving, _GlooWork(self._backend, message, _ENVELOPE_TAG)]
+
+    def receive(self, deadline: float) -> bytes:
+        """Wait for both envelopes, and return the incoming one."""
+        for work in self._works:
+            work.wait(deadline)
+        (length,) = _LENGTH.unpack_from(self.inbox)
+        envelope = bytes(memoryview(self.inbox)[_LENGTH.size : _LENGTH.size + length])
+        self._works, self._receiving = [], _GlooWork(self._backend, self._message, _ENVELOPE_TAG)
+        return envelope
 
 
 class _GlooWork:
     """A message over gloo, with gloo's errors translated to those of ``Work``."""
 
-    __slots__ = ("_peer", "_work")
+    __slots__ = ("_work", "peer")
 
-    def __init__(self, backend: Any, message: Message) -> None:
-        self._peer = message.peer
+    def __init__(self, backend: Any, message: Message, tag: int) -> None:
+        self.peer = message.peer
         post = backend.recv if message.receive else backend.send
         try:
-            self._work = post([message.tensor], message.peer, message.tag)
+            self._work = post([message.tensor], message.peer, tag)
         except RuntimeError:
             self._work = None
 
-    def wait(self, timeout: timedelta) -> None:
+    def wait(self, deadline: float) -> None:
         if self._work is None:
-            raise ConnectionLostError(self._peer)
+            raise ConnectionLostError(self.peer)
+        seconds = max(0.001, deadline - time.monotonic())  # gloo treats 0 as no timeout.
         try:
-            if same_host.active_connections():
+            if same_host.needs_progress():
                 # The peer may be blocked on a same-host message that only this thread can move.
-                wait = partial(self._work.wait, timeout)
-                call_with_timeout(wait, timeout.total_seconds() + 1, partial(same_host.progress, 0))
+                wait = partial(self._work.wait, timedelta(0, seconds))
+                call_with_timeout(wait, seconds + 1, partial(same_host.progress, 0))
             else:
-                self._work.wait(timeout)
+                self._work.wait(timedelta(0, seconds))
         except RuntimeError as error:
             if "Timed out waiting" in str(error):  # gloo uses one exception type for all failures
                 raise TransportTimeoutError from error
-            raise ConnectionLostError(self._peer) from error
+            raise ConnectionLostError(self.peer) from error
 
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:
@@ -251,7 +325,7 @@ def _is_closed(backend: Any, peer: int) -> bool:
 
 def _post_probe(backend: Any, peer: int) -> Any:
     """Post a receive that no send will ever match."""
-    return backend.recv([torch.empty(1, device="cpu")], peer, PROBE_TAG)
+    return backend.recv([torch.empty(1, device="cpu")], peer, _PROBE_TAG)
 
 
 def _gloo_device(*, lazy: bool) -> object:

@@ -1,9 +1,9 @@
 """A fast path that bypasses gloo between ranks on the same Linux host.
 
-Each pair of ranks shares a Unix socket. Small messages are sent inline, so the sender does not wait
-for the receiver. For a large message only the address is sent; the receiver copies the data with
-``process_vm_readv`` and acknowledges it. Where the kernel forbids that call (Yama, seccomp), large
-messages use gloo. There is no progress thread: waiting on one message advances all others.
+Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload only the address
+is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where the kernel
+forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread: waiting on one
+message advances all others.
 """
 
 from __future__ import annotations
@@ -25,11 +25,10 @@ from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
 from threading import get_ident
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from ..utils.call_site import thread_frame
 from ..utils.settings import same_host_enabled
-from . import ConnectionLostError, TransportTimeoutError
+from . import MAX_EAGER_BYTES, MAX_HEADER_BYTES, ConnectionLostError, TransportTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -39,14 +38,14 @@ if TYPE_CHECKING:
 
     from . import Message, Work
 
-    Frame = tuple[bytes | ctypes.Array[ctypes.c_char], ...]
+    Frame = Sequence[bytes | memoryview]
 
-MAX_INLINE_BYTES = 64 << 10
-_FRAME_HEADER = struct.Struct("<IQQ")  # tag, size, address in the sender's memory
+T = TypeVar("T")
+
+# The first byte of a frame says what it is.
+_ENVELOPE, _PAYLOAD, _ACKNOWLEDGMENT = b"E", b"P", b"A"
+_LOCATION = struct.Struct("<QQ")  # the address and size of a payload in the sender's memory
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
-# Special values of the address field.
-_INLINE = 0
-_ACK = 1
 # The number of socket reads before falling back to poll(), which costs more than a short spin.
 _SPIN_COUNT = 20
 
@@ -79,87 +78,46 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
 class _SocketWork:
     """The :class:`~collectives.transport.Work` of one message."""
 
-    __slots__ = ("address", "connection", "done", "host", "size", "tag", "tensor")
+    __slots__ = ("connection", "done", "host", "peer", "tensor")
 
-    def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor, tag: int) -> None:
-        self.host, self.connection, self.tag, self.done = host, connection, tag, False
+    def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor) -> None:
+        self.host, self.connection, self.peer, self.done = host, connection, connection.peer, False
         self.tensor = tensor  # This reference keeps the memory alive.
-        self.address, self.size = tensor.data_ptr(), tensor.nbytes
 
-    def wait(self, timeout: timedelta) -> None:
-        """Wait until the data has been received or, for an inline send, written to the socket."""
-        for _ in range(_SPIN_COUNT):
-            if self.done:
-                return
-            self.connection.read()
-        deadline = time.monotonic() + timeout.total_seconds()
-        self.host.claim()
-        while not self.done:
-            if self.connection.closed:
-                raise ConnectionLostError(self.connection.peer)
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
-                raise TransportTimeoutError
-            progress(remaining)
-
-
-class _UnexpectedMessage(NamedTuple):
-    """A message that arrived before its receive was posted."""
-
-    tag: int
-    size: int
-    address: int
-    data: bytes
-
-
-Tagged = TypeVar("Tagged", _SocketWork, _UnexpectedMessage)
-T = TypeVar("T")
+    def wait(self, deadline: float) -> None:
+        """Wait until the data has been copied and acknowledged."""
+        self.host.wait_until(lambda: self.done, self.connection, deadline)
 
 
 class _Connection:
-    """A non-blocking socket to one peer, with its pending operations."""
+    """A non-blocking socket to one peer, with its pending operations, all matched by order."""
 
     def __init__(self, peer: int, pid: int, sock: socket.socket) -> None:
         self.peer, self.pid, self.socket = peer, pid, sock
-        self.closed = False
-        # Outgoing data that did not fit in the socket buffer.
+        self.closed = self.expects_envelope = False
+        self.envelopes: deque[bytes] = deque()
+        # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
-        self._buffer = ctypes.create_string_buffer(_FRAME_HEADER.size + MAX_INLINE_BYTES)
-        self._data = ctypes.addressof(self._buffer) + _FRAME_HEADER.size
-        self._receives: list[_SocketWork] = []
-        self._unexpected: list[_UnexpectedMessage] = []
-        self._unacknowledged: list[_SocketWork] = []
+        self._buffer = memoryview(bytearray(1 + MAX_HEADER_BYTES + MAX_EAGER_BYTES))
+        self._receives: deque[_SocketWork] = deque()
+        self._locations: deque[tuple[int, int]] = deque()
+        self._unacknowledged: deque[_SocketWork] = deque()
 
     @property
     def active(self) -> bool:
-        """Whether an operation is pending. Idle sockets are not read, to apply backpressure."""
-        return not self.closed and bool(self._receives or self._unacknowledged or self.backlog)
+        """Whether an operation is pending."""
+        pending = self.expects_envelope or self._receives or self._unacknowledged or self.backlog
+        return bool(pending) and not self.closed
 
-    def send(self, host: SameHost, tensor: Tensor, tag: int) -> _SocketWork | None:
-        """Post a send. Return ``None`` if it completed immediately."""
-        size = tensor.nbytes
-        if size > MAX_INLINE_BYTES:
-            work = _SocketWork(host, self, tensor, tag)
-            self._unacknowledged.append(work)
-            self._write_or_queue((_FRAME_HEADER.pack(tag, size, work.address),), None)
-            return work
-        data = (ctypes.c_char * size).from_address(tensor.data_ptr() or 1)
-        frame = _FRAME_HEADER.pack(tag, size, _INLINE), data
-        if not self.backlog and self._try_write(frame, None):
-            return None
-        work = _SocketWork(host, self, tensor, tag)
-        self.backlog.append(((b"".join(frame),), work))
-        return work
+    def send(self, work: _SocketWork) -> None:
+        """Offer a tensor to the peer."""
+        self._unacknowledged.append(work)
+        self.write((_PAYLOAD, _LOCATION.pack(work.tensor.data_ptr(), work.tensor.nbytes)))
 
-    def receive(self, host: SameHost, tensor: Tensor, tag: int) -> _SocketWork:
-        """Post a receive, which completes immediately if the message has already arrived."""
-        work = _SocketWork(host, self, tensor, tag)
-        message = _pop_first(self._unexpected, tag) if self._unexpected else None
-        if message is None:
-            self._receives.append(work)
-        else:
-            self._deliver(work, message.size, message.address, message.data)
-        return work
+    def receive(self, work: _SocketWork) -> None:
+        """Post a receive, which completes immediately if the peer has made its offer."""
+        self._receives.append(work)
+        self._deliver()
 
     def read(self) -> bool:
         """Process one incoming frame, if any, and return whether another may follow."""
@@ -172,17 +130,20 @@ class _Connection:
         if not length:
             self.closed = True
             return False
-        tag, size, address = _FRAME_HEADER.unpack_from(self._buffer)
-        if address == _ACK:
-            sent = _pop_first(self._unacknowledged, tag)
-            assert sent is not None, "the peer acknowledged a message that was never sent"
-            sent.done = True
-        elif (work := _pop_first(self._receives, tag)) is not None:
-            self._deliver(work, size, address, self._data)
+        kind, content = self._buffer[:1], self._buffer[1:length]
+        if kind == _ENVELOPE:
+            self.envelopes.append(bytes(content))
+        elif kind == _PAYLOAD:
+            self._locations.append(_LOCATION.unpack(content))
+            self._deliver()
         else:
-            data = ctypes.string_at(self._data, length - _FRAME_HEADER.size)
-            self._unexpected.append(_UnexpectedMessage(tag, size, address, data))
+            self._unacknowledged.popleft().done = True
         return True
+
+    def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
+        """Send a frame now or, if the socket is full, later. That completes ``work``."""
+        if self.backlog or not self._try_write(frame, work):
+            self.backlog.append(((b"".join(frame),), work))
 
     def progress(self) -> None:
         """Send and receive as much as possible without blocking."""
@@ -191,26 +152,23 @@ class _Connection:
         while self.active and self.read():
             pass
 
-    def _deliver(self, work: _SocketWork, size: int, address: int, data: int | bytes) -> None:
-        """Copy a message into its receive buffer."""
-        if size != work.size:
-            raise RuntimeError(f"expected {work.size} bytes from rank {self.peer}, got {size}")
-        if address == _INLINE:
-            ctypes.memmove(work.address, data, size)
-            work.done = True
+    def _deliver(self) -> None:
+        """Copy the next payload, if it has been both offered and asked for."""
+        if not (self._receives and self._locations):
             return
+        work, (address, size) = self._receives.popleft(), self._locations.popleft()
+        if size != work.tensor.nbytes:
+            raise RuntimeError(
+                f"expected {work.tensor.nbytes} bytes from rank {self.peer}, got {size}"
+            )
         try:
-            _read_remote(self.pid, address, work.address, size)
+            _read_remote(self.pid, address, work.tensor.data_ptr(), size)
         except OSError:
             self.closed = True
             return
         # The receive completes only once the acknowledgment is written. Otherwise the sender would
         # be blocked until this rank's next wait.
-        self._write_or_queue((_FRAME_HEADER.pack(work.tag, 0, _ACK),), work)
-
-    def _write_or_queue(self, frame: Frame, work: _SocketWork | None) -> None:
-        if self.backlog or not self._try_write(frame, work):
-            self.backlog.append(((b"".join(frame),), work))
+        self.write((_ACKNOWLEDGMENT,), work)
 
     def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
         try:
@@ -225,14 +183,6 @@ class _Connection:
         return True
 
 
-def _pop_first(messages: list[Tagged], tag: int) -> Tagged | None:
-    """Remove and return the first message with the given tag."""
-    for index, message in enumerate(messages):
-        if message.tag == tag:
-            return messages.pop(index)
-    return None
-
-
 class SameHost:
     """The connections to the other ranks of one group on this host. Not thread-safe.
 
@@ -243,30 +193,56 @@ class SameHost:
 
     def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
         self.connections, self._remote_reads = connections, remote_reads
-        self.thread = 0
+        self.thread = 0  # The thread that is responsible for advancing these connections.
         # The finalizer must not hold the connections, whose pending works refer to this object.
         weakref.finalize(self, _close, _sockets(connections)).atexit = False
         _instances[id(self)] = self
 
-    def claim(self) -> None:
-        """Make the calling thread responsible for advancing these connections."""
-        self.thread = get_ident()
+    def send_envelope(self, peer: int, parts: Frame) -> None:
+        """Send the concatenation of ``parts``."""
+        self.connections[peer].write((_ENVELOPE, *parts))
+
+    def receive_envelope(self, peer: int, deadline: float) -> bytes:
+        """Return the next envelope from ``peer``, once the one to that peer has been written."""
+        connection = self.connections[peer]
+        connection.expects_envelope = True
+        self.wait_until(
+            lambda: bool(connection.envelopes) and not connection.backlog, connection, deadline
+        )
+        connection.expects_envelope = False
+        return connection.envelopes.popleft()
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
         """Post the same-host messages. Return their handles and the messages left for gloo."""
-        self.claim()
+        self.thread = get_ident()
         works: list[Work] = []
         remaining = []
         for message in messages:
-            tensor, peer, tag, receive, _ = message
-            connection = self.connections.get(peer)
-            if connection is None or not (self._remote_reads or tensor.nbytes <= MAX_INLINE_BYTES):
+            connection = self.connections.get(message.peer)
+            if connection is None or not self._remote_reads:
                 remaining.append(message)
                 continue
-            work = (connection.receive if receive else connection.send)(self, tensor, tag)
-            if work is not None and not work.done:
-                works.append(work)
+            work = _SocketWork(self, connection, message.tensor)
+            (connection.receive if message.receive else connection.send)(work)
+            works.append(work)
         return works, remaining
+
+    def wait_until(
+        self, is_done: Callable[[], bool], connection: _Connection, deadline: float
+    ) -> None:
+        """Advance all connections until an operation on ``connection`` is done."""
+        for _ in range(_SPIN_COUNT):
+            if is_done():
+                return
+            connection.read()
+        self.thread = get_ident()
+        while not is_done():
+            if connection.closed:
+                raise ConnectionLostError(connection.peer)
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise TransportTimeoutError
+            progress(remaining)
 
     def abort(self) -> None:
         """Fail the pending waits on both ends. This may be called from any thread."""
@@ -300,10 +276,12 @@ def progress(timeout: float) -> None:
         connections[descriptor].progress()
 
 
-def is_polling(thread: int) -> bool:
-    """Return whether a thread is waiting in :func:`progress`, where signal handlers can run."""
-    with thread_frame(thread) as frame:
-        return frame is not None and frame.f_code is progress.__code__
+def needs_progress() -> bool:
+    """Return whether this thread has pending operations that it cannot complete at once."""
+    if not active_connections():
+        return False
+    progress(0)
+    return bool(active_connections())
 
 
 def _sockets(connections: dict[int, _Connection]) -> list[socket.socket]:

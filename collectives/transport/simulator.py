@@ -1,8 +1,8 @@
 """Runs many ranks in one process, as threads that take turns.
 
 A rank runs until it blocks on a message, and then the next rank runs. A deadlock is therefore
-detected exactly, without a timeout. As on gloo and NCCL, a send reads its tensor and completes only
-when the matching receive has been posted.
+detected exactly, without a timeout. An envelope is buffered. As on gloo and NCCL, any other send
+reads its tensor and completes only when the matching receive has been posted.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import torch
 
-from ..errors import ExchangeClosed, ExchangeError, ExchangeMismatch, PeerLost
+from ..errors import ExchangeClosed, ExchangeMismatch
+from . import memory_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from datetime import timedelta
+
+    from torch import Tensor
 
     from . import Message
 
@@ -40,11 +41,11 @@ _REMEDY = (
 
 
 class Traffic(NamedTuple):
-    """The traffic from one rank to another.
+    """The payloads from one rank to another.
 
     Args:
-        messages: The number of delivered messages.
-        bytes: Their total size.
+        messages: The number of delivered messages. An envelope counts if it contains a payload.
+        bytes: The total size of the payloads.
     """
 
     messages: int
@@ -57,19 +58,23 @@ class RankEnded(SystemExit):
 
 @dataclass(slots=True, eq=False)
 class _PostedMessage:
-    """A send or receive posted by ``rank``."""
+    """A send or receive posted by ``rank``. It is an envelope if it has no tensor."""
 
     rank: int
-    message: Message
+    peer: int
+    receive: bool
+    tensor: Tensor | None
     exchange: object
     done: bool = False
-    copy: bytes | None = None  # the data of a buffered send
+    data: bytes = b""  # the contents of an envelope or of a buffered send
 
     def __str__(self) -> str:
-        tensor, peer, tag, receive, _ = self.message
+        if (tensor := self.tensor) is None:
+            verb = "waits for" if self.receive else "addresses"
+            return f"rank {self.rank} {verb} rank {self.peer} in {self.exchange}"
         what = f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
-        direction = f"receives {what} from" if receive else f"sends {what} to"
-        return f"rank {self.rank} {direction} rank {peer} (tag {tag}) in {self.exchange}"
+        direction = f"receives {what} from" if self.receive else f"sends {what} to"
+        return f"rank {self.rank} {direction} rank {self.peer} in {self.exchange}"
 
 
 class World:
@@ -78,20 +83,17 @@ class World:
     Args:
         size: The number of ranks.
         seed: Seeds a random schedule. By default, ranks run in round-robin order.
-        buffered: Whether sends are copied and complete immediately.
-        tags: Whether payloads are matched by tag, as on gloo, or only by order, as on NCCL.
+        buffered: Whether all sends are copied and complete immediately.
     """
 
-    def __init__(
-        self, size: int, *, seed: int | None = None, buffered: bool = False, tags: bool = True
-    ) -> None:
-        self.size, self.tags = size, tags
+    def __init__(self, size: int, *, seed: int | None = None, buffered: bool = False) -> None:
+        self.size = size
         self.stopping = False
         self.finished = False  # All threads have exited.
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
-        self._posted: dict[tuple[int, int, int], deque[_PostedMessage]] = {}
+        self._posted: dict[tuple[int, int, bool], deque[_PostedMessage]] = {}
         # The number of exchanges that each rank has posted, and the latest one.
         self._progress: list[tuple[int, object]] = [(0, "none")] * size
         # A rank blocks on its queue in `_turns`, and the scheduler blocks on `_paused`.
@@ -101,7 +103,7 @@ class World:
         self._waiting: dict[int, Sequence[_PostedMessage]] = {}
         self._running = 0
         # The error to raise on all ranks, and the first exception that escaped a program.
-        self._error: tuple[type[ExchangeError], str] | None = None
+        self._error: tuple[type[Exception], str] | None = None
         self._failure: BaseException | None = None
 
     def run(self, program: Callable[[SimulatedTransport], T]) -> list[T]:
@@ -134,10 +136,8 @@ class World:
             raise ExchangeMismatch(_report("unmatched messages", unmatched))
         return [results[rank] for rank in range(self.size)]
 
-    def post(
-        self, rank: int, messages: Sequence[Message], exchange: object
-    ) -> list[_PostedMessage]:
-        """Post the sends and receives of one exchange on ``rank``.
+    def post(self, rank: int, ends: Sequence[_PostedMessage], exchange: object) -> None:
+        """Post sends and receives of one exchange on ``rank``.
 
         Raises:
             ExchangeError: A send and its receive are incompatible, or the simulation has failed.
@@ -146,11 +146,15 @@ class World:
         if self._random is not None:  # lets other ranks run first
             self._ready.append(rank)
             self._pause(rank)
-        self._progress[rank] = self._progress[rank][0] + 1, exchange
-        ends = [_PostedMessage(rank, message, exchange) for message in messages]
+        count, latest = self._progress[rank]
+        self._progress[rank] = count + (exchange is not latest), exchange
         for end in ends:
             self._match(end)
-        return ends
+
+    def count(self, source: int, destination: int, nbytes: int) -> None:
+        """Add a message to the traffic."""
+        messages, size = self.traffic.get((source, destination), (0, 0))
+        self.traffic[source, destination] = Traffic(messages + 1, size + nbytes)
 
     def wait(self, rank: int, ends: Sequence[_PostedMessage]) -> None:
         """Yield to other ranks until the messages have been delivered.
@@ -165,7 +169,7 @@ class World:
         if not _done(ends):
             self._check(rank)
 
-    def fail_everywhere(self, kind: type[ExchangeError], text: str) -> None:
+    def fail_everywhere(self, kind: type[Exception], text: str) -> None:
         """Raise an error on every rank, in its current wait or at its next exchange."""
         if self._error is None:
             self._error = kind, text
@@ -176,34 +180,34 @@ class World:
 
     def _match(self, end: _PostedMessage) -> None:
         """Deliver the message if its counterpart has been posted, and queue it otherwise."""
-        tensor, peer, tag, receive, control = end.message
-        if self._buffered and not receive:
-            end.copy, end.done = ctypes.string_at(tensor.data_ptr(), tensor.nbytes), True
-        source, destination = (peer, end.rank) if receive else (end.rank, peer)
-        key = source, destination, tag if self.tags or control else -1
+        if self._buffered and not end.receive and end.tensor is not None:
+            end.data, end.done = bytes(memory_of(end.tensor)), True
+        source, destination = (end.peer, end.rank) if end.receive else (end.rank, end.peer)
+        key = source, destination, end.tensor is None
         ends = self._posted.setdefault(key, deque())
-        if not ends or ends[0].message.receive == receive:
+        if not ends or ends[0].receive == end.receive:
             ends.append(end)
             return
         other = ends.popleft()
         if not ends:
             del self._posted[key]
-        send, recv = (other, end) if receive else (end, other)
-        self._move(send, recv)
-        messages, size = self.traffic.get((source, destination), (0, 0))
-        self.traffic[source, destination] = Traffic(messages + 1, size + tensor.nbytes)
+        self._move(*((other, end) if end.receive else (end, other)))
         if other.rank in self._waiting and _done(self._waiting[other.rank]):
             del self._waiting[other.rank]
             self._ready.append(other.rank)
 
     def _move(self, send: _PostedMessage, recv: _PostedMessage) -> None:
-        source, target = send.message.tensor, recv.message.tensor
-        if (source.dtype, source.numel()) != (target.dtype, target.numel()):
+        source, target = send.tensor, recv.tensor
+        if source is None or target is None:
+            recv.data = send.data
+        elif (source.dtype, source.numel()) == (target.dtype, target.numel()):
+            # A raw copy bypasses autograd and dispatch modes, as a real transport does.
+            memory_of(target)[:] = send.data or memory_of(source)
+            self.count(send.rank, recv.rank, source.nbytes)
+        else:
             text = _report("a send does not match its receive", [send, recv])
             self.fail_everywhere(ExchangeMismatch, text)
             raise ExchangeMismatch(text)
-        # A raw copy bypasses autograd and dispatch modes, as a real transport does.
-        ctypes.memmove(target.data_ptr(), send.copy or source.data_ptr(), source.nbytes)
         send.done = recv.done = True
 
     def _explain_deadlock(self) -> str:
@@ -212,11 +216,11 @@ class World:
         waiting = [next(end for end in self._waiting[rank] if not end.done) for rank in ranks]
         ended = [
             f"rank {rank} has finished; last exchange: {self._progress[rank][1]}"
-            for rank in sorted({end.message.peer for end in waiting} - self._waiting.keys())
+            for rank in sorted({end.peer for end in waiting} - self._waiting.keys())
         ]
         what = f"deadlock: {len(waiting)} of {self.size} ranks wait for a message"
         at = {end.rank: end.exchange for end in waiting}
-        pairs = [(end.rank, end.message.peer) for end in waiting if end.message.peer in at]
+        pairs = [(end.rank, end.peer) for end in waiting if end.peer in at]
         differences = [
             f"rank {a} and rank {b} differ in {text}"
             for a, b in pairs
@@ -308,40 +312,66 @@ class SimulatedTransport:
 
     def __init__(self, world: World, rank: int) -> None:
         self._world = world
-        self.rank, self.size, self.tagged = rank, world.size, world.tags
+        self.rank, self.size = rank, world.size
 
     def __deepcopy__(self, memo: dict[int, object]) -> SimulatedTransport:
         """Return ``self``, so that a copied module stays in the same simulation."""
         return self
 
-    def post(self, messages: Sequence[Message], description: object) -> list[SimulatedWork]:
+    def connect(self, peer: int, deadline: float) -> None:
+        """Do nothing, because simulated ranks are always connected."""
+
+    def send_envelope(
+        self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
+    ) -> None:
+        """Send an envelope; see :meth:`World.post` for the errors."""
+        data = b"".join([header, *map(memory_of, payload)])
+        end = _PostedMessage(
+            self.rank, peer, receive=False, tensor=None, exchange=label, done=True, data=data
+        )
+        self._world.post(self.rank, [end], label)
+        if payload:
+            self._world.count(self.rank, peer, len(data) - len(header))
+
+    def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
+        """Return the next envelope from ``peer``; see :meth:`World.wait` for the errors."""
+        del deadline  # Deadlocks are detected immediately.
+        end = _PostedMessage(self.rank, peer, receive=True, tensor=None, exchange=label)
+        self._world.post(self.rank, [end], label)
+        self._world.wait(self.rank, [end])
+        return end.data
+
+    def waiting_order(self, peers: Sequence[int]) -> list[int]:
+        """Return the peers in the given order."""
+        return list(peers)
+
+    def post(self, messages: Sequence[Message], label: object) -> list[SimulatedWork]:
         """Start all messages of one exchange; see :meth:`World.post` for the errors."""
-        ends = self._world.post(self.rank, messages, description)
-        return [SimulatedWork(partial(self._world.wait, self.rank, ends))]
+        ends = [_PostedMessage(self.rank, m.peer, m.receive, m.tensor, label) for m in messages]
+        self._world.post(self.rank, ends, label)
+        return [SimulatedWork(self._world, self.rank, ends)]
 
     def alive(self) -> bool:
         """Return whether the simulation is still running."""
         return not self._world.stopping
 
-    def abort(self) -> None:
-        """Fail every rank, in its current wait or at its next exchange."""
-        text = f"simulate: rank {self.rank} of {self.size} has aborted its group"
-        self._world.fail_everywhere(PeerLost, text)
+    def abort(self, error: Exception) -> None:
+        """Raise ``error`` on every rank, in its current wait or at its next exchange."""
+        self._world.fail_everywhere(type(error), str(error))
 
 
 class SimulatedWork:
     """The handle to the messages of one simulated exchange."""
 
-    def __init__(self, wait: Callable[[], None]) -> None:
-        self._wait = wait
+    peer = None  # No watchdog needs to know.
 
-    def wait(self, timeout: timedelta | None = None) -> None:  # noqa: ARG002
-        """Wait for delivery; see :meth:`World.wait` for the errors.
+    def __init__(self, world: World, rank: int, ends: Sequence[_PostedMessage]) -> None:
+        self._world, self._rank, self._ends = world, rank, ends
 
-        Args:
-            timeout: Ignored, because deadlocks are detected immediately.
-        """
-        self._wait()
+    def wait(self, deadline: float) -> None:
+        """Wait for delivery; see :meth:`World.wait` for the errors."""
+        del deadline  # Deadlocks are detected immediately.
+        self._world.wait(self._rank, self._ends)
 
 
 def _done(ends: Sequence[_PostedMessage]) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
-from pathlib import Path
 
 from ..errors import ArgumentError
 
@@ -21,19 +19,6 @@ def stall_seconds() -> float:
     return seconds
 
 
-def interrupting_signals() -> frozenset[int]:
-    """Return the signals that interrupt a wait (``COLLECTIVES_SIGNALS``)."""
-    text = os.environ.get("COLLECTIVES_SIGNALS") or "SIGINT SIGTERM"
-    if text.strip().lower() == "off":
-        return frozenset()
-    known = {n: s for n, s in signal.Signals.__members__.items() if n not in ("SIGKILL", "SIGSTOP")}
-    names = text.replace(",", " ").split()
-    if not names or any(name not in known for name in names):
-        expected = 'names of signals, such as "SIGINT SIGTERM", or "off" for none'
-        raise _invalid_setting("COLLECTIVES_SIGNALS", expected)
-    return frozenset(known[name] for name in names)
-
-
 def same_host_enabled() -> bool:
     """Return whether ranks on one host may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
     text = os.environ.get("COLLECTIVES_SAME_HOST") or "on"
@@ -42,31 +27,10 @@ def same_host_enabled() -> bool:
     return text == "on"
 
 
-def flight_record_folder() -> str:
-    """Return ``COLLECTIVES_FLIGHT_RECORD`` as an absolute path, "off", or "" if it is unset.
-
-    A bare word that is not an existing directory, such as "false", is rejected as a likely typo.
-    """
-    text = os.environ.get("COLLECTIVES_FLIGHT_RECORD", "")
-    if text.lower() in ("", "off"):
-        return text.lower()
-    expected = '"off", or a folder that can be written to'
-    try:
-        folder = Path(text).expanduser().absolute()
-        existing = next(path for path in (folder, *folder.parents) if path.exists())
-    except (RuntimeError, OSError, ValueError) as error:  # unknown user or invalid path
-        raise _invalid_setting("COLLECTIVES_FLIGHT_RECORD", expected) from error
-    if existing != folder and Path(text).name == text:
-        expected += f" (./{text} to create it in the working directory)"
-    elif existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
-        return str(folder)
-    raise _invalid_setting("COLLECTIVES_FLIGHT_RECORD", expected)
-
-
 def check_settings() -> None:
     """Raise an ArgumentError if any of the environment variables is invalid."""
-    for read in (stall_seconds, interrupting_signals, same_host_enabled, flight_record_folder):
-        read()
+    stall_seconds()
+    same_host_enabled()
 
 
 def _invalid_setting(name: str, expected: str) -> ArgumentError:

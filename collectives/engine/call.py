@@ -1,0 +1,268 @@
+"""Specializes a plan to the shapes of its tensors. This is slow, so the result is cached."""
+
+from __future__ import annotations
+
+import weakref
+from functools import cached_property
+from typing import TYPE_CHECKING, Protocol
+
+from ..errors import ArgumentError
+from ..transport import eager_limit
+from .description import Description, digest
+from .envelope import MAX_GRADIENTS
+from .messages import (
+    Bucket,
+    Payload,
+    Spec,
+    differentiable,
+    dissemination,
+    format_specs,
+    grad_mode,
+    local_copies,
+    payloads_by_peer,
+)
+
+if TYPE_CHECKING:
+    from collections import defaultdict
+    from collections.abc import Callable, Sequence
+
+    import torch
+
+    from .communicator import Communicator
+    from .plan import Plan
+
+_MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
+# On gloo, posting sends first is 20% faster at 1 MiB, but 10% slower at 64 MiB.
+_MAX_SEND_FIRST_BYTES = 2**23
+
+
+class Statistics:
+    """Traffic counters for one operation of an Exchange, including its backward pass."""
+
+    def __init__(self) -> None:
+        self._exchanges = self._messages_sent = self._bytes_sent = self._bytes_received = 0
+        self._seconds = self._waited = 0.0
+
+    def add(self, call: Call, seconds: float, waited: float) -> None:
+        """Count an exchange that took ``seconds`` and blocked the host for ``waited`` seconds."""
+        self._exchanges += 1
+        if call.peers:
+            self._messages_sent += call.messages_sent
+            self._bytes_sent += call.bytes_sent
+            self._bytes_received += call.bytes_received
+            self._seconds += seconds
+            self._waited += waited
+
+    def as_dict(self) -> dict[str, float]:
+        """Return the counters as metrics for a logger."""
+        return {
+            "exchanges": self._exchanges,
+            "messages_sent": self._messages_sent,
+            "bytes_sent": self._bytes_sent,
+            "bytes_received": self._bytes_received,
+            "bytes": self._bytes_sent + self._bytes_received,
+            "seconds": self._seconds,
+            "wait_ms": 1000 * self._waited,
+        }
+
+
+class ExchangeLike(Protocol):
+    """The part of ``Exchange`` that the lower layers use."""
+
+    @property
+    def communicator(self) -> Communicator:
+        """The communicator of this exchange's process group."""
+        ...
+
+    handle: str  # identifies the Exchange in compiled graphs
+    read_step: Callable[[], tuple[int, ...]] | None  # returns the framework's training step
+    description: Description  # holds the name and the topology
+    verify: bool
+    timeout: float
+    statistics: defaultdict[str, Statistics]
+    calls: dict[object, Call]
+    sequence_numbers: dict[int, int]  # of the latest forward exchange with each peer
+
+
+class Call:
+    """A plan specialized to the shapes, dtypes and device of its tensors.
+
+    Args:
+        exchange: The Exchange that the call belongs to.
+        communicator: The communicator that the Exchange is bound to.
+        plan: The sends and receives of this rank.
+        sent: The spec of each input.
+        expected: The spec of each result.
+        device: The device of the inputs and results.
+        grad: Whether grad mode is enabled.
+        phase: "forward", "backward", "backward of backward", or "tangent" for forward-mode AD.
+
+    Attributes:
+        peers: What is sent to each peer and what is received from it, in the order of their ranks.
+        buckets: The messages that follow the envelopes, in posting order.
+        copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
+        fills: The indices of the results that have no sender.
+        has_envelopes: False only for tensors on an accelerator with ``verify=False``.
+
+    Raises:
+        ArgumentError: The tensors do not fit the plan.
+    """
+
+    def __init__(
+        self,
+        exchange: ExchangeLike,
+        communicator: Communicator,
+        plan: Plan,
+        sent: tuple[Spec, ...],
+        expected: tuple[Spec, ...],
+        *,
+        device: torch.device,
+        grad: bool,
+        phase: str,
+    ) -> None:
+        # A weak reference avoids a cycle with the Exchange's cache.
+        self._exchange = weakref.ref(exchange)
+        self.communicator, self.plan, self.sent, self.expected = communicator, plan, sent, expected
+        self.device, self.grad, self.phase = device, grad, phase
+        self.description = self._describe()
+        self.is_backward = self.description.is_backward
+        self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
+        self.statistics = exchange.statistics[plan.name]
+        on_device_backend = communicator.has_device_backend and device == communicator.device
+        self.has_envelopes = exchange.verify or not on_device_backend
+        self.is_connected = not on_device_backend  # NCCL connects in the first use of a call.
+        self.peers: dict[int, tuple[Payload, Payload]] = {}
+        self.buckets: list[Bucket] = []
+        self.copies: Sequence[tuple[int, int]] = ()
+        self.fills: Sequence[int] = ()
+        if plan.collective:
+            self._plan_collective()
+        else:
+            self._plan_messages()
+        most = max((len(side.indices) for pair in self.peers.values() for side in pair), default=0)
+        if grad and self.differentiable and most > MAX_GRADIENTS:
+            raise ArgumentError(
+                f"{plan.operation}: expected at most {MAX_GRADIENTS} tensors for one peer in grad"
+                f" mode, got {most} {communicator.here}; concatenate them, or use several calls"
+            )
+
+    def _describe(self) -> Description:
+        inputs = format_specs(self.plan.sends, self.sent)
+        outputs = format_specs(self.plan.receives, self.expected)
+        tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
+        return self.exchange.description._replace(
+            operation=self.plan.operation,
+            phase=self.phase,
+            grad=grad_mode((*self.sent, *self.expected), grad=self.grad),
+            tensors=tensors if self.device.type == "cpu" else f"{tensors} on {self.device.type}",
+        )
+
+    def _plan_collective(self) -> None:
+        """Plan the envelopes of a native collective, which moves the tensors itself."""
+        key = digest((self.description, self.plan, self.sent, self.expected))
+        payload = Payload(key, tuple(range(len(self.sent))))
+        rounds = dissemination(self.communicator.rank, self.communicator.size)
+        self.peers = {peer: (payload, payload) for peers in rounds for peer in peers}
+        self.messages_sent = len(self.sent)
+        self.bytes_sent = sum(spec.nbytes for spec in self.sent)
+        self.bytes_received = sum(spec.nbytes for spec in self.expected)
+
+    def _plan_messages(self) -> None:
+        plan, rank, grad = self.plan, self.communicator.rank, self.grad
+        # The two ends may send different tensors, so each payload adds its own to the digest.
+        context = self.description._replace(grad="", tensors=self.device.type)
+        limit = eager_limit(self.communicator.size) if self.device.type == "cpu" else -1
+        outgoing = payloads_by_peer(
+            plan.sends, self.sent, rank, context, limit, grad=grad, receive=False
+        )
+        incoming = payloads_by_peer(
+            plan.receives, self.expected, rank, context, limit, grad=grad, receive=True
+        )
+        for peer in sorted(outgoing.keys() | incoming.keys()):
+            self.peers[peer] = outgoing.get(peer, Payload()), incoming.get(peer, Payload())
+        sends = [bucket for payload in outgoing.values() for bucket in payload.buckets]
+        receives = [bucket for payload in incoming.values() for bucket in payload.buckets]
+        self.messages_sent = len(sends) + sum(bool(payload.inline) for payload in outgoing.values())
+        self.bytes_sent = sum(payload.nbytes for payload in outgoing.values())
+        self.bytes_received = sum(payload.nbytes for payload in incoming.values())
+        sends_first = self.bytes_sent < _MAX_SEND_FIRST_BYTES
+        self.buckets = sends + receives if sends_first else receives + sends
+        self.copies = local_copies(plan, rank, self.sent, self.expected)
+        self.fills = [i for i, transfer in enumerate(plan.receives) if transfer.peer is None]
+
+    @property
+    def exchange(self) -> ExchangeLike:
+        """The Exchange, which the caller must keep alive."""
+        exchange = self._exchange()
+        assert exchange is not None
+        return exchange
+
+    @cached_property
+    def gradient(self) -> Call:
+        """The call that returns the gradients to their senders."""
+        phase = phase_of_gradient(self.phase)
+        return self._derive(self.plan.reverse(), self.expected, self.sent, phase)
+
+    @cached_property
+    def tangent(self) -> Call:
+        """The call that sends the tangents in forward-mode AD."""
+        return self._derive(self.plan, self.sent, self.expected, "tangent")
+
+    def _derive(
+        self, plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec], phase: str
+    ) -> Call:
+        linear = only_differentiable(plan, sent, expected)
+        exchange, communicator = self.exchange, self.communicator
+        return Call(
+            exchange, communicator, *linear, device=self.device, grad=self.grad, phase=phase
+        )
+
+    @property
+    def profiler_label(self) -> str:
+        """The name shown in profilers, such as ``collectives::shift[offset=1,axis=ring] kv``."""
+        name, arguments = self.plan.name, self.plan.arguments.replace("'", "").replace(", ", ",")
+        operation = f"collectives::{name}[{arguments}]" if arguments else f"collectives::{name}"
+        phase = "" if self.phase == "forward" else self.phase
+        return " ".join(filter(None, (operation, self.description.name, phase)))
+
+
+def phase_of_gradient(phase: str) -> str:
+    """Return the phase in which the gradients of an exchange in ``phase`` are sent."""
+    return "backward of backward" if phase == "backward" else "backward"
+
+
+def only_differentiable(
+    plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec]
+) -> tuple[Plan, tuple[Spec, ...], tuple[Spec, ...]]:
+    """Remove the non-differentiable tensors from a plan and its specs."""
+    sends = [i for i, spec in enumerate(sent) if differentiable(spec.dtype)]
+    receives = [i for i, spec in enumerate(expected) if differentiable(spec.dtype)]
+    linear = plan._replace(
+        sends=tuple([plan.sends[i] for i in sends]),
+        receives=tuple([plan.receives[i] for i in receives]),
+    )
+    return linear, tuple([sent[i] for i in sends]), tuple([expected[i] for i in receives])
+
+
+def prepare_call(
+    exchange: ExchangeLike,
+    plan: Plan,
+    sent: tuple[tuple[Sequence[int], torch.dtype], ...],
+    expected: Sequence[Spec] | None = None,
+    *,
+    device: torch.device,
+    grad: bool,
+    phase: str = "forward",
+) -> Call:
+    """Return the cached call for these arguments. ``expected`` defaults to ``sent``."""
+    received = sent if expected is None else tuple(expected)
+    key = (plan, sent, received, device, grad, phase)
+    call = exchange.calls.get(key)
+    if call is None:
+        specs = [tuple(Spec(tuple(s), d) for s, d in side) for side in (sent, received)]
+        communicator = exchange.communicator
+        call = Call(exchange, communicator, plan, *specs, device=device, grad=grad, phase=phase)
+        if len(exchange.calls) >= _MAX_CACHED_CALLS:
+            exchange.calls.clear()
+        exchange.calls[key] = call
+    return call
