@@ -5,7 +5,7 @@ It supports both ``lightning.fabric`` and ``lightning_fabric``, and imports neit
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from collectives.errors import ArgumentError, ContextError
 from collectives.runtime.bind import (
@@ -18,12 +18,24 @@ from collectives.runtime.bind import (
 )
 
 if TYPE_CHECKING:
+    import torch
+
     from collectives import Context
 
 _HINT = (
     "Call fabric.launch() first, and set Fabric's devices= and strategy= to match the launched"
     " processes"
 )
+
+
+class _Fabric(Protocol):
+    """The attributes by which a type checker recognizes the Fabric of either package."""
+
+    @property
+    def world_size(self) -> int: ...
+
+    @property
+    def device(self) -> torch.device: ...
 
 
 class FabricAdapter:
@@ -51,7 +63,7 @@ class FabricAdapter:
 
     def __init__(
         self,
-        fabric: object,
+        fabric: _Fabric,
         *,
         group: GroupOrFunction | None = None,
         mesh_axis: str | None = None,

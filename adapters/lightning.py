@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.nn.parallel import DistributedDataParallel
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from types import ModuleType
 
+    import torch
     from torch import Tensor
 
     from collectives import Context, Exchange
@@ -35,6 +36,26 @@ _TRAINER_HINT = (
     " the launched processes"
 )
 _FABRIC_HINT = "Call fabric.launch() before the first exchange"
+
+
+class _Trainer(Protocol):
+    """The attributes by which a type checker recognizes the Trainer of either package."""
+
+    @property
+    def world_size(self) -> int: ...
+
+    @property
+    def current_epoch(self) -> int: ...
+
+
+class _LightningModule(Protocol):
+    """The attributes by which a type checker recognizes the LightningModule of either package."""
+
+    @property
+    def trainer(self) -> _Trainer: ...
+
+    @property
+    def device(self) -> torch.device: ...
 
 
 class LightningAdapter:
@@ -74,7 +95,7 @@ class LightningAdapter:
 
     def __init__(
         self,
-        module_or_trainer: object,
+        module_or_trainer: _LightningModule | _Trainer,
         *,
         group: GroupOrFunction | None = None,
         mesh_axis: str | None = None,

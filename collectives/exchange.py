@@ -5,10 +5,11 @@ from __future__ import annotations
 import operator
 import zlib
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, cast
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
+from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
 
 from .autograd import compile as compiled
 from .autograd.join import join
@@ -35,9 +36,10 @@ if TYPE_CHECKING:
     from .topology.mesh import Periodic
 
 E = TypeVar("E", bound="Exchange")
+TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
 
 
-class Exchange:
+class Exchange(Generic[TopologyT_co]):
     """Differentiable communication between the ranks of a topology.
 
     All ranks must call the same operations in the same order. Results are new tensors, never views
@@ -47,6 +49,9 @@ class Exchange:
 
     Gradients are those of the **sum over ranks** of the losses. DDP divides by the world size, so a
     local mean loss gives the same gradient as a single process with the global batch.
+
+    The class is generic in its topology. For a type checker, ``Exchange(Ring, adapter)`` is an
+    ``Exchange[Ring]``, and a bare ``Exchange`` annotation accepts any topology.
 
     Args:
         topology: A Ring, Mesh, Graph or Schedule, or a function that builds one from the world
@@ -98,7 +103,7 @@ class Exchange:
 
     def __init__(
         self,
-        topology: Topology | Callable[[int], Topology],
+        topology: TopologyT_co | Callable[[int], TopologyT_co],
         adapter: Adapter,
         *,
         name: str | None = None,
@@ -128,7 +133,7 @@ class Exchange:
         self.handle = compiled.register(self)
         self.read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
         self._topology_source, self._adapter = topology, adapter
-        self._topology: Topology | None = None
+        self._topology: TopologyT_co | None = None
         self._communicator: Communicator | None = None
         self._last_size = 0
         self._closed = False
@@ -136,7 +141,7 @@ class Exchange:
     @classmethod
     def from_device_mesh(
         cls, mesh: DeviceMesh, *, periodic: Periodic = True, **options: Any
-    ) -> Exchange:
+    ) -> Exchange[Mesh]:
         """Create an Exchange with the ranks, shape and dimension names of a ``DeviceMesh``.
 
         No framework hooks are installed, so call :meth:`join` on the loss. Under a Trainer, prefer
@@ -160,7 +165,7 @@ class Exchange:
             raise ArgumentError(f"from_device_mesh: expected a DeviceMesh, got {mesh!r}")
         adapter = GroupAdapter(group_of_device_mesh(mesh), torch.device(mesh.device_type))
         topology = Mesh(mesh.shape, axes=mesh.mesh_dim_names, periodic=periodic)
-        return cls(topology, adapter, **options)
+        return cast("type[Exchange[Mesh]]", cls)(topology, adapter, **options)
 
     # ---- binding to the process group ------------------------------------------------------------
 
@@ -216,7 +221,7 @@ class Exchange:
         return self.communicator.device
 
     @property
-    def topology(self) -> Topology:
+    def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
         self.communicator  # noqa: B018 - binds
         return self._topology  # type: ignore[return-value]  # The Exchange is bound at this point.
@@ -375,7 +380,9 @@ def _bind_while_compiling(handle: str) -> None:
     exchange.bind()
 
 
-def _resolve(source: Topology | Callable[[int], Topology], size: int | None) -> Topology:
+def _resolve(
+    source: TopologyT_co | Callable[[int], TopologyT_co], size: int | None
+) -> TopologyT_co:
     topology: object = source
     if not isinstance(source, Topology):
         if size is None:
@@ -394,4 +401,4 @@ def _resolve(source: Topology | Callable[[int], Topology], size: int | None) -> 
             f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
             f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
         )
-    return topology
+    return cast("TopologyT_co", topology)

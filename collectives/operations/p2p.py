@@ -139,8 +139,8 @@ def exchange(
     to_left: L,
     to_right: R,
     axis: Axis = None,
-    like: Received[R, L] | None = None,
-    out: Received[R, L] | None = None,
+    like: tuple[R, L] | None = None,
+    out: tuple[R, L] | None = None,
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Received[R, L]:
@@ -267,8 +267,8 @@ def start_exchange(
     to_left: L,
     to_right: R,
     axis: Axis = None,
-    like: Received[R, L] | None = None,
-    out: Received[R, L] | None = None,
+    like: tuple[R, L] | None = None,
+    out: tuple[R, L] | None = None,
     shapes: Shapes = "same",
     timeout: float | None = None,
 ) -> Pending[Received[R, L]]:

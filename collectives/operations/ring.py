@@ -39,8 +39,12 @@ from .p2p import Shapes, start_trees
 from .trees import TreeSpec, flatten, unflatten
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
     from ..exchange import Exchange
     from .pending import Pending
+
+    Ts = TypeVarTuple("Ts")
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -101,9 +105,9 @@ def ring_pass(
 @disable_compile
 def ring_fold(
     self: Exchange,
-    fn: Callable[..., R | None],
-    tree: object,
-    *args: object,
+    fn: Callable[[int, T, Unpack[Ts]], R | None],
+    tree: T,
+    *args: Unpack[Ts],
     axis: Axis = None,
     shapes: Shapes = "same",
     timeout: float | None = None,
@@ -153,10 +157,10 @@ def ring_fold(
 @disable_compile
 def ring_scan(
     self: Exchange,
-    fn: Callable[..., C],
+    fn: Callable[[int, C, T, Unpack[Ts]], C],
     carry: C,
-    tree: object,
-    *args: object,
+    tree: T,
+    *args: Unpack[Ts],
     axis: Axis = None,
     shapes: Shapes = "same",
     timeout: float | None = None,

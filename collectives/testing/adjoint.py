@@ -16,13 +16,17 @@ from ..operations.trees import flatten, unflatten
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from typing_extensions import TypeVarTuple, Unpack
+
     from ..exchange import Exchange
+
+    Ts = TypeVarTuple("Ts")
 
 
 def check_adjoint(
     exchange: Exchange,
-    operation: Callable[..., object],
-    *inputs: object,
+    operation: Callable[[Unpack[Ts]], object],
+    *inputs: Unpack[Ts],
     seed: int = 0,
     tolerance: float = 1e-12,
 ) -> float:

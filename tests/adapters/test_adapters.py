@@ -195,9 +195,9 @@ def test_inconsistent_configuration_raises_with_a_remedy(
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: LightningAdapter(nn.Linear(1, 1)),
+        lambda: LightningAdapter(nn.Linear(1, 1)),  # type: ignore[arg-type]
         lambda: LightningAdapter(fake_fabric()),
-        lambda: LightningAdapter(LightningModule),
+        lambda: LightningAdapter(LightningModule),  # type: ignore[arg-type]
         lambda: LightningAdapter(fake_trainer(), mesh_axis="dp", alone=True),
         lambda: FabricAdapter(fake_trainer()),
         lambda: RawDDPAdapter(3),  # type: ignore[arg-type]

@@ -158,12 +158,12 @@ ADAPTER: Any = RawDDPAdapter()
 INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("expected an adapter", lambda: Exchange(Ring, ADAPTER.context)),
     ("expected an adapter", lambda: Exchange(Ring, RawDDPAdapter)),  # type: ignore[arg-type]
-    (r"Mesh\.balanced", lambda: Exchange(Mesh, ADAPTER)),  # type: ignore[arg-type]
-    ("expected a topology", lambda: Exchange(3, ADAPTER)),  # type: ignore[arg-type]
+    (r"Mesh\.balanced", lambda: Exchange(Mesh, ADAPTER)),
+    ("expected a topology", lambda: Exchange(3, ADAPTER)),
     ("'always' or 'off', got 'no'", lambda: Exchange(Ring, ADAPTER, verify="no")),  # type: ignore[arg-type]
     ("finite number of seconds", lambda: Exchange(Ring, ADAPTER, timeout=float("inf"))),
     ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
-    ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[arg-type]
+    ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[type-var]
     ("not known yet", lambda: Exchange(Ring, ADAPTER).explain("shift")),
     ("'y', 'x'", lambda: Exchange(Mesh((1, 1), axes=("y", "x")), ADAPTER).shift(X)),
     ("which has no axes; use permute", lambda: Exchange(Graph(1, []), ADAPTER).shift(X)),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -89,9 +90,7 @@ def test_every_backward_is_the_adjoint(topology: Cartesian) -> None:
                 ).wait(),
             ):
                 check_adjoint(exchange, operation, x)
-            check_adjoint(
-                exchange, lambda x, axis=axis: exchange.shift(x, axis=axis, shapes="discover"), rows
-            )
+            check_adjoint(exchange, partial(exchange.shift, axis=axis, shapes="discover"), rows)
         check_adjoint(exchange, lambda x: exchange.permute({"x": x}, [(0, last)]), x)
 
     simulate(topology.size, program)

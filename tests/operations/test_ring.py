@@ -517,7 +517,7 @@ def test_fold_rejects_inconsistent_terms_and_graph_topologies() -> None:
         exchange = Exchange(Ring, adapter)
         for other, text in ((lambda b: b[:1], "same shapes"), (lambda b: (b, b), "same pytree")):
             with pytest.raises(ArgumentError, match=text):
-                exchange.ring_fold(lambda s, b, f=other: b if s == exchange.rank else f(b), X)
+                exchange.ring_fold(lambda s, b, f: b if s == exchange.rank else f(b), X, other)
         with pytest.raises(TopologyError, match="ring_fold"):
             Exchange(lambda size: Graph(size, ()), adapter).ring_fold(lambda _, b: b, X)
 

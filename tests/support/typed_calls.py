@@ -1,0 +1,99 @@
+"""Calls that mypy must accept or reject. This module is type-checked, but never run.
+
+An invalid call has a ``type: ignore`` comment, which mypy reports as unused if it accepts the call.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import lightning.fabric
+import lightning.pytorch
+import lightning_fabric
+import pytorch_lightning
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from typing_extensions import assert_type
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Graph, Mesh, Pending, Received, Ring, Schedule
+from collectives.testing import check_adjoint, simulate
+from collectives.topology import Topology
+
+
+def exchange_is_generic_in_its_topology(adapter: Adapter, device_mesh: DeviceMesh) -> None:
+    assert_type(Exchange(Ring, adapter), Exchange[Ring])
+    assert_type(Exchange(Ring(4), adapter), Exchange[Ring])
+    assert_type(Exchange(partial(Ring, periodic=False), adapter), Exchange[Ring])
+    assert_type(Exchange(lambda size: Mesh((2, size // 2)), adapter), Exchange[Mesh])
+    assert_type(Exchange(partial(Mesh.balanced, ndim=2), adapter), Exchange[Mesh])
+    assert_type(Exchange(Graph.complete, adapter), Exchange[Graph])
+    assert_type(Exchange(Schedule.one_peer_exponential, adapter), Exchange[Schedule])
+    assert_type(Exchange.from_device_mesh(device_mesh), Exchange[Mesh])
+    with Exchange(Ring, adapter) as exchange:
+        assert_type(exchange.topology.left(0), int | None)
+    assert_type(Exchange(Mesh((2, 2)), adapter).topology.coords(3), tuple[int, ...])
+
+    Exchange(Graph.complete, adapter).topology.left(0)  # type: ignore[attr-defined]
+    Exchange(4, adapter)  # type: ignore[arg-type]
+    Exchange(Mesh, adapter)  # type: ignore[arg-type]
+    Exchange(Ring, RawDDPAdapter)  # type: ignore[arg-type]
+
+
+def bare_annotation_accepts_any_topology(ring: Exchange[Ring], unknown: Exchange) -> None:
+    assert_type(unknown.topology, Topology)
+    bare_annotation_accepts_any_topology(ring, ring)
+
+    bare_annotation_accepts_any_topology(unknown, ring)  # type: ignore[arg-type]
+
+
+def pairs_may_be_plain_tuples(exchange: Exchange, x: Tensor, xs: list[Tensor]) -> None:
+    received = exchange.exchange(to_left=x, to_right=xs, like=(xs, x), out=(xs, x))
+    assert_type(received, Received[list[Tensor], Tensor])
+    pending = exchange.start_exchange(to_left=x, to_right=xs, like=(xs, x), out=received)
+    assert_type(pending, Pending[Received[list[Tensor], Tensor]])
+
+    exchange.exchange(to_left=x, to_right=x, like=x)  # type: ignore[arg-type]
+    exchange.start_exchange(to_left=x, to_right=x, out=(x, x, x))  # type: ignore[arg-type]
+
+
+def adapters_accept_both_packages(module: lightning.pytorch.LightningModule) -> None:
+    LightningAdapter(module)
+    LightningAdapter(lightning.pytorch.Trainer())
+    LightningAdapter(pytorch_lightning.LightningModule())
+    LightningAdapter(pytorch_lightning.Trainer())
+    FabricAdapter(lightning.fabric.Fabric())
+    FabricAdapter(lightning_fabric.Fabric())
+
+    LightningAdapter(42)  # type: ignore[arg-type]
+    LightningAdapter(nn.Linear(1, 1))  # type: ignore[arg-type]
+    LightningAdapter(lightning.fabric.Fabric())  # type: ignore[arg-type]
+    FabricAdapter(42)  # type: ignore[arg-type]
+    FabricAdapter(module)  # type: ignore[arg-type]
+    FabricAdapter(lightning.pytorch.Trainer())  # type: ignore[arg-type]
+    RawDDPAdapter(42)  # type: ignore[arg-type]
+
+
+def callbacks_match_their_arguments(exchange: Exchange, x: Tensor) -> None:
+    def term(source: int, block: Tensor, scale: float) -> Tensor | None:
+        return scale * block if source else None
+
+    def step(source: int, carry: Tensor, block: list[Tensor], scale: float) -> Tensor:
+        return carry + scale * block[source]
+
+    assert_type(exchange.ring_fold(lambda _, block: block.sum(), x), Tensor)
+    assert_type(exchange.ring_fold(term, x, 0.5), Tensor)
+    assert_type(exchange.ring_scan(lambda _, carry, block: carry + block, x, x), Tensor)
+    assert_type(exchange.ring_scan(step, x, [x], 0.5), Tensor)
+    check_adjoint(exchange, lambda a, b: exchange.shift(a + b), x, x)
+    assert_type(simulate(2, lambda adapter: adapter.rank), list[int])
+
+    exchange.ring_fold(lambda: x, x)  # type: ignore[arg-type, misc]
+    exchange.ring_fold(term, x)  # type: ignore[arg-type]
+    exchange.ring_fold(term, x, "half")  # type: ignore[arg-type]
+    exchange.ring_scan(lambda _, block: block, x, x)  # type: ignore[arg-type, misc]
+    exchange.ring_scan(step, x, x, 0.5)  # type: ignore[arg-type]
+    check_adjoint(exchange, lambda: x, x)  # type: ignore[arg-type, misc]
+    simulate(2, lambda: x)  # type: ignore[arg-type, misc]
