@@ -6,12 +6,13 @@ It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports ne
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.nn.parallel import DistributedDataParallel
 
-from collectives.errors import ArgumentError, ContextError, ExchangeClosed, ExchangeError
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import Tracker
 from collectives.runtime.bind import (
     GroupChoice,
     GroupOrFunction,
@@ -20,10 +21,9 @@ from collectives.runtime.bind import (
     default_group,
     has_attributes,
 )
-from collectives.utils.torch_internals import preserve_version_counter
+from collectives.utils.torch_internals import is_view, preserve_version_counter, swap_tensors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
     from types import ModuleType
 
     import torch
@@ -114,18 +114,22 @@ class LightningAdapter:
                 " RawDDPAdapter"
             )
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
-        self._exchanges: list[Exchange] = []
+        self._exchanges: WeakSet[Exchange] = WeakSet()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LightningAdapter:
         """Share the Trainer, and refer to the module's copy if the module is being copied too."""
         copy = LightningAdapter.__new__(LightningAdapter)
-        copy.__dict__.update(self.__getstate__())
+        copy.__setstate__(self.__getstate__())
         copy._module, copy._trainer = memo.get(id(self._module), self._module), self._trainer
         return copy
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the state that is only valid in this process."""
-        return {**self.__dict__, "_trainer": None, "_exchanges": []}
+        return {**self.__dict__, "_trainer": None, "_exchanges": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        self._exchanges = WeakSet()
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.
@@ -151,11 +155,10 @@ class LightningAdapter:
 
     def attach(self, exchange: Exchange) -> None:
         """Register an exchange with the Trainer. The exchange calls this when it binds."""
-        if exchange not in self._exchanges:
-            self._exchanges.append(exchange)
+        self._exchanges.add(exchange)
         trainer = self._find_trainer()
         if trainer is not None and trainer.state.status == "running":
-            _install_callback(trainer).track(self._exchanges)
+            _install_callback(trainer).tracker.track(exchange)
 
     def step(self) -> tuple[int, ...]:
         """Return the Trainer's progress, which ranks compare in every exchange.
@@ -170,7 +173,8 @@ class LightningAdapter:
             return ()
         # The callback is missing in a new stage, and after the Tuner has replaced all callbacks.
         callback = _install_callback(trainer)
-        callback.track(self._exchanges)
+        for exchange in list(self._exchanges):
+            callback.tracker.track(exchange)
         progress = (trainer.current_epoch, trainer.global_step, trainer.fit_loop.batch_idx)
         return progress + callback.evaluation_batch(self)
 
@@ -203,8 +207,11 @@ class _ExchangeHooks:
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._base_type = package.Callback
-        self._logged_stats: dict[Exchange, dict[str, float]] = {}
-        self._evaluation_batches: dict[LightningAdapter, tuple[int, ...]] = {}
+        self._logged_stats: dict[str, float] = {}
+        self._evaluation_batches: WeakKeyDictionary[LightningAdapter, tuple[int, ...]] = (
+            WeakKeyDictionary()
+        )
+        self._swapped_leaf: tuple[Tensor, Tensor] | None = None
         self._step_at_batch_start = trainer.global_step
         # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
         excluded = (
@@ -213,18 +220,12 @@ class _ExchangeHooks:
             package.profilers.AdvancedProfiler,
             package.profilers.XLAProfiler,
         )
-        self._profile = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
+        profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
+        self.tracker = Tracker(profiler)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
         return self._base_type, ()
-
-    def track(self, exchanges: Iterable[Exchange]) -> None:
-        """Apply the hooks to ``exchanges`` for the rest of the stage."""
-        for exchange in exchanges:
-            if exchange not in self._logged_stats and _is_usable(exchange):
-                self._logged_stats[exchange] = exchange.stats()
-                exchange.communicator.set_profiler(self._profile)
 
     def evaluation_batch(self, adapter: LightningAdapter) -> tuple[int, ...]:
         """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
@@ -234,40 +235,41 @@ class _ExchangeHooks:
         """
         return self._evaluation_batches.setdefault(adapter, ())
 
-    def _exchanges(self) -> list[Exchange]:
-        return [exchange for exchange in list(self._logged_stats) if _is_usable(exchange)]
-
-    def _end_step(self) -> None:
-        for exchange in self._exchanges():
-            exchange.communicator.order.end_step()
+    def _set_evaluation_batch(self, position: tuple[int, ...]) -> None:
+        for adapter in list(self._evaluation_batches):
+            self._evaluation_batches[adapter] = position
 
     def on_train_batch_start(self, trainer: Any, *_: object) -> None:
-        self._end_step()
+        self.tracker.end_step()
         self._step_at_batch_start = trainer.global_step
 
     def on_validation_batch_start(
         self, _trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
     ) -> None:
-        self._end_step()
-        position = (dataloader_idx, batch_idx)
-        self._evaluation_batches = dict.fromkeys(self._evaluation_batches, position)
+        self.tracker.end_step()
+        self._set_evaluation_batch((dataloader_idx, batch_idx))
 
     def on_validation_batch_end(self, *_: object) -> None:
         # Ranks with different numbers of batches may still exchange at the end of the epoch.
-        self._evaluation_batches = dict.fromkeys(self._evaluation_batches, ())
+        self._set_evaluation_batch(())
 
     on_test_batch_start = on_predict_batch_start = on_validation_batch_start
     on_test_batch_end = on_predict_batch_end = on_validation_batch_end
 
     def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
-        joined = loss
-        for exchange in self._exchanges():
-            joined = exchange.join(joined)
+        joined = self.tracker.join(loss)
         if joined is loss:
             return
-        with preserve_version_counter(loss):
-            loss.copy_(joined)
+        is_leaf = loss.is_leaf and loss.requires_grad
+        # Autograd forbids in-place operations on leaves and on many views. Swapping is not possible
+        # after retain_grad().
+        if is_leaf or (is_view(loss) and not loss.retains_grad):
+            swap_tensors(loss, joined)
+            self._swapped_leaf = (loss, joined) if is_leaf else None
+        else:
+            with preserve_version_counter(loss):
+                loss.copy_(joined)
         model = trainer.strategy.model
         if (
             isinstance(model, DistributedDataParallel)
@@ -277,6 +279,12 @@ class _ExchangeHooks:
             # Joining extended the graph, so DDP must repeat its search for unused parameters.
             model.reducer.prepare_for_backward([loss])
 
+    def on_after_backward(self, *_: object) -> None:
+        """Restore a loss that was a leaf, because it may be a parameter or be used again."""
+        if self._swapped_leaf is not None:
+            swap_tensors(*self._swapped_leaf)
+            self._swapped_leaf = None
+
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
         """Log the traffic since the last report, every ``log_every_n_steps`` optimizer steps.
 
@@ -285,11 +293,11 @@ class _ExchangeHooks:
         interval, step = trainer.log_every_n_steps, trainer.global_step
         if interval == 0 or self._step_at_batch_start // interval == step // interval:
             return
-        metrics: defaultdict[str, float] = defaultdict(int)
-        for exchange in self._exchanges():
-            previous, self._logged_stats[exchange] = self._logged_stats[exchange], exchange.stats()
-            for name, value in self._logged_stats[exchange].items():
-                metrics[f"exchange/{name}"] += value - previous.get(name, 0)
+        previous, self._logged_stats = self._logged_stats, self.tracker.stats()
+        metrics = {
+            f"exchange/{name}": value - previous.get(name, 0)
+            for name, value in self._logged_stats.items()
+        }
         for logger in trainer.loggers:
             logger.log_metrics(dict(metrics), step=step - 1)  # Logger steps are zero-based.
 
@@ -304,29 +312,11 @@ class _ExchangeHooks:
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
         """Report the exception to the other ranks, which would otherwise wait for this one."""
-        communicators = {exchange.communicator for exchange in self._exchanges()}
+        self.tracker.report_exception(exception)
         self.teardown(trainer)
-        reason = f"raised {type(exception).__name__}: {exception}"
-        # Other ranks already know of an ExchangeError. After SIGTERM, which Lightning turns into
-        # a SystemExit, slower ranks must be able to finish their step.
-        failed = not isinstance(exception, ExchangeError | SystemExit)
-        for communicator in communicators:
-            communicator.leave(reason, failed=failed)
-            communicator.release(reason)  # This lets a later Trainer use the same process group.
 
     def teardown(self, trainer: Any, *_: object, **__: object) -> None:
         """Remove the callback. The first exchange of the next stage installs a new one."""
-        self._end_step()
-        for exchange in self._exchanges():
-            exchange.communicator.set_profiler(None)
-        self._logged_stats.clear()
+        self.on_after_backward()  # The backward pass may have raised.
+        self.tracker.close()
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
-
-
-def _is_usable(exchange: Exchange) -> bool:
-    """Return whether the exchange is still open and its process group still exists."""
-    try:
-        exchange.bind()
-    except (ExchangeClosed, ContextError):
-        return False
-    return True

@@ -21,8 +21,7 @@ from torch.distributed import (  # type: ignore[attr-defined]
     TCPStore,
 )
 
-from collectives.engine.registry import registry
-from collectives.engine.rendezvous import Rendezvous
+from collectives import integration
 from collectives.errors import ArgumentError, CollectivesError, ContextError
 from collectives.runtime.bind import (
     GroupChoice,
@@ -138,16 +137,13 @@ class RawDDPAdapter:
             PeerLost: If another rank does not reach the end of its ``with`` block.
         """
         group, self._owned_group = self._owned_group, None
-        if isinstance(error, SystemExit) and not error.code:
-            registry.leave_all("exited")
-        elif error is not None:
-            registry.leave_all(f"raised {type(error).__name__}: {error}", failed=True)
+        if error is not None:
+            integration.leave_all_groups(error)
         if group is None or error is not None or default_group() is not group:
             return
         reason = "reached the end of its block (if it had fewer batches, use even_steps)"
-        registry.shut_down(group, reason, self._timeout)
         del group  # This reference would keep the group's threads and sockets alive.
-        registry.destroy_default_group()
+        integration.destroy_default_group(reason, self._timeout)
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.
@@ -223,15 +219,11 @@ class RawDDPAdapter:
 
 
 def _rendezvous(launch: Launch, timeout: float) -> Store:
-    """Wait for all ranks, and return a store whose keys are private to this attempt.
-
-    PyTorch's ``env://`` rendezvous does not name missing ranks, and after a torchrun restart it
-    lets gloo read the addresses of the previous attempt (pytorch/pytorch#135712).
-    """
+    """Wait for all ranks, and return a store whose keys are private to this attempt."""
 
     def attempt() -> Store:
         store = PrefixStore("RawDDPAdapter", _connect_store(launch, timeout))
-        return PrefixStore(Rendezvous(store, launch.rank, launch.size).run(timeout).run, store)
+        return integration.rendezvous(store, launch.rank, launch.size, timeout)
 
     try:
         return attempt()

@@ -4,6 +4,7 @@ The package is layered, and each layer imports only from the layers below it::
 
     parallel                       context and domain parallelism for existing models
     testing  nn  compat  tools     simulator, layers and losses, drop-in APIs, command line
+    integration                    the interface for adapters
     exchange                       the user-facing Exchange class
     operations                     the methods of Exchange, one module per family
     autograd                       differentiable communication, eager and compiled

@@ -24,7 +24,7 @@ from .utils.compiler import assume_constant_result, disable_compile
 from .utils.settings import check_settings, check_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from types import TracebackType
 
     from torch import Tensor
@@ -280,12 +280,7 @@ class Exchange(Generic[TopologyT_co]):
             ``shift/bytes``. Local copies and control messages are not counted.
         """
         self.communicator  # noqa: B018 - binds
-        total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
-        for operation, counted in list(self.statistics.items()):
-            for name, value in counted.as_dict().items():
-                total[name] += value
-                total[f"{operation}/{name}"] = value
-        return dict(total)
+        return summarize_statistics(self.statistics)
 
     def flight_record(self) -> FlightRecord:
         """Return the names, shapes and timestamps of the group's last 64 exchanges on this rank.
@@ -370,6 +365,16 @@ class Exchange(Generic[TopologyT_co]):
         name = f", name={self.identity.name!r}" if self.identity.name else ""
         topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
         return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
+
+
+def summarize_statistics(statistics: Mapping[str, Statistics]) -> dict[str, float]:
+    """Return the counters of each operation and their totals, as in :meth:`Exchange.stats`."""
+    total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
+    for operation, counted in list(statistics.items()):
+        for name, value in counted.as_dict().items():
+            total[name] += value
+            total[f"{operation}/{name}"] = value
+    return dict(total)
 
 
 @assume_constant_result

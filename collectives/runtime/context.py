@@ -53,7 +53,15 @@ class Context:
 
 
 class Adapter(Protocol):
-    """Provides the :class:`Context` of a runtime when an Exchange is first used."""
+    """Provides the :class:`Context` of a runtime when an Exchange is first used.
+
+    An adapter may also define two optional methods:
+
+    - ``attach(exchange)`` is called whenever an Exchange binds to a process group. It should keep
+      only a weak reference.
+    - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
+      training step. Ranks that are in different steps raise ``ExchangeMismatch``.
+    """
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.

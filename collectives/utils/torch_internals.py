@@ -105,6 +105,19 @@ def preserve_version_counter(tensor: Tensor) -> AbstractContextManager[None]:
     return torch.autograd.grad_mode._unsafe_preserve_version_counter(tensor)
 
 
+def is_view(tensor: Tensor) -> bool:
+    """Return whether autograd treats a tensor as a view, which no public function tells."""
+    return tensor._is_view()
+
+
+def swap_tensors(first: Tensor, second: Tensor) -> None:
+    """Make each of two Python objects refer to the other's tensor. Autograd graphs are unaffected.
+
+    The public ``torch.utils.swap_tensors`` refuses a tensor that autograd has saved for backward.
+    """
+    torch._C._swap_tensor_impl(first, second)
+
+
 # ---- torch.func ----------------------------------------------------------------------------------
 
 # No public function tells whether a transform such as vmap is active.

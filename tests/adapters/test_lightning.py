@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 import csv
+import gc
 import importlib
 import pickle
 import signal
 import weakref
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,7 @@ import torch.distributed as dist
 from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
@@ -310,6 +313,138 @@ def test_joined_loss_can_be_replaced_in_automatic_optimization(world_size: int) 
 
     net.training_step = training_step
     make_runtime("Trainer").fit(net, as_loader([[torch.full((2, 4), torch.nan)], *batches()]))
+    expected = train_single_process(world_size, 1)
+    torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
+
+
+class Identity(torch.autograd.Function):
+    @staticmethod
+    def forward(_: Any, x: Tensor) -> Tensor:
+        return x
+
+    @staticmethod
+    def backward(_: Any, gradient: Tensor) -> Tensor:
+        return gradient
+
+
+# Each returns a view with the value and the gradient of its argument.
+VIEWS: dict[str, Callable[[Tensor], Tensor]] = {
+    "view": lambda loss: torch.stack([loss, loss])[0],
+    "one of several views": lambda loss: torch.stack([loss, loss]).unbind()[0],
+    "view from a custom Function": Identity.apply,
+}
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+def test_manual_backward_joins_a_view(world_size: int) -> None:
+    def manual_backward(self: Any, loss: Tensor) -> None:
+        view = self.make_view(loss)
+        squared = view.square()  # Autograd now holds a second reference to the view.
+        LightningModule.manual_backward(self, view)
+        torch.testing.assert_close(view.square(), squared)
+
+    expected = train_single_process(world_size, 1).state_dict()
+    for name, make_view in VIEWS.items():
+        for strategy in ("ddp", "ddp_find_unused_parameters_true"):
+            net = make_net(manual=True, manual_backward=manual_backward)
+            net.make_view = make_view
+            make_runtime("Trainer", strategy=strategy).fit(net, batches())
+            torch.testing.assert_close(net.nets.state_dict(), expected, msg=name)
+
+
+@pytest.mark.ranks(2)
+def test_manual_backward_joins_a_leaf(rank: int) -> None:
+    """A rank that only sends has no loss of its own, and passes the same placeholder each step."""
+    placeholder = nn.Parameter(torch.zeros(()))
+
+    def training_step(self: Any, batch: list[Tensor]) -> None:
+        received = self.exchange.shift(torch.cat(self.nets(batch[0])))
+        self.manual_backward(received.sum() if rank else placeholder)
+
+    net = make_net(manual=True, training_step=training_step)
+    make_runtime("Trainer", max_epochs=1).fit(net, batches())
+    # Rank 0 contributes 4 batches of 2 rows, and DDP averages over 2 ranks.
+    assert net.nets.first.bias.grad.tolist() == [4, 4]
+    assert placeholder.is_leaf
+    assert placeholder.grad == (None if rank else 4)
+
+
+class ShortLivedExchanges:
+    """Computes the loss with a new Exchange in every step, and checks that old ones are freed."""
+
+    def __init__(self, make_adapter: Callable[[], Adapter]) -> None:
+        self.make_adapter = make_adapter
+        self.references: list[list[weakref.ref[object]]] = []
+
+    def compute_loss(self, local: Tensor, remote: Tensor) -> Tensor:
+        adapter = self.make_adapter()
+        exchange = Exchange(Ring, adapter, timeout=20)
+        self.references.append([weakref.ref(exchange), weakref.ref(adapter)])
+        return compute_loss(local, exchange.rank, exchange.shift(remote))
+
+    def count_alive(self) -> list[int]:
+        """Return the numbers of live exchanges and adapters."""
+        gc.collect()
+        kinds = zip(*self.references, strict=True)
+        return [len({reference() for reference in kind} - {None}) for kind in kinds]
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+@pytest.mark.parametrize("share_adapter", [False, True])
+def test_new_exchange_in_every_step_is_joined_logged_and_freed(
+    share_adapter: bool, rank: int, world_size: int, tmp_path: Path
+) -> None:
+    def training_step(self: Any, batch: list[Tensor]) -> Tensor:
+        loss = steps.compute_loss(*self.nets(batch[0]))
+        assert max(steps.count_alive()) <= 2  # Lightning may still hold the previous loss.
+        return loss
+
+    net = make_net(training_step=training_step)
+    shared = LightningAdapter(net)
+    steps = ShortLivedExchanges(lambda: shared if share_adapter else LightningAdapter(net))
+    logger = CSVLogger(tmp_path / str(rank), name="", version=0)
+    make_runtime("Trainer", logger=logger, log_every_n_steps=4).fit(net, batches())
+    assert steps.count_alive() == [0, share_adapter]
+    expected = train_single_process(world_size, 1)
+    torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
+    if rank == 0:
+        with (tmp_path / "0/version_0/metrics.csv").open() as file:
+            counts = [row["exchange/exchanges"] for row in csv.DictReader(file)]
+        assert counts == ["8", "8"]  # Four steps, with backward.
+
+
+@pytest.mark.ranks(2)
+def test_exception_propagates_after_the_last_exchange_was_freed(rank: int) -> None:
+    def training_step(self: Any, batch: list[Tensor], batch_idx: int) -> None:
+        if (rank, batch_idx) == (1, 2):
+            assert steps.count_alive() == [0, 0]
+            raise ValueError("bad batch")
+        steps.compute_loss(*self.nets(batch[0]))
+
+    net = make_net(manual=True, training_step=training_step)
+    steps = ShortLivedExchanges(lambda: LightningAdapter(net))
+    with pytest.raises(ValueError if rank == 1 else PeerLost, match="bad batch"):
+        make_runtime("Trainer").fit(net, batches())
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("kind", ["fabric", "module under fabric", "raw"])
+def test_new_exchanges_and_view_losses_without_a_trainer(kind: str, world_size: int) -> None:
+    fabric, net = make_runtime("Fabric"), make_net(forward=lambda self, x: self.nets(x))
+    fabric.launch()
+    model = fabric.setup_module(net)
+    adapters: dict[str, Adapter] = {
+        "fabric": FabricAdapter(fabric),
+        "module under fabric": LightningAdapter(net),
+        "raw": RawDDPAdapter(),
+    }
+    steps = ShortLivedExchanges(lambda: adapters[kind])
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    for (x,), make_view in zip([*batches()] * 2, cycle(VIEWS.values())):
+        fabric.backward(net.exchange.join(make_view(steps.compute_loss(*model(x)))))
+        optimizer.step()
+        optimizer.zero_grad()
+    assert steps.count_alive() == [0, 1]
     expected = train_single_process(world_size, 1)
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
 

@@ -1,0 +1,190 @@
+"""The interface for authors of adapters.
+
+An adapter needs only a ``context()`` method (see :class:`~collectives.Adapter`). This module serves
+adapters that do more. One that hooks into a training loop uses a :class:`Tracker`. One that creates
+the process group uses the functions.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
+
+from .autograd.join import join
+from .engine.registry import registry
+from .engine.rendezvous import Rendezvous
+from .errors import ContextError, ExchangeClosed
+from .exchange import summarize_statistics
+from .runtime.bind import default_group
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from contextlib import AbstractContextManager
+
+    from torch import Tensor
+    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+    from .engine.communicator import Communicator
+    from .engine.prepared import Statistics
+    from .exchange import Exchange
+
+
+class Tracker:
+    """Applies the events of a training loop to the Exchange objects that the loop uses.
+
+    A tracker does not keep an Exchange alive, so the loop may create a new one in every step. The
+    methods act on the process groups of the tracked objects, even after those have been freed.
+
+    Args:
+        profiler: A function that takes the label of an exchange and returns a context manager that
+            times it. It is used in addition to ``torch.profiler``.
+
+    Example:
+        >>> def program(adapter):
+        ...     tracker, weight = Tracker(), torch.ones(1, requires_grad=True)
+        ...     exchange = Exchange(Ring, adapter)
+        ...     tracker.track(exchange)
+        ...     for _ in range(3):
+        ...         tracker.join(exchange.shift(weight).sum()).backward()
+        ...         tracker.end_step()
+        ...     return tracker.stats()["exchanges"]
+        >>> simulate(2, program)
+        [6, 6]
+    """
+
+    def __init__(
+        self, profiler: Callable[[str], AbstractContextManager[object]] | None = None
+    ) -> None:
+        self._profiler = profiler
+        self._communicators: list[Communicator] = []
+        self._statistics: dict[weakref.ref[Exchange], Mapping[str, Statistics]] = {}
+        # The traffic of freed Exchange objects, minus the traffic from before each was tracked.
+        self._offset: defaultdict[str, float] = defaultdict(int)
+
+    def track(self, exchange: Exchange) -> None:
+        """Start tracking ``exchange``, unless it is closed or has no process group.
+
+        Repeated calls are cheap. Call this again whenever the Exchange binds to a process group.
+        """
+        try:
+            communicator = exchange.communicator
+        except (ExchangeClosed, ContextError):
+            return
+        if communicator not in self._communicators:
+            self._communicators.append(communicator)
+            communicator.set_profiler(self._profiler)
+        reference = weakref.ref(exchange)
+        if reference not in self._statistics:
+            self._statistics[reference] = exchange.statistics
+            for name, value in exchange.stats().items():
+                self._offset[name] -= value
+
+    def join(self, loss: Tensor) -> Tensor:
+        """Apply :meth:`~collectives.Exchange.join` for every process group.
+
+        Returns:
+            A tensor equal to ``loss``, or ``loss`` itself if there is nothing to join.
+        """
+        for communicator in self._usable_communicators():
+            loss = join(communicator, loss)
+        return loss
+
+    def end_step(self) -> None:
+        """Drop the exchanges that were never joined, which frees their autograd graphs."""
+        self._communicators = self._usable_communicators()
+        for communicator in self._communicators:
+            communicator.order.end_step()
+        for reference in list(self._statistics):
+            if reference() is None:
+                for name, value in summarize_statistics(self._statistics.pop(reference)).items():
+                    self._offset[name] += value
+
+    def stats(self) -> dict[str, float]:
+        """Return the sum of :meth:`~collectives.Exchange.stats` since each object was tracked."""
+        total = self._offset.copy()
+        for statistics in self._statistics.values():
+            for name, value in summarize_statistics(statistics).items():
+                total[name] += value
+        return dict(total)
+
+    def report_exception(self, exception: BaseException) -> None:
+        """Tell the other ranks that ``exception`` has ended this rank's loop, and stop tracking.
+
+        Their exchanges raise ``PeerLost``. After a ``SystemExit``, only those that wait for this
+        rank do, so that slower ranks can finish their step when the job receives SIGTERM. The
+        process groups themselves remain usable, also for a later loop.
+        """
+        communicators = self._usable_communicators()
+        self.close()
+        reason = f"raised {type(exception).__name__}: {exception}"
+        for communicator in communicators:
+            communicator.leave(reason, failed=not isinstance(exception, SystemExit))
+            communicator.release(reason)
+
+    def close(self) -> None:
+        """End the step, remove the profiler and stop tracking. The Exchange objects stay open."""
+        self.end_step()
+        for communicator in self._usable_communicators():
+            communicator.set_profiler(None)
+        self._communicators.clear()
+        self._statistics.clear()
+        self._offset.clear()
+
+    def _usable_communicators(self) -> list[Communicator]:
+        return [communicator for communicator in self._communicators if communicator.usable()]
+
+
+def rendezvous(store: Store, rank: int, size: int, timeout: float) -> Store:
+    """Wait for all ranks, and return a store for ``init_process_group``.
+
+    Unlike PyTorch's ``env://`` rendezvous, this names the ranks that are missing. The keys of the
+    returned store are private to this attempt, so gloo cannot read the addresses from before a
+    torchrun restart (pytorch/pytorch#135712).
+
+    Args:
+        store: A store that all ranks are connected to.
+        rank: The global rank.
+        size: The world size.
+        timeout: The timeout in seconds.
+
+    Raises:
+        CollectivesError: If a rank does not arrive in time.
+    """
+    return PrefixStore(Rendezvous(store, rank, size).run(timeout).run, store)
+
+
+def leave_all_groups(exception: BaseException) -> None:
+    """Tell the other ranks of every process group that ``exception`` is ending this process.
+
+    Their exchanges raise ``PeerLost``. After ``sys.exit(0)``, only those that wait for this rank
+    do. This process cannot exchange afterward.
+    """
+    if isinstance(exception, SystemExit) and not exception.code:
+        registry.leave_all("exited")
+    else:
+        registry.leave_all(f"raised {type(exception).__name__}: {exception}", failed=True)
+
+
+def destroy_default_group(reason: str, timeout: float) -> None:
+    """Wait until all ranks have called this, and then destroy the default process group.
+
+    The caller must hold no reference to the group, which would keep its threads and sockets alive.
+
+    Args:
+        reason: What to report to ranks that still exchange with this one, as the predicate of a
+            sentence, such as "finished training".
+        timeout: The timeout in seconds.
+
+    Raises:
+        ContextError: If there is no default process group.
+        PeerLost: If another rank has failed or does not arrive in time.
+    """
+    group = default_group()
+    if group is None:
+        raise ContextError("destroy_default_group: expected a default process group, got none")
+    registry.shut_down(group, reason, timeout)
+    del group  # This reference would keep the group alive as well.
+    registry.destroy_default_group()

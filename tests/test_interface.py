@@ -1,0 +1,104 @@
+"""Tests for the public names and their types."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import pickle
+import subprocess
+import sys
+from types import ModuleType
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from tests.support.docs import ROOT
+
+PUBLIC_NAMES = {
+    "adapters.fabric": "FabricAdapter",
+    "adapters.lightning": "LightningAdapter",
+    "adapters.raw_ddp": "RawDDPAdapter",
+    "collectives": "Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps",
+    "collectives.compat": """
+        RingComm join neighbour_exchange neighbour_exchange_bidir
+        neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
+    """,
+    "collectives.errors": """
+        ArgumentError CollectivesError ContextError DeadExchange ExchangeClosed ExchangeError
+        ExchangeMismatch ExchangeTimeout PeerLost PendingDropped TopologyError
+    """,
+    "collectives.integration": "Tracker destroy_default_group leave_all_groups rendezvous",
+    "collectives.nn": """
+        ClipLoss HaloConv1d HaloConv2d HaloConv3d HaloPool2d SigLipLoss ring_attention scan_states
+        zigzag
+    """,
+    "collectives.parallel": """
+        ShardedField context_parallel distributed_sampler domain_parallel gather shard to_local
+    """,
+    "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",
+    "collectives.topology": "Cartesian Graph Mesh Ring Schedule Shift Topology",
+}
+
+EXCHANGE_MEMBERS = """
+    abort all_gather all_reduce all_to_all broadcast close consensus_distance device exchange
+    explain from_device_mesh gossip_ halo_exchange halo_reduce join mark_step neighbor_allgather
+    neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_fold ring_pass ring_scan
+    shift size start_exchange start_shift stats topology
+"""
+
+# Temporary: delete this set once these members have been made private or removed (issue 29).
+MEMBERS_TO_BE_MADE_PRIVATE = {
+    "bind",
+    "calls",
+    "communicator",
+    "flight_record",
+    "handle",
+    "identity",
+    "read_step",
+    "statistics",
+    "timeout",
+}
+
+
+def public_names(module: ModuleType) -> set[str]:
+    """Return the names that a package exports, or that a plain module defines."""
+    members = {name: value for name, value in vars(module).items() if not name.startswith("_")}
+    if hasattr(module, "__path__"):
+        return {name for name, value in members.items() if not isinstance(value, ModuleType)}
+    return {
+        name
+        for name, value in members.items()
+        if getattr(value, "__module__", None) == module.__name__
+    }
+
+
+@pytest.mark.parametrize("module", PUBLIC_NAMES)
+def test_public_names(module: str) -> None:
+    assert public_names(importlib.import_module(module)) == set(PUBLIC_NAMES[module].split())
+
+
+def test_public_members_of_exchange() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    exchange.shift(torch.ones(1))
+    members = {name for name in dir(exchange) if not name.startswith("_")}
+    assert members - MEMBERS_TO_BE_MADE_PRIVATE == set(EXCHANGE_MEMBERS.split())
+
+
+def test_mypy_accepts_valid_calls_and_rejects_invalid_ones() -> None:
+    # Running in the root directory shares the settings and the cache of `make lint`.
+    command = [sys.executable, "-m", "mypy", "tests/support/typed_calls.py"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_subscripted_exchange_can_be_copied_and_compiled() -> None:
+    original = Exchange[Ring](Ring, RawDDPAdapter(device="cpu"))
+
+    @torch.compile(backend="eager", fullgraph=True)
+    def shift(exchange: Exchange[Ring], x: torch.Tensor) -> torch.Tensor:
+        return exchange.shift(x) + exchange.topology.size
+
+    for exchange in (original, copy.deepcopy(original), pickle.loads(pickle.dumps(original))):
+        assert shift(exchange, torch.ones(1)).item() == 2
