@@ -1,7 +1,7 @@
 """Carries accelerator tensors, using only public ``torch.distributed`` calls.
 
-NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares envelopes
-on the host before it posts anything here. Nothing in this module aborts a process group.
+NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares
+envelopes on the host before it posts anything here. Nothing in this module aborts a process group.
 """
 
 from __future__ import annotations

@@ -45,12 +45,7 @@ if TYPE_CHECKING:
 MAX_FULL_MESH_SIZE = 32
 
 # Messages with the same tag are matched by order. No message is ever sent with the last one.
-_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _PROBE_TAG = (
-    0x7FFFFFF0,
-    0x7FFFFFF1,
-    0x7FFFFFF2,
-    0x7FFFFFF3,
-)
+_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _PROBE_TAG = range(0x7FFFFFF0, 0x7FFFFFF4)
 _LENGTH = struct.Struct("<I")  # gloo accepts a short message, but does not report its length.
 
 
@@ -157,7 +152,7 @@ class HostTransport:
     ) -> None:
         """Send an envelope. A closed connection is reported by ``receive_envelope``, not here."""
         del label
-        parts = [header, *map(memory_of, payload)]
+        parts: list[bytes | memoryview] = [header, *map(memory_of, payload)]
         if self._same_host is not None and peer in self._same_host.connections:
             self._same_host.send_envelope(peer, parts)
             return

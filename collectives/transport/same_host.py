@@ -1,9 +1,9 @@
 """A fast path that bypasses gloo between ranks on the same Linux host.
 
-Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload only the address
-is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where the kernel
-forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread: waiting on one
-message advances all others.
+Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
+address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
+the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread:
+waiting on one message advances all others.
 """
 
 from __future__ import annotations
