@@ -116,7 +116,7 @@ def join(loss: Tensor, group: ProcessGroup | None = None) -> Tensor:
     joined = exchange.join(loss)
     if joined.requires_grad or not torch.is_grad_enabled():
         return joined
-    token = exchange.communicator.order.root_token
+    token = exchange._communicator.order.root_token
     return cast("Tensor", _RaiseInBackward.apply(joined, token))  # type: ignore[no-untyped-call]
 
 
@@ -275,6 +275,6 @@ def _group_rank(exchange: Exchange, group: ProcessGroup | None, rank: int) -> in
         shown = ", ".join(map(str, members[:16])) + ", ..." * (len(members) > 16)
         raise ArgumentError(
             f"neighbour_exchange: expected the global rank of a group member ({shown}), got {rank}"
-            f" {exchange.communicator.here}; see dist.get_global_rank()"
+            f" {exchange._communicator.here}; see dist.get_global_rank()"
         )
     return members.index(rank)

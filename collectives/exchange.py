@@ -123,17 +123,17 @@ class Exchange(Generic[TopologyT_co]):
             )
         if not isinstance(cast("object", verify), bool):
             raise ArgumentError(f"Exchange: verify must be True or False, got {verify!r}")
-        self.description = Description(name=name or "")
-        self.verify = verify
-        self.timeout = check_timeout(timeout)
-        self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
-        self.calls: dict[object, Call] = {}
-        self.sequence_numbers: dict[int, int] = {}
-        self.handle = compiled.register(self)
-        self.read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
+        self._description = Description(name=name or "")
+        self._verify = verify
+        self._timeout = check_timeout(timeout)
+        self._statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
+        self._calls: dict[object, Call] = {}
+        self._sequence_numbers: dict[int, int] = {}
+        self._handle = compiled.register(self)
+        self._read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
         self._topology_source, self._adapter = topology, adapter
         self._topology: TopologyT_co | None = None
-        self._communicator: Communicator | None = None
+        self._bound: Communicator | None = None
         self._last_size = 0
         self._closed = False
 
@@ -169,23 +169,23 @@ class Exchange(Generic[TopologyT_co]):
     # ---- binding to the process group ------------------------------------------------------------
 
     @property
-    def communicator(self) -> Communicator:
+    def _communicator(self) -> Communicator:
         """The communicator of this exchange's process group."""
         if torch.compiler.is_dynamo_compiling():
-            _bind_while_compiling(self.handle)
-        elif self._communicator is None or not self._communicator.usable():
-            self.bind()
+            _bind_while_compiling(self._handle)
+        elif self._bound is None or not self._bound.usable():
+            self._bind()
         # The Exchange is bound at this point.
-        return self._communicator  # type: ignore[return-value]
+        return self._bound  # type: ignore[return-value]
 
-    def bind(self) -> None:
+    def _bind(self) -> None:
         """Bind to the process group, unless already bound. Operations do this implicitly."""
-        if self._communicator is not None and self._communicator.usable():
+        if self._bound is not None and self._bound.usable():
             return
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; create a new Exchange")
         check_settings()
-        self._communicator, self.calls, self.sequence_numbers = None, {}, {}
+        self._bound, self._calls, self._sequence_numbers = None, {}, {}
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
@@ -198,8 +198,8 @@ class Exchange(Generic[TopologyT_co]):
         # Abbreviate the repr of a large graph.
         if len(text) >= 1000:
             text = f"{text[:60]}... #{zlib.crc32(text.encode()):08x}"
-        self.description = self.description._replace(topology=text)
-        self._communicator = registry.get(context)
+        self._description = self._description._replace(topology=text)
+        self._bound = registry.get(context)
         self._last_size = context.size
         attach = getattr(self._adapter, "attach", None)
         if attach is not None:
@@ -208,22 +208,22 @@ class Exchange(Generic[TopologyT_co]):
     @property
     def rank(self) -> int:
         """The rank of this process within the topology."""
-        return operator.index(self.communicator.rank)  # Dynamo must not make it symbolic.
+        return operator.index(self._communicator.rank)  # Dynamo must not make it symbolic.
 
     @property
     def size(self) -> int:
         """The number of ranks in the topology."""
-        return operator.index(self.communicator.size)  # Dynamo must not make it symbolic.
+        return operator.index(self._communicator.size)  # Dynamo must not make it symbolic.
 
     @property
     def device(self) -> torch.device:
         """The device of this rank. Exchanged tensors must be on it or on the CPU."""
-        return self.communicator.device
+        return self._communicator.device
 
     @property
     def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
-        self.communicator  # noqa: B018 - binds
+        self._communicator  # noqa: B018 - binds
         return self._topology  # type: ignore[return-value]  # The Exchange is bound at this point.
 
     # ---- backward and steps ----------------------------------------------------------------------
@@ -246,7 +246,7 @@ class Exchange(Generic[TopologyT_co]):
         known: object = loss
         if not isinstance(known, torch.Tensor) or not differentiable(known.dtype):
             raise ArgumentError(f"join: expected a floating-point tensor, got {loss!r}")
-        return join(self.communicator, loss)
+        return join(self._communicator, loss)
 
     @disable_compile
     def mark_step(self, *numbers: int) -> None:
@@ -263,7 +263,7 @@ class Exchange(Generic[TopologyT_co]):
         """
         if any(type(n) is not int for n in numbers):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
-        communicator = self.communicator
+        communicator = self._communicator
         communicator.check_ready()
         communicator.step = numbers
         communicator.order.end_step()
@@ -279,8 +279,8 @@ class Exchange(Generic[TopologyT_co]):
             (time that the host was blocked). Each also appears per operation, as in
             ``shift/bytes``. Local copies and control messages are not counted.
         """
-        self.communicator  # noqa: B018 - binds
-        return summarize_statistics(self.statistics)
+        self._communicator  # noqa: B018 - binds
+        return summarize_statistics(self._statistics)
 
     def explain(
         self,
@@ -294,7 +294,7 @@ class Exchange(Generic[TopologyT_co]):
 
         This works before the process group exists if the topology has a fixed size.
         """
-        bound = self._communicator
+        bound = self._bound
         topology = _resolve(self._topology_source, bound.size if bound else None)
         return p2p.explain(topology, bound.rank if bound else None, operation, offset, axis, pairs)
 
@@ -309,18 +309,18 @@ class Exchange(Generic[TopologyT_co]):
         Args:
             reason: The text to include in the error on all ranks.
         """
-        self.communicator.leave(f"aborted: {reason}", failed=True)
+        self._communicator.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
         """Close this Exchange, but not its process group. Peers that wait for it raise."""
         communicator = self._unbind()
         if communicator is not None:
-            communicator.progress.closed.append(self.sequence_numbers)
+            communicator.progress.closed.append(self._sequence_numbers)
             communicator.run_deferred()
 
     def _unbind(self) -> Communicator | None:
         """Mark this Exchange as closed, and return its communicator if it has a usable one."""
-        communicator, self._communicator, self._closed = self._communicator, None, True
+        communicator, self._bound, self._closed = self._bound, None, True
         return communicator if communicator is not None and communicator.usable() else None
 
     def __enter__(self: E) -> E:
@@ -341,21 +341,21 @@ class Exchange(Generic[TopologyT_co]):
         """Exclude the process-local state."""
         return {
             **self.__dict__,
-            "_communicator": None,
-            "statistics": None,
-            "read_step": None,
-            "calls": {},
-            "sequence_numbers": {},
+            "_bound": None,
+            "_statistics": None,
+            "_read_step": None,
+            "_calls": {},
+            "_sequence_numbers": {},
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
-        self.statistics = defaultdict(Statistics)
-        self.read_step = getattr(self._adapter, "step", None)
-        self.handle = compiled.register(self)
+        self._statistics = defaultdict(Statistics)
+        self._read_step = getattr(self._adapter, "step", None)
+        self._handle = compiled.register(self)
 
     def __repr__(self) -> str:
-        name = f", name={self.description.name!r}" if self.description.name else ""
+        name = f", name={self._description.name!r}" if self._description.name else ""
         topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
         return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
 
@@ -372,10 +372,10 @@ def summarize_statistics(statistics: Mapping[str, Statistics]) -> dict[str, floa
 
 @assume_constant_result
 def _bind_while_compiling(handle: str) -> None:
-    """Call ``bind`` at trace time instead of tracing it."""
+    """Call ``_bind`` at trace time instead of tracing it."""
     exchange = compiled.find(handle)
     assert isinstance(exchange, Exchange)
-    exchange.bind()
+    exchange._bind()
 
 
 def _resolve(

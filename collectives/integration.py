@@ -70,7 +70,7 @@ class Tracker:
         Repeated calls are cheap. Call this again whenever the Exchange binds to a process group.
         """
         try:
-            communicator = exchange.communicator
+            communicator = exchange._communicator
         except (ExchangeClosed, ContextError):
             return
         if communicator not in self._communicators:
@@ -78,7 +78,7 @@ class Tracker:
             communicator.profiler = self._profiler
         reference = weakref.ref(exchange)
         if reference not in self._statistics:
-            self._statistics[reference] = exchange.statistics
+            self._statistics[reference] = exchange._statistics
             for name, value in exchange.stats().items():
                 self._offset[name] -= value
 

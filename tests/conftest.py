@@ -12,14 +12,14 @@ import torch.distributed as dist
 from hypothesis import settings
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, transport
+from collectives.engine.communicator import State
 
 pytest_plugins = ["collectives.testing.plugin", "pytester", "tests.support.accelerator"]
 
 settings.register_profile("deterministic", deadline=None, derandomize=True)
 settings.load_profile("deterministic")
 
-os.environ["COLLECTIVES_FLIGHT_RECORD"] = "off"  # Expected failures should not write files.
 # TCPStore does a reverse DNS lookup per client, which takes 5 s if the resolver is unreachable.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 # Ranks are forked from pytest, so asking whether there is a GPU must not initialize CUDA.
@@ -30,10 +30,17 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # Full collections would otherwise scan the modules of torch and transformers.
 
 
+@pytest.fixture(params=["inline", "separate"])
+def payloads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send small tensors inside the envelope, and then as large and accelerator tensors are sent."""
+    if request.param == "separate":
+        monkeypatch.setattr(transport, "MAX_EAGER_BYTES", 0)
+
+
 @pytest.fixture(autouse=True)
 def reset_single_process_communicator() -> None:
     """Keep the unjoined exchanges of one test out of the backward pass of the next."""
-    Exchange(Ring, RawDDPAdapter(device="cpu", alone=True)).communicator.invalidate()
+    Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))._communicator.state = State.CLOSED
 
 
 @pytest.fixture(autouse=True)

@@ -66,7 +66,7 @@ def communicate(
     """
     if torch.compiler.is_compiling():
         return compiled.communicate(exchange, plan, tensors, expected, fill, timeout)
-    communicator = exchange.communicator
+    communicator = exchange._communicator
     call, options, tensors = make_call(
         communicator, exchange, plan, tensors, expected, fill, out, timeout, device
     )
@@ -92,7 +92,7 @@ def start_communicate(
     Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
     computation between them overlaps with communication in both passes.
     """
-    communicator = exchange.communicator
+    communicator = exchange._communicator
     call, options, tensors = make_call(
         communicator, exchange, plan, tensors, expected, fill, out, timeout
     )

@@ -116,14 +116,14 @@ def communicate(
     """Add an exchange to the graph that is being traced."""
     if _is_exporting():
         raise ArgumentError("torch.export cannot export exchanges; export the code without them")
-    order, grad = exchange.communicator.order, torch.is_grad_enabled()
+    order, grad = exchange._communicator.order, torch.is_grad_enabled()
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     linked = grad and any(d.is_floating_point or d.is_complex for d, _ in outputs)
-    device = common_device(exchange.communicator, plan.operation, tensors)
+    device = common_device(exchange._communicator, plan.operation, tensors)
     fill, timeout = specialize(fill), specialize(timeout)
     text = _serialize(
-        exchange.handle, _as_tuples(plan), outputs, device, grad, "forward", fill, timeout
+        exchange._handle, _as_tuples(plan), outputs, device, grad, "forward", fill, timeout
     )
     sizes = [size for shape, _ in specs for size in shape]
     token = order.token if linked else None
@@ -169,7 +169,7 @@ def _run(
         phase=constants.phase,
     )  # fmt: skip
     if constants.fill != 0:
-        check_fill(exchange.communicator, constants.plan, call.expected, constants.fill)
+        check_fill(exchange._communicator, constants.plan, call.expected, constants.fill)
     timeout = 0 if constants.timeout is None else check_timeout(constants.timeout)
     order, forward = call.communicator.order, None
     if sequence_numbers is not None:

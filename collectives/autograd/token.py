@@ -15,7 +15,7 @@ the outputs::
             grad_x = ...  # must communicate even if grad_y is None
             return None, None, None, grad_x
 
-    (y,) = apply_ordered(Example, exchange.communicator, exchange, x)
+    (y,) = apply_ordered(Example, exchange._communicator, exchange, x)
 """
 
 from __future__ import annotations

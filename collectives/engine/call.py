@@ -67,21 +67,21 @@ class Statistics:
 
 
 class ExchangeLike(Protocol):
-    """The part of ``Exchange`` that the lower layers use."""
+    """The private part of ``Exchange``, which the lower layers use."""
 
     @property
-    def communicator(self) -> Communicator:
+    def _communicator(self) -> Communicator:
         """The communicator of this exchange's process group."""
         ...
 
-    handle: str  # identifies the Exchange in compiled graphs
-    read_step: Callable[[], tuple[int, ...]] | None  # returns the framework's training step
-    description: Description  # holds the name and the topology
-    verify: bool
-    timeout: float
-    statistics: defaultdict[str, Statistics]
-    calls: dict[object, Call]
-    sequence_numbers: dict[int, int]  # of the latest forward exchange with each peer
+    _handle: str  # identifies the Exchange in compiled graphs
+    _read_step: Callable[[], tuple[int, ...]] | None  # returns the framework's training step
+    _description: Description  # holds the name and the topology
+    _verify: bool
+    _timeout: float
+    _statistics: defaultdict[str, Statistics]
+    _calls: dict[object, Call]
+    _sequence_numbers: dict[int, int]  # of the latest forward exchange with each peer
 
 
 class Call:
@@ -127,9 +127,9 @@ class Call:
         self.description = self._describe()
         self.is_backward = self.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
-        self.statistics = exchange.statistics[plan.name]
+        self.statistics = exchange._statistics[plan.name]
         on_device_backend = communicator.has_device_backend and device == communicator.device
-        self.has_envelopes = exchange.verify or not on_device_backend
+        self.has_envelopes = exchange._verify or not on_device_backend
         self.is_connected = not on_device_backend  # NCCL connects in the first use of a call.
         self.peers: dict[int, tuple[Payload, Payload]] = {}
         self.buckets: list[Bucket] = []
@@ -150,7 +150,7 @@ class Call:
         inputs = format_specs(self.plan.sends, self.sent)
         outputs = format_specs(self.plan.receives, self.expected)
         tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
-        return self.exchange.description._replace(
+        return self.exchange._description._replace(
             operation=self.plan.operation,
             phase=self.phase,
             grad=grad_mode((*self.sent, *self.expected), grad=self.grad),
@@ -257,12 +257,12 @@ def prepare_call(
     """Return the cached call for these arguments. ``expected`` defaults to ``sent``."""
     received = sent if expected is None else tuple(expected)
     key = (plan, sent, received, device, grad, phase)
-    call = exchange.calls.get(key)
+    call = exchange._calls.get(key)
     if call is None:
         specs = [tuple(Spec(tuple(s), d) for s, d in side) for side in (sent, received)]
-        communicator = exchange.communicator
+        communicator = exchange._communicator
         call = Call(exchange, communicator, plan, *specs, device=device, grad=grad, phase=phase)
-        if len(exchange.calls) >= _MAX_CACHED_CALLS:
-            exchange.calls.clear()
-        exchange.calls[key] = call
+        if len(exchange._calls) >= _MAX_CACHED_CALLS:
+            exchange._calls.clear()
+        exchange._calls[key] = call
     return call

@@ -103,7 +103,7 @@ class Communicator:
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure is not None:
-            raise ExchangeError(
+            raise self.failure.exception_type(
                 f"this group can no longer be used for exchanges {self.here}, because"
                 f" {self.failure.text.splitlines()[0]}. Restart from the last checkpoint, or create"
                 " a new process group and a new Exchange"
@@ -184,7 +184,7 @@ class Communicator:
         except BaseException as error:
             if isinstance(error, CollectivesError) and self._watchdog is None:
                 # The rendezvous has informed the other ranks.
-                self._set_failure(Cause(type(error).__name__, self.rank, describe(error)))
+                self._set_failure(Cause("ExchangeError", self.rank, describe(error)))
             else:
                 self.leave(f"raised {type(error).__name__}: {error}", failed=True)
             raise

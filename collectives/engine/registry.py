@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import signal
 import sys
 import threading
 import time
@@ -41,7 +42,7 @@ class Registry:
         self._inherited_groups: list[ProcessGroup] = []
         self._destroyed_groups: list[ProcessGroup] = []
         self._single_process = threading.local()
-        self._signals = SignalListener(self._interrupt)
+        self._signals = SignalListener(self._on_signal)
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(after_in_child=self._after_fork)
 
@@ -133,8 +134,16 @@ class Registry:
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit)
 
-    def _interrupt(self) -> None:
-        """Abort a wait that keeps the main thread from raising ``KeyboardInterrupt``."""
+    def _on_signal(self, number: signal.Signals) -> None:
+        """Abort a wait that keeps the main thread from raising ``KeyboardInterrupt``.
+
+        Any other handler may just set a flag, so it runs when the wait is over, as it would after
+        ``dist.barrier()``. The signal is only noted, in case that handler then blocks.
+        """
+        for communicator in list(self._communicators.values()):
+            communicator.progress.signal = number.name, communicator.progress.count
+        if signal.getsignal(number) is not signal.default_int_handler:
+            return
         main = threading.main_thread()
         blocked = [
             (communicator, wait.label)
@@ -144,7 +153,7 @@ class Registry:
         time.sleep(_SIGNAL_GRACE)
         for communicator, label in blocked:
             if (wait := communicator.progress.wait) and wait.label is label:
-                communicator.leave("was interrupted by SIGINT", failed=True)
+                communicator.leave(f"was interrupted by {number.name}", failed=True)
 
     def _at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # An uncaught exception sets this.

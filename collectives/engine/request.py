@@ -88,11 +88,11 @@ class Request:
         exchange, communicator = call.exchange, call.communicator
         self._call, self._options = call, options
         self._exchange, self._communicator = exchange, communicator
-        self._timeout = options.timeout or exchange.timeout
+        self._timeout = options.timeout or exchange._timeout
         communicator.check_ready()
         if not communicator.is_connected:
-            settings = {"topology": call.description.topology, "verify": str(exchange.verify)}
-            unverified_timeout = None if call.has_envelopes else exchange.timeout
+            settings = {"topology": call.description.topology, "verify": str(exchange._verify)}
+            unverified_timeout = None if call.has_envelopes else exchange._timeout
             communicator.connect(settings, self._timeout, unverified_timeout)
         self.label = communicator.progress.latest = self._make_label()
         self._started = time.monotonic()
@@ -128,7 +128,7 @@ class Request:
             if step := forward.description.step:
                 description = description._replace(step=step)
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
-        read_step = self._exchange.read_step
+        read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step
         description = at_step(call.description, step_numbers, communicator.iteration)
         communicator.progress.count += 1
@@ -246,7 +246,7 @@ class Request:
                 absences[peer] = absent
         self._communicator.progress.wait = None
         if not self._call.is_backward:
-            self._exchange.sequence_numbers.update(self.label.sequence_numbers)
+            self._exchange._sequence_numbers.update(self.label.sequence_numbers)
         return absences
 
     def _receive_envelope(self, peer: int, deadline: float) -> int:
@@ -272,7 +272,7 @@ class Request:
 
     def _begin_wait(self, peer: int, since: float, *, payload: bool = False) -> None:
         """Record what this rank is blocked on, for the watchdog."""
-        label, previous = self.label, self._exchange.sequence_numbers.get(peer, 0)
+        label, previous = self.label, self._exchange._sequence_numbers.get(peer, 0)
         wait = Wait(label, since, peer, label.sequence_numbers[peer], payload, previous)
         self._communicator.progress.wait = wait
 

@@ -1,4 +1,4 @@
-"""Detects Ctrl-C while the main thread is blocked in C++, where Python cannot run handlers."""
+"""Detects signals while the main thread is blocked in C++, where Python cannot run handlers."""
 
 from __future__ import annotations
 
@@ -14,17 +14,14 @@ if TYPE_CHECKING:
 
 
 class SignalListener:
-    """Observes SIGINT through ``signal.set_wakeup_fd``, without replacing any handler.
-
-    Only Python's default handler is known to raise. Any other handler, for any signal, may just set
-    a flag, so it runs when the wait is over, as it would after ``dist.barrier()``.
+    """Observes signals through ``signal.set_wakeup_fd``, without replacing any handler.
 
     Args:
-        on_interrupt: Called on a background thread when a ``KeyboardInterrupt`` is due.
+        on_signal: Called on a background thread for each SIGINT or SIGTERM that Python will handle.
     """
 
-    def __init__(self, on_interrupt: Callable[[], None]) -> None:
-        self._on_interrupt = on_interrupt
+    def __init__(self, on_signal: Callable[[signal.Signals], None]) -> None:
+        self._on_signal = on_signal
         self._writer: socket.socket | None = None
         # Signals are forwarded to the previous descriptor, which asyncio and Jupyter rely on.
         self._previous_fd = -1
@@ -61,6 +58,6 @@ class SignalListener:
                 if self._previous_fd >= 0:
                     with suppress(OSError):
                         os.write(self._previous_fd, numbers)
-                raises = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-                if signal.SIGINT in numbers and raises:
-                    self._on_interrupt()
+                for number in (signal.SIGINT, signal.SIGTERM):
+                    if number in numbers:
+                        self._on_signal(number)

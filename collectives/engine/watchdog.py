@@ -117,6 +117,7 @@ class Progress:
         payloads: For each peer, the sequence number of the last payload posted.
         closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
             counterpart of an Exchange is the one that has the same number.
+        signal: The name of the last signal that the process has received, and ``count`` then.
     """
 
     def __init__(self) -> None:
@@ -126,6 +127,7 @@ class Progress:
         self.envelopes: dict[int, int] = {}
         self.payloads: dict[int, int] = {}
         self.closed: deque[Mapping[int, int]] = deque(maxlen=64)
+        self.signal = ("", 0)
 
 
 class Status(NamedTuple):
@@ -138,6 +140,7 @@ class Status(NamedTuple):
         blocks: The :meth:`edge` of a rank whose wait cannot end before this rank's does.
         exit_reason: Why the rank has left the group, or "".
         has_closed: Whether the rank has closed an Exchange.
+        signal: A signal that the rank has just received. Its handler may be what blocks it.
     """
 
     exchange: str = ""
@@ -149,6 +152,7 @@ class Status(NamedTuple):
     blocks: str = ""
     exit_reason: str = ""
     has_closed: bool = False
+    signal: str = ""
 
     def edge(self, rank: int) -> str:
         """Return a name for this wait of ``rank`` that no other wait has."""
@@ -295,8 +299,11 @@ class Watchdog:
             )
 
     def _status(self, wait: Wait | None) -> Status:
-        status = Status(exit_reason=self._exit_reason, has_closed=bool(self._progress.closed))
-        label = self._progress.latest if wait is None else wait.label
+        progress = self._progress
+        status = Status(exit_reason=self._exit_reason, has_closed=bool(progress.closed))
+        if progress.signal[1] == progress.count:  # No exchange has begun since then.
+            status = status._replace(signal=progress.signal[0])
+        label = progress.latest if wait is None else wait.label
         if label is not None:
             description = truncate(label.description)
             call_site = str(label.call_site)[-_MAX_TEXT_LENGTH:]
@@ -403,9 +410,11 @@ class Watchdog:
         chain = list(self._follow(status))
         if not chain:
             return "the ranks are connecting"
-        rank, last = chain[-1]
+        rank, last = next((link for link in chain if link[1].signal), chain[-1])
         if last.exit_reason:
             return f"rank {rank} {last.exit_reason}"
+        if last.signal:
+            return f"rank {rank} has received {last.signal}, and its handler may be blocked"
         if last.peer is not None:
             return f"rank {rank} is waiting too, for rank {last.peer} in {last.exchange}"
         if not last.exchange:

@@ -139,7 +139,7 @@ def ring_attention(
     options = f"is_causal={bool(is_causal)}, {window_size=}, zigzag={bool(zigzag)}, {scale=:.9g}"
     kernel = select_kernel(*qkv)
     ring = _Ring(exchange, axis, route, shapes, tiles_by_source, kernel, scale, options)
-    (output,) = apply_ordered(_RingAttention, exchange.communicator, ring, *qkv)
+    (output,) = apply_ordered(_RingAttention, exchange._communicator, ring, *qkv)
     return cast("Tensor", output)
 
 
@@ -184,7 +184,7 @@ def _check_tensors(
         raise ArgumentError(
             "ring_attention: expected query, key and value of shape (batch_size, num_heads,"
             f" seq_len, head_dim) with the same floating-point dtype and device, got {given}"
-            f" {exchange.communicator.here}; the number of key heads must divide the number of"
+            f" {exchange._communicator.here}; the number of key heads must divide the number of"
             " query heads, and masked attention needs as many keys as queries"
         )
 
@@ -195,7 +195,7 @@ def _check_mask(
     if window_size is not None and (type(window_size) is not int or window_size < 1):
         raise ArgumentError(
             f"ring_attention: window_size must be a positive int or None, got {window_size!r}"
-            f" {exchange.communicator.here}"
+            f" {exchange._communicator.here}"
         )
     if document_ids is None:
         return
@@ -206,7 +206,7 @@ def _check_mask(
         given = f"{tuple(document_ids.shape)} {document_ids.dtype}"
     raise ArgumentError(
         f"ring_attention: document_ids must be an int32 or int64 tensor of shape {shape}, got"
-        f" {given} {exchange.communicator.here}; shard it like the query, and mark padding with -1"
+        f" {given} {exchange._communicator.here}; shard it like the query, and mark padding with -1"
     )
 
 

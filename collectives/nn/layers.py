@@ -272,7 +272,7 @@ def _apply(
     if first_dim < 1:
         raise ArgumentError(
             f"{type(layer).__name__}: expected a shard with channels and {len(layer._windows)}"
-            f" spatial dims, got shape {tuple(x.shape)} {layer.exchange.communicator.here}"
+            f" spatial dims, got shape {tuple(x.shape)} {layer.exchange._communicator.here}"
         )
     halos, crops = [], []
     padding: list[int] = []  # The F.pad argument for the dimensions that are not sharded.
@@ -337,7 +337,7 @@ def _plan(
     if all(window.span(sizes, i)[1] == 0 for i in range(len(sizes))):
         raise ArgumentError(
             f"{name}: a window of {window.extent} rows does not fit into a field of {sum(sizes)}"
-            f" rows with padding {window.before, window.after} {exchange.communicator.here}"
+            f" rows with padding {window.before, window.after} {exchange._communicator.here}"
         )
     width, boundary = (window.before, after), "zeros" if mode == "circular" else mode
     halo = plan_halo(exchange, name, size, dim, axis, width, boundary, wrap=mode == "circular")

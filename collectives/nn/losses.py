@@ -99,7 +99,7 @@ class _ContrastiveLoss(nn.Module, ABC):
         if transforms_active() or forward_ad_active():  # These differentiate the plain loop.
             stats = self._reduce(batch, _logits(*inputs), self._remote_blocks(batch, *inputs))
         else:
-            stats = apply_ordered(_ReduceBlocks, self.exchange.communicator, self, batch, *inputs)
+            stats = apply_ordered(_ReduceBlocks, self.exchange._communicator, self, batch, *inputs)
         loss = self._sum_over_pairs(batch, stats) * len(batch.ranks) / max(sum(batch.num_pairs), 1)
         return {"contrastive_loss": loss} if output_dict else loss
 
@@ -132,7 +132,7 @@ class _ContrastiveLoss(nn.Module, ABC):
             raise ArgumentError(
                 f"{type(self).__name__}: expected image and text features of the same shape"
                 f" (batch_size, dim), floating-point dtype and device, got {actual}"
-                f" {self.exchange.communicator.here}; pass unpaired texts as hard_negatives= with"
+                f" {self.exchange._communicator.here}; pass unpaired texts as hard_negatives= with"
                 " shape (num_negatives, dim)"
             )
         return image, torch.cat(texts)
@@ -144,7 +144,7 @@ class _ContrastiveLoss(nn.Module, ABC):
         if value.numel() != 1:
             raise ArgumentError(
                 f"{type(self).__name__}: {name} must be a number or a tensor with one element, got"
-                f" shape {tuple(value.shape)} {self.exchange.communicator.here}"
+                f" shape {tuple(value.shape)} {self.exchange._communicator.here}"
             )
         return value.reshape(()).to(image.device, dtype)
 

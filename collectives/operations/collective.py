@@ -451,7 +451,7 @@ class _Collective:
         timeout: float | None,
         **arguments: object,
     ) -> None:
-        self._exchange, self._timeout, communicator = exchange, timeout, exchange.communicator
+        self._exchange, self._timeout, communicator = exchange, timeout, exchange._communicator
         self._ranks = tuple(range(exchange.size))  # Dynamo cannot index a symbolic range.
         if axis is not None:
             mesh, index = find_axis(exchange.topology, axis, name)
@@ -611,5 +611,5 @@ class _Collective:
                 )
 
     def _error(self, problem: str, remedy: str = "") -> ArgumentError:
-        text = f"{self._operation}: {problem} {self._exchange.communicator.here}"
+        text = f"{self._operation}: {problem} {self._exchange._communicator.here}"
         return ArgumentError(f"{text}; {remedy}" if remedy else text)

@@ -253,7 +253,7 @@ def plan_halo(
     if size < min_size:
         raise ArgumentError(
             f"{plan.operation}: expected shards of at least {min_size} rows, got {size}"
-            f" {exchange.communicator.here}; use a narrower halo or fewer ranks along this axis"
+            f" {exchange._communicator.here}; use a narrower halo or fewer ranks along this axis"
         )
     return Halo(dim, before, after, plan, mirrored)
 
@@ -328,7 +328,7 @@ def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[Halo], out: Tensor
     if x.untyped_storage().data_ptr() == out.untyped_storage().data_ptr() and not is_interior:
         raise ArgumentError(
             "halo_exchange: x shares memory with out= but is not its interior"
-            f" {exchange.communicator.here}; pass x.clone()"
+            f" {exchange._communicator.here}; pass x.clone()"
         )
 
 
@@ -338,7 +338,7 @@ def _padded_shape(x: Tensor, halos: Sequence[Halo]) -> tuple[int, ...]:
 
 
 def _invalid(exchange: Exchange, message: str, actual: object) -> ArgumentError:
-    return ArgumentError(f"{message}, got {actual!r} {exchange.communicator.here}")
+    return ArgumentError(f"{message}, got {actual!r} {exchange._communicator.here}")
 
 
 def _nested_views(x: Tensor, halos: Sequence[Halo], padded: Tensor) -> list[Tensor]:

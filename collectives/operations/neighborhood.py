@@ -141,7 +141,7 @@ def neighbor_alltoall(
     if not trees and plan.receives and like is None and shapes == "same":
         raise ArgumentError(
             f"{plan.operation}: cannot infer the incoming shapes on a rank without outgoing edges"
-            f" {self.communicator.here}; pass like=, or shapes='discover' on every rank"
+            f" {self._communicator.here}; pass like=, or shapes='discover' on every rank"
         )
     return tuple(_send(self, plan, trees, default, like, out, shapes, timeout))
 
@@ -331,7 +331,7 @@ def _group_by_dtype(
     self: Exchange, operation: str, params: Module | Iterable[Tensor]
 ) -> list[list[Tensor]]:
     """Validate the parameters, detach them and group them by dtype."""
-    here = self.communicator.here
+    here = self._communicator.here
     if isinstance(params, Module):
         params = _named_tensors(params).values()
     groups: dict[torch.dtype, list[Tensor]] = {}
@@ -341,7 +341,7 @@ def _group_by_dtype(
                 f"{operation}: params must contain tensors {here}, got {type(x).__name__}; pass"
                 " a module or a list of tensors"
             )
-        detached = checked(self.communicator, operation, x).detach()
+        detached = checked(self._communicator, operation, x).detach()
         _check_writable(self, operation, detached)
         groups.setdefault(x.dtype, []).append(detached)
     _check_floating(self, operation, [group[0] for group in groups.values()])
@@ -372,7 +372,7 @@ def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
     elif any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
         problem = "cannot write into an expanded tensor; pass a clone"
     if problem:
-        raise ArgumentError(f"{operation}: {problem} {self.communicator.here}")
+        raise ArgumentError(f"{operation}: {problem} {self._communicator.here}")
 
 
 def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
@@ -413,7 +413,7 @@ def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _Weig
         step = None
     elif step is not None and (period := self.topology.period):
         step %= period  # This limits recompilation to one period.
-    return _plan_while_compiling(self.handle, operation, specialize(step))
+    return _plan_while_compiling(self._handle, operation, specialize(step))
 
 
 @assume_constant_result
@@ -508,7 +508,7 @@ def _check_count(
         got = len(trees) if isinstance(trees, (list, tuple)) else type(trees).__name__
         raise ArgumentError(
             f"{plan.operation}: {name} must be a list with one pytree per {direction} edge"
-            f" {self.communicator.here}: expected {count}, got {got}"
+            f" {self._communicator.here}: expected {count}, got {got}"
         )
 
 
@@ -517,15 +517,15 @@ def _check_weights(
 ) -> tuple[float, ...]:
     if isinstance(weights, Tensor) and (weights.requires_grad or not weights.is_cpu):
         raise ArgumentError(
-            f"{plan.operation}: weights must be constants on the CPU {self.communicator.here}; pass"
-            " a list, or apply tensor weights to the result of neighbor_allgather"
+            f"{plan.operation}: weights must be constants on the CPU {self._communicator.here};"
+            " pass a list, or apply tensor weights to the result of neighbor_allgather"
         )
     count = len(plan.receives) + 1
     given = weights.tolist() if isinstance(weights, Tensor) else list(weights)
     finite = [isinstance(w, (int, float)) and math.isfinite(specialize(w)) for w in given]
     if len(given) != count or not all(finite):
         raise ArgumentError(
-            f"{plan.operation}: weights must be {count} finite numbers {self.communicator.here},"
+            f"{plan.operation}: weights must be {count} finite numbers {self._communicator.here},"
             f" one for this rank followed by one per incoming edge, got {weights!r}"
         )
     return tuple(given)
@@ -537,5 +537,6 @@ def _check_floating(self: Exchange, operation: str, leaves: Sequence[Tensor]) ->
         if not (x.is_floating_point() or x.is_complex()):
             raise ArgumentError(
                 f"{operation}: only floating-point and complex tensors can be averaged"
-                f" {self.communicator.here}, got {x.dtype}; convert it with x.float(), or remove it"
+                f" {self._communicator.here}, got {x.dtype}; convert it with x.float(), or remove"
+                " it"
             )

@@ -366,7 +366,7 @@ def start_trees(
     wait = start_communicate(
         self, flat.plan, flat.tensors, flat.expected, fill=fill, out=flat.out, timeout=timeout
     )
-    return Pending(self.communicator, plan.operation, flat.tensors, flat.out, wait, flat.build)
+    return Pending(self._communicator, plan.operation, flat.tensors, flat.out, wait, flat.build)
 
 
 class _FlatCall(NamedTuple):
@@ -407,12 +407,12 @@ def _flatten_call(
         if cast("str", shapes) != "discover":
             raise ArgumentError(
                 f"{operation}: shapes must be 'same' or 'discover', got {shapes!r}"
-                f" {self.communicator.here}; use like= to specify the incoming shapes"
+                f" {self._communicator.here}; use like= to specify the incoming shapes"
             )
         if like is not None or out is not None:
             raise ArgumentError(
                 f"{operation}: shapes='discover' cannot be combined with like= or out=, which"
-                f" already specify the incoming shapes {self.communicator.here}; remove one of them"
+                f" already specify the incoming shapes {self._communicator.here}; remove one"
             )
         expected = _discover_shapes(self, plan, tensors, incoming, timeout)
     buffers = None
@@ -424,7 +424,7 @@ def _flatten_call(
         if actual != required:
             raise ArgumentError(
                 f"{operation}: out= must have the same structure as the result: expected"
-                f" {required}, got {actual} {self.communicator.here}"
+                f" {required}, got {actual} {self._communicator.here}"
             )
     return _FlatCall(plan, tensors, expected, buffers, receive_specs)
 
@@ -461,10 +461,10 @@ def _discover_shapes(
     """
     outgoing = []
     for x in tensors:
-        if checked(self.communicator, plan.operation, x).dim() > _MAX_DISCOVERED_DIMS:
+        if checked(self._communicator, plan.operation, x).dim() > _MAX_DISCOVERED_DIMS:
             raise ArgumentError(
                 f"{plan.operation}: shapes='discover' supports at most {_MAX_DISCOVERED_DIMS}"
-                f" dimensions, got {x.dim()} {self.communicator.here}; use like= instead"
+                f" dimensions, got {x.dim()} {self._communicator.here}; use like= instead"
             )
         padding = [0] * (_MAX_DISCOVERED_DIMS - x.dim())
         row = [_dtype_code(x.dtype), x.dim(), *x.shape, *padding]
@@ -503,7 +503,7 @@ def _in_plan_order(self: Exchange, pair: object) -> list[object] | None:
     if not isinstance(pair, tuple | list) or len(pair) != 2:
         raise ArgumentError(
             "exchange: like= and out= must be pairs (from_left, from_right), got"
-            f" {type(pair).__name__} {self.communicator.here}; pass Received(a, b)"
+            f" {type(pair).__name__} {self._communicator.here}; pass Received(a, b)"
         )
     return [pair[1], pair[0]]
 

@@ -240,7 +240,7 @@ class _Loop(NamedTuple):
         """Validate a pytree for sending, and return its leaves and its spec."""
         leaves: list[Tensor] = []
         structure = flatten(tree, leaves, self.operation)
-        communicator = self.exchange.communicator
+        communicator = self.exchange._communicator
         communicator.check_ready()
         return [checked(communicator, self.operation, x) for x in leaves], structure
 
@@ -271,7 +271,7 @@ class _Loop(NamedTuple):
             # Python ignores errors in a discarded generator, so the next exchange raises this one.
             # During backward, the exception is a checkpoint's signal to stop recomputing.
             if not inside_backward():
-                self.exchange.communicator.defer(partial(_raise, error))
+                self.exchange._communicator.defer(partial(_raise, error))
 
 
 def _raise(error: BaseException) -> None:
@@ -284,7 +284,7 @@ def check_periodic(exchange: Exchange, axis: Axis, name: str) -> None:
     if not mesh.periodic_axes[index]:
         raise ArgumentError(
             f"{name}: needs a periodic axis, such as that of Ring({mesh.shape[index]}), got"
-            f" {mesh.axes[index]!r} of {mesh!r} {exchange.communicator.here}"
+            f" {mesh.axes[index]!r} of {mesh!r} {exchange._communicator.here}"
         )
 
 
@@ -293,7 +293,7 @@ def refuse_create_graph(name: str, exchange: Exchange) -> None:
     if torch.is_grad_enabled():
         raise ArgumentError(
             f"{name}: double backward is not supported (create_graph=True)"
-            f" {exchange.communicator.here}, because blocks are not saved; write the loop with"
+            f" {exchange._communicator.here}, because blocks are not saved; write the loop with"
             " ring_pass"
         )
 
@@ -304,7 +304,7 @@ def _make_loop(
     mesh, index = find_axis(self.topology, axis, name)
     if shapes not in ("same", "discover"):
         raise ArgumentError(
-            f"{name}: shapes must be 'same' or 'discover', got {shapes!r} {self.communicator.here}"
+            f"{name}: shapes must be 'same' or 'discover', got {shapes!r} {self._communicator.here}"
         )
     ranks = mesh.along(index, self.rank)
     route = Route(ranks, ranks.index(self.rank), mesh.periodic_axes[index])
@@ -316,7 +316,7 @@ def _make_loop(
 
 def _fold(loop: _Loop, fn: Callable[..., object], tree: object, args: Sequence[object]) -> object:
     local_block, block_spec = loop.flatten(tree)
-    body, here = _Body(loop, fn, block_spec), loop.exchange.communicator.here
+    body, here = _Body(loop, fn, block_spec), loop.exchange._communicator.here
     wide_args = body.upcast_args(args)
     specs: list[Spec] = []
 
@@ -368,7 +368,7 @@ def _reduce(
     state: list[Tensor],
 ) -> list[Tensor]:
     """Circulate the blocks, and compute ``state = update(hop, state)`` for each of them."""
-    device = common_device(loop.exchange.communicator, loop.operation, local_block)
+    device = common_device(loop.exchange._communicator, loop.operation, local_block)
     backward = _RingBackward(loop, body, device)
     anchor = torch.empty(0, device=device)
     blocks = loop.blocks(local_block, grad=torch.is_grad_enabled() and not body.checkpointed)
@@ -406,7 +406,7 @@ class _Body:
         transformed = transforms_active() or forward_ad_active()
         self.checkpointed = torch.is_grad_enabled() and not transformed
         self.result_spec = carry_spec
-        self._loop, self._fn, self._communicator = loop, fn, loop.exchange.communicator
+        self._loop, self._fn, self._communicator = loop, fn, loop.exchange._communicator
         self._block_spec, self._carry_spec = block_spec, carry_spec
         self._blocks: dict[int, list[Tensor]] = {}
         self._requires_grad: dict[int, list[bool]] = {}
@@ -553,7 +553,7 @@ class _RingBackward:
         """
         self._block_specs.append(_specs(block))
         args = (self, hop, len(block), anchor, *block, *state)
-        anchor, *outputs = apply_ordered(_Boundary, self.loop.exchange.communicator, *args)
+        anchor, *outputs = apply_ordered(_Boundary, self.loop.exchange._communicator, *args)
         return anchor, outputs[: len(block)], outputs[len(block) :]
 
     def restore_block(self, hop: int, local_block: list[Tensor]) -> None:
@@ -638,7 +638,7 @@ class _Boundary(torch.autograd.Function):
         if hop < ring.num_hops:
             return link.finish_forward(ctx, outputs)
         # The last boundary saves the local block, and represents the loop in error messages.
-        label = ring.loop.exchange.communicator.progress.latest if hop > 1 else None
+        label = ring.loop.exchange._communicator.progress.latest if hop > 1 else None
         return link.finish_forward(ctx, outputs, save=tensors[:num_leaves], label=label)
 
     @staticmethod

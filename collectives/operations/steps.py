@@ -99,7 +99,7 @@ def even_steps(
         >>> simulate(3, program, "last")
         [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
     """
-    if not hasattr(type(exchange), "communicator"):
+    if not hasattr(type(exchange), "_communicator"):
         raise ArgumentError(
             f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
         )
@@ -189,7 +189,7 @@ class _EvenSteps:
         A loop that is abandoned keeps its last iteration. Its generator is finalized whenever the
         garbage collector gets to it, which differs between ranks.
         """
-        communicator = self._exchange.communicator
+        communicator = self._exchange._communicator
         outer = communicator.iteration
         for index, batch in enumerate(batches):
             communicator.iteration = index
@@ -221,7 +221,7 @@ class _EvenSteps:
     def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
         message = (
             f"even_steps: len(loader) is {length}, but the loader yielded {actual} batches"
-            f" {self._exchange.communicator.here}. Correct its __len__, or remove it so"
+            f" {self._exchange._communicator.here}. Correct its __len__, or remove it so"
             " that the ranks agree before every step"
         )
         if self._exchange.size > 1:
@@ -241,7 +241,7 @@ class _EvenSteps:
         round k, each rank has combined the counts of ``2 ** (k + 1)`` consecutive ranks.
         """
         exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
-        exchange.communicator.check_ready()
+        exchange._communicator.check_ready()
         bounds = torch.tensor([count, -count, -self._inexact], device="cpu")
         arguments = f"when={self._when!r}, {subject}"
         try:

@@ -218,7 +218,7 @@ class _ShardedForward:
             check_same_sample([values], self.exchange, self.axis, "context_parallel")
             raise ExchangeMismatch(
                 "context_parallel: the ranks that split a sequence have different weights"
-                f" {self.exchange.communicator.here}; initialize them identically, and average the"
+                f" {self.exchange._communicator.here}; initialize them identically, and average the"
                 " gradients over all ranks with DDP or FSDP2"
             )
         return dict(zip(batch, values, strict=True))
@@ -274,5 +274,5 @@ class _ShardedForward:
         return valid.long() - 1
 
     def _invalid(self, problem: str, remedy: str) -> ArgumentError:
-        here = self.exchange.communicator.here
+        here = self.exchange._communicator.here
         return ArgumentError(f"context_parallel: {problem} {here}; {remedy}")

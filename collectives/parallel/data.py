@@ -62,7 +62,7 @@ def distributed_sampler(
     if not hasattr(dataset, "__len__"):
         raise ArgumentError(
             f"distributed_sampler: expected a map-style dataset, got {type(dataset).__name__}"
-            f" {exchange.communicator.here}; shard an iterable dataset by the data-parallel"
+            f" {exchange._communicator.here}; shard an iterable dataset by the data-parallel"
             " coordinate in exchange.topology.coords(exchange.rank)"
         )
     mesh, _ = find_axis(exchange.topology, 0, "distributed_sampler")
@@ -106,7 +106,7 @@ def check_same_sample(
     if not is_replicated(tensors, exchange, axes, options):
         raise ExchangeMismatch(
             f"{operation}: the ranks that split a sample hold different samples"
-            f" {exchange.communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"
+            f" {exchange._communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"
             f" replicate={axes!r}) to every DataLoader, and seed random augmentations identically"
             " on these ranks"
         )
@@ -124,7 +124,7 @@ def check_fsdp_mesh(model: nn.Module, exchange: Exchange, axis: Axis, operation:
         if not set(peers) <= set(ranks):
             raise ArgumentError(
                 f"{operation}: gradients are reduced over ranks {ranks}, but ranks {peers} split a"
-                f" sample {exchange.communicator.here}; call fully_shard with a mesh that includes"
+                f" sample {exchange._communicator.here}; call fully_shard with a mesh that includes"
                 " all of these ranks"
             )
 

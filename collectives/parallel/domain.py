@@ -132,7 +132,7 @@ def shard(x: Tensor, exchange: Exchange, dims: Dims, *, check: bool = True) -> T
     if partition.has_empty_shards():
         raise ArgumentError(
             f"shard: expected at least one row per rank along dims {list(dims)}, got shape"
-            f" {tuple(x.shape)} {exchange.communicator.here}; use a larger input or fewer ranks"
+            f" {tuple(x.shape)} {exchange._communicator.here}; use a larger input or fewer ranks"
         )
     if check and splits:
         options = _describe_dims(dims)
@@ -166,7 +166,7 @@ class _ShardInput:
         if not inputs:
             raise ArgumentError(
                 f"domain_parallel: expected a {self.ndim}-D input like the example"
-                f" {self.exchange.communicator.here}"
+                f" {self.exchange._communicator.here}"
             )
         x, is_training = leaves[inputs[0]], model.training or torch.is_grad_enabled()
         self.training_batches += is_training
@@ -207,7 +207,7 @@ class _ShardInput:
         if not is_replicated([p for p in weights if p.requires_grad][:1], self.exchange, axes):
             raise ExchangeMismatch(
                 "domain_parallel: the ranks that split a sample have different weights"
-                f" {self.exchange.communicator.here}; initialize them identically, and average the"
+                f" {self.exchange._communicator.here}; initialize them identically, and average the"
                 " gradients over all ranks with DDP or FSDP2"
             )
 

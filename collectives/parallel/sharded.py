@@ -98,7 +98,7 @@ def _dispatch(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         raise ArgumentError(
             f"domain_parallel: cannot apply {name} to a tensor of shape"
             f" {tuple(_meta(field).shape)} that is sharded along dims {list(partition.splits)}"
-            f" {partition.exchange.communicator.here}: {reason}; call collectives.parallel.gather"
+            f" {partition.exchange._communicator.here}: {reason}; call collectives.parallel.gather"
             " on the tensor first"
         ) from None
 

@@ -67,7 +67,7 @@ def check_adjoint(
         loss = exchange.join(forward)
         # Differentiating with respect to the root token runs the backward of every exchange,
         # including those that do not depend on the inputs of this rank.
-        root_token = exchange.communicator.order.root_token
+        root_token = exchange._communicator.order.root_token
         found: Sequence[Tensor | None] = [None] * len(variables)
         if loss.requires_grad:
             *found, _ = torch.autograd.grad(loss, [*variables, root_token], allow_unused=True)

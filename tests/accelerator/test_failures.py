@@ -200,7 +200,7 @@ def test_peer_may_finish_while_nccl_still_connects_to_another(
     monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
     y = chain.shift(x)
     if rank == 0:
-        chain.communicator.release("exited")
+        chain._communicator.release("exited")
     assert y.tolist() == [rank] * 2
 
 

@@ -71,7 +71,7 @@ def test_exit_waits_for_a_release_in_progress(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_finished_simulations_are_released() -> None:
-    references = simulate(2, lambda adapter: weakref.ref(Exchange(Ring, adapter).communicator))
+    references = simulate(2, lambda adapter: weakref.ref(Exchange(Ring, adapter)._communicator))
     registry.release_destroyed()
     gc.collect()
     assert [reference() for reference in references] == [None, None]

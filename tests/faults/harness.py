@@ -341,7 +341,7 @@ def run_faults(cases: Sequence[tuple[Fault, str]], *, quick: bool) -> Iterator[R
     """
     # torch's store blocks on a reverse DNS lookup of every client, so limit the time that it takes.
     os.environ.update(RES_OPTIONS="timeout:1 attempts:1", GLOO_SOCKET_IFNAME="lo")
-    os.environ.update(COLLECTIVES_STALL=str(STALL), COLLECTIVES_FLIGHT_RECORD="off")
+    os.environ.update(COLLECTIVES_STALL=str(STALL))
     torch.set_num_threads(1)
     gc.collect()
     gc.freeze()  # Otherwise garbage collection in each worker would copy the shared pages.
