@@ -354,7 +354,7 @@ class Communicator:
     def _open_host(self, host: HostTransport, rendezvous: RendezvousResult, timeout: float) -> None:
         store = PrefixStore(rendezvous.run, group_store(host.group))
         try:
-            self._run_blocking(partial(host.open, store, rendezvous.hosts, timeout), timeout)
+            self._run_blocking(partial(host.open, store, rendezvous.local_ranks, timeout), timeout)
         except CallTimeoutError as error:
             raise host.connection_error(error) from error
 

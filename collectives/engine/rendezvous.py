@@ -1,10 +1,16 @@
 """The startup handshake, in which all ranks verify that they agree on the job's configuration.
 
-Each rank writes its peer info to the store. Rank 0 compares them and publishes the result.
+1. Rank 0, the leader, publishes its peer info. Its nonce is the ID of the run.
+2. Every other rank, a follower, adds its own peer info to the queue of that run.
+3. The leader reads each entry once and compares the settings. When all ranks have joined, it writes
+   a result for each follower.
 
-A store can outlive its processes, as it does across torchrun restarts, so any key may be stale.
-Success is therefore tied to nonces: each rank echoes the nonce of rank 0, and the result lists the
-nonce of each rank. Clocks of different hosts are never compared.
+A rank that fails publishes its error, which the others then raise. While a follower waits, it polls
+a single counter of updates, so its traffic does not depend on the number of ranks.
+
+A store can outlive its processes, as it does across torchrun restarts, so any key may be stale. A
+follower therefore joins the run of every leader that it sees, and accepts only a result that is
+addressed to its own nonce. Clocks of different hosts are never compared.
 """
 
 from __future__ import annotations
@@ -14,10 +20,11 @@ import os
 import secrets
 import socket
 import time
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -33,54 +40,105 @@ from .flight_recorder import format_ranks
 from .messages import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from torch.distributed import ProcessGroup
 
-PROTOCOL = 3  # The version of tags, headers and store keys.
+PROTOCOL = 4  # The version of the messages between ranks and of the store keys.
 
 _IMPORT_TIME = time.monotonic()
-_PROBE_INTERVAL = 0.5  # Seconds between checks for ranks that have exited.
+
+# All durations are in seconds.
+_POLL_INTERVAL = 0.05  # The longest interval of the leader, and of followers in a small group.
+_MAX_POLL_INTERVAL = 0.75  # This is less than _LINGER, so that every rank polls during that time.
+_PROBE_INTERVAL = 0.5  # The interval between checks for ranks that have exited.
+# Rank 0 usually hosts the store, so it stays alive for the others to read the outcome.
+_LINGER = 1.0
+_MAX_LINGER_AFTER_SUCCESS = 5.0
 
 # The settings that all ranks must agree on, each with the remedy for a mismatch.
-_SETTINGS = (
-    ("protocol", "install the same version of torch-collectives on all ranks"),
-    ("job", "two jobs use the same address, so give each its own MASTER_PORT"),
-    ("size", "start all ranks with the same WORLD_SIZE"),
-    ("torch", "install the same version of torch on all ranks"),
-    ("device", "use the same device type on all ranks"),
-    ("topology", "create the Exchange with the same topology on all ranks"),
-    ("verify", "create the Exchange with the same verify= on all ranks"),
-)
+_SETTINGS = {
+    "protocol": "install the same version of torch-collectives on all ranks",
+    "job": "two jobs use the same address, so give each its own MASTER_PORT",
+    "size": "start all ranks with the same WORLD_SIZE",
+    "torch": "install the same version of torch on all ranks",
+    "device": "use the same device type on all ranks",
+    "topology": "create the Exchange with the same topology on all ranks",
+    "verify": "create the Exchange with the same verify= on all ranks",
+}
 
 
 class RendezvousResult(NamedTuple):
-    """The outcome of a rendezvous, identical on all ranks.
+    """The outcome of a rendezvous.
 
     Args:
-        run: A random ID, used as the prefix of later store keys.
-        hosts: The host identity of each rank.
+        run: A random ID that is the same on all ranks, used as the prefix of later store keys.
+        local_ranks: The ranks that share this rank's host identity, in ascending order. If the
+            identity is empty, this is the only one.
     """
 
     run: str
-    hosts: tuple[str, ...]
+    local_ranks: tuple[int, ...]
 
 
 class _PeerInfo(NamedTuple):
-    """The record that a rank writes to the store."""
+    """The record with which a rank joins."""
 
+    rank: int
     nonce: str
     process: str
     host: str
     settings: Mapping[str, str]
+
+
+class _Failure(NamedTuple):
+    """The record of an error."""
+
+    error_type: str
+    message: str
     group_name: str
     boot_id: str
-    # A time.monotonic() value, which is comparable only if the boot IDs are equal.
-    written: float = 0.0
-    leader_nonce: str = ""
-    error_type: str = ""
-    error: str = ""
-    attempt: int = 0  # counts from 1, and increases with each consecutive failure of the process
+    written: float  # A time.monotonic() value, which is comparable only if the boot IDs are equal.
+
+
+class _FailureSlot:
+    """The key through which the ranks of a job share the error of one attempt at a rendezvous.
+
+    Each rank counts its failed attempts, and each attempt has its own key. An error therefore fails
+    every rank once, and does not affect a retry.
+    """
+
+    def __init__(self, store: Store, rank: int, job: str, group_name: str) -> None:
+        self._store, self._group_name, self._boot_id = store, group_name, _boot_id()
+        # The import time makes the count start from zero after a restart.
+        self._attempt_key = f"attempt/{digest((job, group_name, rank, _IMPORT_TIME)):x}"
+        self._attempt = store.add(self._attempt_key, 0)
+        self._key = f"failure/{job}/{self._attempt}"
+        # An error that is already there may have been left by an earlier job or process group.
+        failure = self._read()
+        self.stale = None if failure is None or self._is_recent(failure) else failure
+
+    def publish(self, error: CollectivesError) -> None:
+        """Share ``error``, and count this attempt as failed."""
+        failure = _Failure(
+            type(error).__name__, str(error), self._group_name, self._boot_id, time.monotonic()
+        )
+        self._store.set(self._key, json.dumps(failure))
+        self._store.set(self._attempt_key, str(self._attempt + 1))
+
+    def check(self) -> None:
+        """Raise the error that a rank has published, unless it is stale."""
+        failure = self._read()
+        if failure is not None and failure != self.stale:
+            raise getattr(errors, failure.error_type)(failure.message)
+
+    def _is_recent(self, failure: _Failure) -> bool:
+        written_since_import = failure.boot_id == self._boot_id and failure.written > _IMPORT_TIME
+        return written_since_import and failure.group_name == self._group_name
+
+    def _read(self) -> _Failure | None:
+        fields = _read(self._store, self._key)
+        return None if fields is None else _Failure(*fields)
 
 
 class Rendezvous:
@@ -105,8 +163,10 @@ class Rendezvous:
         has_exited: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self._store, self._rank, self._size, self._has_exited = store, rank, size, has_exited
+        self._group_name = group_name
         launch = find_launch(os.environ)
         self._info = _PeerInfo(
+            rank=rank,
             nonce=secrets.token_hex(8),
             process=f"process {os.getpid()} on {socket.gethostname()}",
             host=host_identity(),
@@ -117,11 +177,12 @@ class Rendezvous:
                 "torch": torch.__version__.partition("+")[0],
                 **(settings or {}),
             },
-            group_name=group_name,
-            boot_id=_boot_id(),
         )
         self._here = f"(rank {rank} of {size}, {self._info.process})"
-        self._first_seen: dict[int, _PeerInfo | None] = {}
+        self._run = ""  # The ID of the run that this rank has joined.
+        self._updates = 0  # The value of the update counter at the last poll.
+        self._followers: dict[int, _PeerInfo] = {}  # Only the leader fills this.
+        self._failure_slot: _FailureSlot | None = None
         self._canceled = Event()
 
     def run(self, timeout: float, purpose: str = "startup") -> RendezvousResult:
@@ -138,15 +199,28 @@ class Rendezvous:
             PeerLost: A rank exited or announced that it will not join.
             ExchangeTimeout: A rank did not join in time.
         """
-        self._write()
         try:
-            return self._poll(timeout, purpose)
+            result = self._wait(timeout, purpose)
         except CollectivesError as error:
+            # Another rank's error is published again, for the ranks that took it to be stale.
             with suppress(RuntimeError):
                 self.fail(error)
                 if self._rank == 0:
-                    self._wait_for_readers(1.0)
+                    self._canceled.wait(_LINGER)
             raise
+        if self._rank == 0:
+            self._wait_for_readers()
+        return result
+
+    def poll(self) -> RendezvousResult | None:
+        """Take one step of :meth:`run` without waiting, and return the result if there is one.
+
+        Raises:
+            CollectivesError: The ranks disagree, or another rank has failed. Unlike :meth:`run`,
+                this does not tell the other ranks.
+        """
+        failures = self._failures()
+        return self._lead(failures) if self._rank == 0 else self._follow(failures)
 
     def cancel(self) -> None:
         """Stop :meth:`run` from another thread."""
@@ -154,154 +228,177 @@ class Rendezvous:
 
     def fail(self, error: CollectivesError) -> None:
         """Make the other ranks raise ``error`` instead of waiting for this rank."""
-        self._info = self._info._replace(error_type=type(error).__name__, error=str(error))
-        self._write()
+        self._failures().publish(error)
+        self._notify()
 
-    def _poll(self, timeout: float, purpose: str) -> RendezvousResult:
-        step = self._lead if self._rank == 0 else self._follow
+    # ---- all ranks -------------------------------------------------------------------------------
+
+    def _wait(self, timeout: float, purpose: str) -> RendezvousResult:
         peers = range(1, self._size) if self._rank == 0 else [0]
         start = last_probe = time.monotonic()
-        interval, exited = 0.002, list[int]()
-        while (result := step()) is None:
-            # Checked after step(), so that a rank's own error takes precedence.
-            if exited:
-                raise PeerLost(
-                    f"{format_ranks(exited)} exited or destroyed the process group before {purpose}"
-                    f" {self._here}; check the logs there{self._last_error(exited)}"
-                )
-            if time.monotonic() > start + timeout:
-                missing = self._missing_ranks()
-                raise ExchangeTimeout(
-                    f"{purpose} needs all ranks, but {format_ranks(missing)} did not join within"
+        intervals = self._poll_intervals()
+        error: CollectivesError | None = None
+        while (result := self.poll()) is None:
+            # This follows another poll, so that a result or a rank's own error takes precedence.
+            if error is not None:
+                raise error
+            if time.monotonic() >= start + timeout:
+                missing = self._name_missing_ranks()
+                error = ExchangeTimeout(
+                    f"{purpose} needs all ranks, but {missing} did not join within"
                     f" {timeout:g} s {self._here}; make the call on every rank, and check the logs"
-                    f" of the missing ones{self._last_error(missing)}"
+                    f" of the missing ones{self._stale_error()}"
                 )
-            if self._canceled.wait(interval):
+            elif self._canceled.wait(next(intervals)):
                 raise PeerLost(f"rank {self._rank} was interrupted during {purpose}")
-            # Exponential backoff limits the load on the store.
-            interval = min(1.5 * interval, max(0.05, self._size / 2000))
-            if time.monotonic() > last_probe + _PROBE_INTERVAL:
-                last_probe, exited = time.monotonic(), list(filter(self._has_exited, peers))
+            elif time.monotonic() > last_probe + _PROBE_INTERVAL:
+                last_probe = time.monotonic()
+                if exited := list(filter(self._has_exited, peers)):
+                    error = PeerLost(
+                        f"{format_ranks(exited)} exited or destroyed the process group before"
+                        f" {purpose} {self._here}; check the logs there{self._stale_error()}"
+                    )
         return result
 
-    def _lead(self) -> RendezvousResult | None:
-        """Poll once as rank 0, and publish the result if all ranks have joined."""
-        self._check_unique()
-        joined = [self._info]
-        for rank in range(1, self._size):
-            info = self._read(rank)
-            # A process of another job detects its mistake itself and must not fail this job.
-            if info is None or self._differs(info, "job"):
-                continue
-            self._check_error(rank, info)
-            if info.leader_nonce == self._info.nonce:
-                self._compare(rank, info)
-                joined.append(info)
-        if len(joined) < self._size:
-            return None
-        hosts = {info.nonce: info.host for info in joined}
-        self._store.set(f"{self._info.nonce}/result", json.dumps(hosts))
-        self._wait_for_readers(5.0)
-        return RendezvousResult(self._info.nonce, tuple(hosts.values()))
+    def _poll_intervals(self) -> Iterator[float]:
+        """Back off exponentially, until the followers together poll about 4,000 times a second."""
+        longest = _POLL_INTERVAL
+        if self._rank != 0:
+            longest = min(max(longest, self._size / 4000), _MAX_POLL_INTERVAL)
+        interval = longest / 25
+        while True:
+            yield interval
+            interval = min(1.5 * interval, longest)
 
-    def _follow(self) -> RendezvousResult | None:
-        """Poll once as any other rank."""
-        leader, run = self._read(0), self._info.leader_nonce
-        if self._store.check([f"{run}/result"]):
-            hosts = json.loads(self._store.get(f"{run}/result"))
-            if self._info.nonce in hosts:
-                self._acknowledge(run)
-                return RendezvousResult(run, tuple(hosts.values()))
-        self._check_unique()
+    def _name_missing_ranks(self) -> str:
+        """Name the ranks that the leader waits for, or rank 0 if it has stopped reading."""
+        if self._rank == 0:
+            return format_ranks(self._missing_followers())
+        queued = self._store.add(f"{self._run}/queue", 0)
+        time.sleep(5 * _POLL_INTERVAL)  # This lets the leader read the latest entries.
+        admitted, missing = _read(self._store, f"{self._run}/progress") or (0, "rank 0")
+        return missing if admitted >= queued else "rank 0"
+
+    def _stale_error(self) -> str:
+        stale = self._failures().stale
+        return f". Last error, possibly from an earlier run: {stale.message}" if stale else ""
+
+    def _failures(self) -> _FailureSlot:
+        # The constructor cannot do this, because it must not block on an unresponsive store.
+        if self._failure_slot is None:
+            job = self._info.settings["job"]
+            self._failure_slot = _FailureSlot(self._store, self._rank, job, self._group_name)
+        return self._failure_slot
+
+    def _notify(self) -> None:
+        """Tell the other ranks that there is a new leader, result or error."""
+        self._store.add("updates", 1)
+
+    def _has_updates(self) -> bool:
+        previous, self._updates = self._updates, self._store.add("updates", 0)
+        return self._updates != previous
+
+    def _read_leader(self) -> _PeerInfo | None:
+        """Return the latest leader, and raise if it belongs to another job."""
+        leader = self._read_info("leader")
         if leader is not None:
-            if self._differs(leader, "job"):
-                self._compare(0, leader)
-            self._check_error(0, leader)
-            if leader.nonce != run:
-                self._info = self._info._replace(leader_nonce=leader.nonce)
-                self._write()
-        return None
+            self._compare(leader, ["job"])
+        return leader
 
-    def _differs(self, info: _PeerInfo, name: str) -> bool:
-        local, remote = self._info.settings.get(name), info.settings.get(name)
-        return bool(local and remote and local != remote)
+    def _read_info(self, key: str) -> _PeerInfo | None:
+        fields = _read(self._store, key)
+        return None if fields is None else _PeerInfo(*fields)
 
-    def _compare(self, rank: int, info: _PeerInfo) -> None:
-        for name, remedy in _SETTINGS:
-            if self._differs(info, name):
+    def _compare(self, peer: _PeerInfo, names: Iterable[str]) -> None:
+        for name in names:
+            here, there = self._info.settings.get(name), peer.settings.get(name)
+            if here and there and here != there:
                 raise ContextError(
-                    f"rank {rank} ({info.process}) and rank {self._rank} disagree: {name} is"
-                    f" {info.settings[name]!r} there and {self._info.settings[name]!r} here"
-                    f" {self._here}; {remedy}"
+                    f"rank {peer.rank} ({peer.process}) and rank {self._rank} disagree: {name} is"
+                    f" {there!r} there and {here!r} here {self._here}; {_SETTINGS[name]}"
                 )
 
-    def _check_unique(self) -> None:
-        """Raise if another process of this job has overwritten this rank's key."""
-        info = self._read(self._rank)
-        if info is None or self._differs(info, "job"):
-            self._write()
-        elif info.process == self._info.process and info.error_type == PeerLost.__name__:
-            raise PeerLost(info.error)  # Another thread has called announce_exit().
-        elif info.nonce != self._info.nonce:
+    # ---- followers -------------------------------------------------------------------------------
+
+    def _follow(self, failures: _FailureSlot) -> RendezvousResult | None:
+        if not self._has_updates():
+            return None
+        if (local_ranks := _read(self._store, f"result/{self._info.nonce}")) is not None:
+            with suppress(RuntimeError):  # Rank 0 may shut the store down before the reply is sent.
+                self._store.add(f"{self._run}/readers", 1)
+            return RendezvousResult(self._run, tuple(local_ranks))
+        # The leader is read before the error, so that a failed attempt never joins its retry.
+        leader = self._read_leader()
+        failures.check()
+        if leader is not None and leader.nonce != self._run:
+            self._run = leader.nonce
+            position = self._store.add(f"{self._run}/queue", 1)
+            self._store.set(f"{self._run}/queue/{position}", json.dumps(self._info))
+        return None
+
+    # ---- the leader ------------------------------------------------------------------------------
+
+    def _lead(self, failures: _FailureSlot) -> RendezvousResult | None:
+        if not self._run:
+            self._run = self._info.nonce
+            self._store.set("leader", json.dumps(self._info))
+            self._notify()
+        # The queue is read before the error, so that a rank's retry is not taken for a duplicate.
+        arrivals = self._read_queue()
+        if self._has_updates():
+            failures.check()
+            if (leader := self._read_leader()) is not None:
+                self._check_unique(self._info, leader)
+        for peer in arrivals:
+            self._compare(peer, _SETTINGS)
+            self._check_unique(self._followers.setdefault(peer.rank, peer), peer)
+        if missing := self._missing_followers():
+            # A follower that times out reads this instead of the whole queue.
+            progress = len(self._followers), format_ranks(missing)
+            self._store.set(f"{self._run}/progress", json.dumps(progress))
+            return None
+        return self._publish_results()
+
+    def _read_queue(self) -> list[_PeerInfo]:
+        """Return the entries that have been added since the last poll."""
+        arrivals: list[_PeerInfo] = []
+        start = len(self._followers) + 1
+        while peer := self._read_info(f"{self._run}/queue/{start + len(arrivals)}"):
+            arrivals.append(peer)
+        return arrivals
+
+    def _missing_followers(self) -> list[int]:
+        return [rank for rank in range(1, self._size) if rank not in self._followers]
+
+    def _check_unique(self, first: _PeerInfo, second: _PeerInfo) -> None:
+        if first.nonce != second.nonce:
             raise ContextError(
-                f"two processes claim rank {self._rank}: {info.process} and this one {self._here};"
+                f"two processes claim rank {first.rank}: {first.process} and {second.process};"
                 " give every process its own RANK, and every job its own MASTER_PORT"
             )
 
-    def _check_error(self, rank: int, info: _PeerInfo) -> None:
-        """Raise the error of another rank, unless it may belong to an earlier rendezvous."""
-        if info.attempt < self._info.attempt:
-            return  # this rank failed in that attempt too, and is now retrying
-        written_since_import = info.boot_id == self._info.boot_id and info.written > _IMPORT_TIME
-        current = info != self._first_seen[rank] or (
-            written_since_import and info.group_name == self._info.group_name
-        )
-        if info.error and current and self._store.add(f"{info.nonce}/seen/{self._rank}", 1) == 1:
-            self._acknowledge(info.nonce)
-            raise getattr(errors, info.error_type)(info.error)
+    def _publish_results(self) -> RendezvousResult:
+        peers = [self._info, *(self._followers[rank] for rank in range(1, self._size))]
+        ranks_by_host = defaultdict(list)
+        for peer in peers:
+            ranks_by_host[peer.host].append(peer.rank)
+        local_ranks = [ranks_by_host[peer.host] if peer.host else [peer.rank] for peer in peers]
+        keys = [f"result/{peer.nonce}" for peer in peers]
+        values = [json.dumps(ranks) for ranks in local_ranks]
+        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # missing from the stubs
+        self._notify()
+        return RendezvousResult(self._run, tuple(local_ranks[0]))
 
-    def _last_error(self, ranks: Collection[int]) -> str:
-        messages = [info.error for info in map(self._read, ranks) if info and info.error]
-        return f". Last error, possibly from an earlier run: {messages[0]}" if messages else ""
-
-    def _missing_ranks(self) -> list[int]:
-        leader = self._read(0)
-        if leader is None or self._store.check([f"{leader.nonce}/result"]):
-            return [0]
-        infos = {rank: self._read(rank) for rank in range(1, self._size)}
-        return [
-            r for r, info in infos.items() if not info or info.leader_nonce != leader.nonce
-        ] or [0]
-
-    def _acknowledge(self, nonce: str) -> None:
-        with suppress(RuntimeError):  # Rank 0 may shut the store down before the reply is sent.
-            self._store.add(f"{nonce}/readers", 1)
-
-    def _wait_for_readers(self, timeout: float) -> None:
-        """Keep rank 0, which usually hosts the store, alive until all ranks know the outcome."""
-        deadline = time.monotonic() + timeout
-        key = f"{self._info.nonce}/readers"
+    def _wait_for_readers(self) -> None:
+        deadline = time.monotonic() + _MAX_LINGER_AFTER_SUCCESS
+        key = f"{self._run}/readers"
         while self._store.add(key, 0) < self._size - 1 and time.monotonic() < deadline:
             time.sleep(0.005)
 
-    def _failed_attempts(self) -> int:
-        """Return how many times in a row this process has failed to join this group."""
-        last = self._read(self._rank)
-        if last is None or not last.error or last.written < _IMPORT_TIME:
-            return 0
-        same = (last.process, last.group_name) == (self._info.process, self._info.group_name)
-        return last.attempt if same else 0
 
-    def _write(self) -> None:
-        if not self._info.attempt:
-            self._info = self._info._replace(attempt=self._failed_attempts() + 1)
-        self._store.set(str(self._rank), json.dumps(self._info._replace(written=time.monotonic())))
-
-    def _read(self, rank: int) -> _PeerInfo | None:
-        key = str(rank)
-        info = _PeerInfo(*json.loads(self._store.get(key))) if self._store.check([key]) else None
-        self._first_seen.setdefault(rank, info)
-        return info
+def _read(store: Store, key: str) -> Any:
+    """Return the JSON value of a key, or ``None`` if it is not set. ``get`` alone would block."""
+    return json.loads(store.get(key)) if store.check([key]) else None
 
 
 def _boot_id() -> str:

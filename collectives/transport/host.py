@@ -69,12 +69,12 @@ class HostTransport:
         """Whether :meth:`open` has succeeded."""
         return self._backend is not None
 
-    def open(self, store: Store, hosts: Sequence[str], timeout: float) -> None:
+    def open(self, store: Store, local_ranks: Sequence[int], timeout: float) -> None:
         """Create the backend. All ranks must call this; it blocks and cannot be interrupted.
 
         Args:
             store: An empty store shared by the ranks of the group.
-            hosts: The :func:`~collectives.transport.same_host.host_identity` of each rank.
+            local_ranks: The group ranks on this host, including this one.
             timeout: The timeout in seconds.
 
         Raises:
@@ -96,9 +96,8 @@ class HostTransport:
             raise self.connection_error(error) from error
         if not lazy:
             self._unconnected.clear()
-        local = [rank for rank, host in enumerate(hosts) if host and host == hosts[self.rank]]
-        if len(local) > 1:
-            self._same_host = same_host.connect(store, self.rank, local, timeout)
+        if len(local_ranks) > 1:
+            self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
         self._backend = backend
 
     def connection_error(self, error: Exception) -> ContextError:

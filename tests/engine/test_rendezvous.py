@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
+from torch.distributed import HashStore, PrefixStore  # type: ignore[attr-defined]  # not in __all__
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine import rendezvous
 from collectives.engine.rendezvous import Rendezvous, RendezvousResult
 from collectives.errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
+from tests.support.stores import CountingStore
 
 
 def join(
@@ -33,14 +35,47 @@ def join(
         return list(pool.map(run, ranks))
 
 
+def finish(ranks: list[Rendezvous]) -> list[RendezvousResult]:
+    """Poll ranks that have all joined, beginning with rank 0, and return their results."""
+    results = [result for rank in ranks if (result := rank.poll()) is not None]
+    assert len(results) == len(ranks)
+    return results
+
+
 def test_store_can_be_reused_with_different_world_sizes() -> None:
     store, runs = HashStore(), set()
     for size in (3, 1, 5, 2, 2):
-        (result,) = set(join(store, size, list(reversed(range(size)))))
-        assert isinstance(result, RendezvousResult)
-        assert len(result.hosts) == size
-        runs.add(result.run)
+        for result in join(store, size, list(reversed(range(size)))):
+            assert isinstance(result, RendezvousResult)
+            runs.add(result.run)
     assert len(runs) == 5
+
+
+def test_ranks_learn_which_ranks_share_their_host() -> None:
+    store = HashStore()
+    with mock.patch.object(rendezvous, "host_identity", side_effect=["a", "", "a", "", "b"]):
+        ranks = [Rendezvous(store, rank, 5) for rank in range(5)]
+    for rank in (0, 4, 3, 2, 1):
+        assert ranks[rank].poll() is None
+    assert [result.local_ranks for result in finish(ranks)] == [(0, 2), (1,), (0, 2), (3,), (4,)]
+
+
+def test_rank_cannot_complete_the_run_of_a_dead_rank_0() -> None:
+    store = HashStore()
+    Rendezvous(store, 0, 2).poll()
+    leader, follower = Rendezvous(store, 0, 2), Rendezvous(store, 1, 2)
+    for rank in (follower, follower, leader, follower):
+        assert rank.poll() is None
+    assert len({result.run for result in finish([leader, follower])}) == 1
+
+
+def test_timeout_names_rank_0_if_it_stopped_polling() -> None:
+    store = HashStore()
+    leader, first, last = (Rendezvous(store, rank, 3) for rank in range(3))
+    for rank in (leader, first, leader, last):
+        rank.poll()
+    with pytest.raises(ExchangeTimeout, match="rank 0 did not join"):
+        first.run(0)
 
 
 def test_disagreement_is_reported_on_all_ranks() -> None:
@@ -63,6 +98,15 @@ def test_duplicate_rank_is_reported() -> None:
         assert "two processes claim rank 1" in str(error)
 
 
+def test_duplicate_rank_0_is_reported() -> None:
+    store = HashStore()
+    first, second = Rendezvous(store, 0, 2), Rendezvous(store, 0, 2)
+    first.poll()
+    second.poll()
+    with pytest.raises(ContextError, match="two processes claim rank 0"):
+        first.poll()
+
+
 def test_announced_exit_fails_only_one_rendezvous() -> None:
     store = HashStore()
     Rendezvous(store, 1, 3).fail(PeerLost("rank 1 raised ValueError"))
@@ -76,10 +120,10 @@ def test_retry_after_all_ranks_raised_ignores_their_errors() -> None:
     store = HashStore()
     for rank in range(2):
         Rendezvous(store, rank, 2).fail(PeerLost(f"rank {rank} raised MemoryError"))
-    with ThreadPoolExecutor(1) as pool:
-        early = pool.submit(Rendezvous(store, 0, 2).run, 20)
-        time.sleep(0.1)  # Rank 0 polls while the error of rank 1 is still in the store.
-        assert Rendezvous(store, 1, 2).run(20) == early.result()
+    ranks = [Rendezvous(store, rank, 2) for rank in range(2)]
+    for retry in ranks:
+        assert retry.poll() is None
+    assert len({result.run for result in finish(ranks)}) == 1
 
 
 def test_error_during_a_retry_is_reported() -> None:
@@ -113,3 +157,63 @@ def test_groups_with_the_same_ranks_are_not_confused(rank: int) -> None:
     groups = [dist.new_group(), dist.new_group()]
     with pytest.raises(ExchangeTimeout):
         Exchange(Ring, RawDDPAdapter(groups[rank]), timeout=0.3).shift(torch.ones(1))
+
+
+# ---- Scale ---------------------------------------------------------------------------------------
+
+RANKS_PER_HOST = 8
+POLLS = 20  # With its backoff, one of 4,096 ranks polls this often in about 10 s.
+
+
+def wait_for_last_rank(store: CountingStore, size: int) -> list[Rendezvous]:
+    """Return all ranks, after all but the last one have polled ``POLLS`` times."""
+    prefixed = PrefixStore("default_pg/0//torch-collectives/0123456789abcdef/0/start", store)
+    settings = {"topology": f"Ring({size})", "verify": "on", "device": "cuda"}
+    hosts = (f"{rank // RANKS_PER_HOST:016x}" for rank in range(size))
+    with mock.patch.object(rendezvous, "host_identity", hosts.__next__):
+        ranks = [Rendezvous(prefixed, rank, size, settings) for rank in range(size)]
+    for _ in range(POLLS):
+        for rank in ranks[:-1]:
+            assert rank.poll() is None
+    return ranks
+
+
+def test_traffic_is_linear_in_the_ranks() -> None:
+    small, large = CountingStore(), CountingStore()
+    for store, size in [(small, 64), (large, 4096)]:
+        ranks = wait_for_last_rank(store, size)
+        assert ranks[-1].poll() is None
+        results = finish(ranks)
+        assert len({result.run for result in results}) == 1
+        for rank, result in enumerate(results):
+            first = rank - rank % RANKS_PER_HOST
+            assert result.local_ranks == tuple(range(first, first + RANKS_PER_HOST))
+    assert large.bytes < 20e6
+    assert large.bytes / 4096 < 1.1 * small.bytes / 64
+    assert large.operations / 4096 < 1.1 * small.operations / 64
+    assert large.largest_value < 1000
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_traffic_of_a_timeout_is_linear_in_the_ranks(first: int) -> None:
+    store = CountingStore()
+    ranks = wait_for_last_rank(store, 4096)[:-1]
+    for rank in [ranks.pop(first), *ranks]:
+        operations = store.operations
+        with pytest.raises(ExchangeTimeout, match="but rank 4095 did not join"):
+            rank.run(0)
+        assert store.operations - operations < 20
+    assert store.bytes < 20e6
+    assert store.largest_value < 1000
+
+
+def test_waiting_ranks_do_not_read_stale_values_again() -> None:
+    store = CountingStore()
+    Rendezvous(store, 0, 2).poll()
+    Rendezvous(store, 0, 2, group_name="earlier").fail(PeerLost("a long message " * 100))
+    waiting = Rendezvous(store, 1, 2)
+    waiting.poll()
+    operations, traffic = store.operations, store.bytes
+    waiting.poll()
+    assert store.operations - operations == 1
+    assert store.bytes - traffic < 50

@@ -24,8 +24,9 @@ TIMEOUT = timedelta(seconds=20)
 def open_transport(ranks_per_host: int) -> HostTransport:
     assert dist.group.WORLD is not None
     transport = HostTransport(dist.group.WORLD)
-    hosts = [str(rank // ranks_per_host) for rank in range(transport.size)]
-    transport.open(group_store(transport.group, str(ranks_per_host)), hosts, 20)
+    first = transport.rank - transport.rank % ranks_per_host
+    local_ranks = range(transport.size)[first : first + ranks_per_host]
+    transport.open(group_store(transport.group, str(ranks_per_host)), local_ranks, 20)
     return transport
 
 
