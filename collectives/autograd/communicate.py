@@ -104,7 +104,7 @@ def start_communicate(
     if not _needs_autograd(call):
         return request.start(call, tensors, options).wait
     state = _ExchangeState(call, options)
-    inputs = prepare_inputs(communicator, tensors)
+    inputs, _ = prepare_inputs(communicator, tensors)
     buffers = _Start.apply(state, *inputs)  # type: ignore[no-untyped-call]
     # Only the wait is on the token chain, because a backward pass may run before it.
     return lambda: apply_ordered(_Wait, communicator, state, *buffers)

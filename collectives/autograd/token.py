@@ -60,11 +60,12 @@ def apply_ordered(
     recomputing = gradient_of is None and inside_backward()
     chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
     token = previous = order.root_token if chain is None else order.token
+    is_freed = False
     if gradient_of is not None:
         token = token + gradient_of  # The forward node may belong to a chain that is closed.
     elif chain is not None:
-        args = prepare_inputs(communicator, args)
-    link = Link(communicator, chain)
+        args, is_freed = prepare_inputs(communicator, args)
+    link = Link(communicator, chain, is_freed=is_freed)
     token, *outputs = function.apply(link, token, *args)
     if chain is not None:
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
@@ -73,9 +74,14 @@ def apply_ordered(
 
 
 class Link:
-    """The position of one autograd node on the token chain, available as ``ctx.link``."""
+    """The position of one autograd node on the token chain, available as ``ctx.link``.
 
-    def __init__(self, communicator: Communicator, chain: Chain | None) -> None:
+    Attributes:
+        is_freed: Whether the graphs of all of the node's inputs had been freed.
+    """
+
+    def __init__(self, communicator: Communicator, chain: Chain | None, *, is_freed: bool) -> None:
+        self.is_freed = is_freed
         self._communicator, self._chain = communicator, chain
         self._previous_count = communicator.progress.count
         self._label: Label | None = None
@@ -142,37 +148,40 @@ def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:
     )
 
 
-def prepare_inputs(communicator: Communicator, args: Sequence[object]) -> tuple[object, ...]:
-    """Return the inputs for a new node.
+def prepare_inputs(
+    communicator: Communicator, args: Sequence[object]
+) -> tuple[tuple[object, ...], bool]:
+    """Return the inputs for a new node, and whether the graphs of all of them have been freed.
 
     A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
     detached. Otherwise the token would lead the next backward pass into that graph.
     """
-    inputs = list(args)
+    inputs, freed = list(args), []
     for index, x in enumerate(args):
-        if isinstance(x, Tensor) and _is_freed(x) and not forward_ad_active():
-            inputs[index] = leaf = x.detach().requires_grad_()
-            leaf.register_hook(partial(_reject_gradient, communicator.here))
-    return tuple(inputs)
+        if isinstance(x, Tensor) and x.requires_grad:
+            freed.append(_is_freed(x))
+            if freed[-1] and not forward_ad_active():
+                inputs[index] = leaf = x.detach().requires_grad_()
+                leaf.register_hook(partial(_reject_gradient, communicator.here))
+    return tuple(inputs), bool(freed) and all(freed)
 
 
 def _is_freed(x: Tensor) -> bool:
     """Return whether every path from ``x`` ends at a freed node, and none at a leaf or exchange."""
     if x.grad_fn is None:
         return False
-    stack, visited, freed = [x.grad_fn], {x.grad_fn}, False
+    stack, visited = [x.grad_fn], {x.grad_fn}
     while stack:
         node = stack.pop()
-        if saved_tensors_freed(node):
-            freed = True
+        link = getattr(node, "link", None)
+        if saved_tensors_freed(node) or (isinstance(link, Link) and link.is_freed):
             continue
-        is_exchange = isinstance(getattr(node, "link", None), Link)
-        if is_exchange or not node.next_functions or len(visited) > _MAX_VISITED_NODES:
+        if isinstance(link, Link) or not node.next_functions or len(visited) > _MAX_VISITED_NODES:
             return False
         parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
         visited |= parents
         stack += parents
-    return freed
+    return True
 
 
 def _reject_gradient(here: str, gradient: Tensor | None) -> None:
