@@ -333,9 +333,14 @@ class Exchange(Generic[TopologyT_co]):
         traceback: TracebackType | None,
     ) -> None:
         if error is None or (isinstance(error, SystemExit) and not error.code):
-            self.close()
-        elif (communicator := self._unbind()) is not None and communicator.size > 1:
-            communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
+            communicator = self._bound
+            try:
+                self.close()
+            except BaseException as deferred:
+                _report(communicator, deferred)
+                raise
+        else:
+            _report(self._unbind(), error)
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the process-local state."""
@@ -368,6 +373,12 @@ def summarize_statistics(statistics: Mapping[str, Statistics]) -> dict[str, floa
             total[name] += value
             total[f"{operation}/{name}"] = value
     return dict(total)
+
+
+def _report(communicator: Communicator | None, error: BaseException) -> None:
+    """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
+    if communicator is not None and communicator.size > 1:
+        communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
 
 
 @assume_constant_result

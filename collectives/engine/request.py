@@ -137,14 +137,18 @@ class Request:
     # ---- buffers ---------------------------------------------------------------------------------
 
     def _prepare_inputs(self, tensors: Sequence[Tensor | None]) -> list[Tensor]:
-        """Replace absent gradients with zeros, and record the absences that are known locally."""
+        """Return tensors that can be sent, and record the absences that are known locally."""
         call = self._call
         if call.is_backward:
             self._absent += [*call.fills, *(j for i, j in call.copies if tensors[i] is None)]
-        return [
-            torch.zeros(shape, dtype=dtype, device=call.device) if x is None else _materialize(x)
+        inputs = [
+            torch.zeros(shape, dtype=dtype, device=call.device) if x is None else x
             for x, (shape, dtype) in zip(tensors, call.sent, strict=True)
         ]
+        for outgoing, _ in call.peers.values():
+            for i in outgoing.indices:
+                inputs[i] = _materialize(inputs[i])
+        return inputs
 
     def _allocate_results(self) -> list[Tensor]:
         call, options = self._call, self._options
@@ -213,13 +217,13 @@ class Request:
             self._absent += _select(indices, absent)
         if plan.collective == "reduce" and root != communicator.rank:
             self._absent += indices
-        post = cast("DeviceTransport", communicator.payload_transport(self._call.device))
+        transport = cast("DeviceTransport", communicator.payload_transport(self._call.device))
 
         def post_all() -> list[Work]:
             return [
                 work
                 for x, result in zip(self._inputs, self.results, strict=True)
-                for work in post.post_collective(plan.collective, x, result, root)
+                for work in transport.post_collective(plan.collective, x, result, root)
             ]
 
         self._post(post_all)

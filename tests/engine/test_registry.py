@@ -15,13 +15,14 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine.registry import registry
 from collectives.engine.signals import SignalListener
 from collectives.engine.watchdog import WATCHDOG_THREAD
-from collectives.errors import ExchangeMismatch
+from collectives.errors import ExchangeMismatch, PeerLost, PendingDropped
 from collectives.testing import simulate
 from collectives.transport.host import HostTransport
 
@@ -70,6 +71,42 @@ def test_exit_waits_for_a_release_in_progress(monkeypatch: pytest.MonkeyPatch) -
     assert WATCHDOG_THREAD not in [thread.name for thread in threading.enumerate()]
 
 
+@pytest.mark.parametrize("backend", [None, "gloo"])
+def test_failure_in_a_single_process_does_not_affect_other_exchanges(backend: str | None) -> None:
+    """A notebook must be able to run a cell again."""
+    if backend is not None:
+        dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1)
+    x, older = torch.ones(1), Exchange(Ring, RawDDPAdapter())
+    older.shift(x)
+    with pytest.raises(ZeroDivisionError), Exchange(Ring, RawDDPAdapter()) as exchange:
+        int(exchange.shift(x)) // 0
+    assert older.shift(x) == Exchange(Ring, RawDDPAdapter()).shift(x) == 1
+    older.abort("enough")
+    with pytest.raises(PeerLost, match="enough"):
+        older.shift(x)
+    assert Exchange(Ring, RawDDPAdapter()).shift(x) == 1
+    if backend is not None:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("where", ["the next exchange", "close"])
+@pytest.mark.ranks(2)
+def test_leaving_through_a_local_exchange_error_reaches_the_peers(rank: int, where: str) -> None:
+    def run(exchange: Exchange) -> None:
+        with exchange:
+            pending = exchange.start_shift(torch.ones(1))
+            if rank == 1:
+                pending.wait()
+            del pending
+            if rank == 1 or where == "the next exchange":
+                exchange.shift(torch.ones(1))
+
+    cause = "rank 0 raised PendingDropped" if rank else "discarded"
+    with pytest.raises(PeerLost if rank else PendingDropped, match=cause):
+        run(Exchange(Ring, RawDDPAdapter(), timeout=20))
+    dist.barrier()
+
+
 def test_finished_simulations_are_released() -> None:
     references = simulate(2, lambda adapter: weakref.ref(Exchange(Ring, adapter)._communicator))
     registry.release_destroyed()
@@ -91,16 +128,23 @@ def test_caught_error_is_not_raised_again_at_exit(rank: int, world_size: int, po
     assert not dist.is_initialized()
 
 
+@pytest.mark.parametrize(
+    ("same_host", "number"),
+    [("on", signal.SIGTERM), ("off", signal.SIGTERM), ("off", signal.SIGINT)],
+)
 @pytest.mark.ranks(2)
-def test_handled_signal_does_not_fail_a_same_host_exchange(rank: int) -> None:
+def test_handler_that_sets_a_flag_does_not_fail_an_exchange(
+    rank: int, same_host: str, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
     handled = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: handled.set())
+    signal.signal(number, lambda *_: handled.set())
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(()))
     if rank == 0:
-        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+        threading.Timer(0.1, os.kill, (os.getpid(), number)).start()
     else:
-        time.sleep(1.2)
+        time.sleep(1.5)
     assert exchange.shift(torch.ones(())) == 1
     assert rank == 1 or handled.wait(20)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from pathlib import Path
 
 import pytest
 import torch
@@ -14,8 +13,6 @@ import torch.distributed as dist
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Received, Ring
 from collectives.engine import watchdog
-from collectives.engine.flight_recorder import load, report
-from collectives.engine.prepared import Verify
 from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,
@@ -31,11 +28,8 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("collectives").addHandler(handler)
     monkeypatch.setattr(watchdog, "_WARN_AFTER", (1.2,))
-    monkeypatch.setattr(watchdog, "_PUBLISH_INTERVAL", 0.1)
-    adapter = RawDDPAdapter()
-    # With two ranks the stall is in the header check, with three in the payload.
-    verify: Verify = "always" if adapter.context().size == 2 else "auto"
-    exchange = Exchange(Ring, adapter, timeout=20.0, verify=verify)
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))
     if rank == 0:
         time.sleep(3.0)
@@ -43,7 +37,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     if rank == 1:
         (line,) = lines
         assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert "rank 0 has not reached the exchange; it was last seen at " in line
+        assert "rank 0 is not in an exchange; it was last seen after exchange #1" in line
         assert "test_watchdog.py:" in line
         assert "even_steps" in line
 
@@ -52,13 +46,13 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
 def test_timeout_names_a_rank_that_started_but_never_waited(
     rank: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watchdog, "_PUBLISH_INTERVAL", 0.1)
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(1))
     pending = exchange.start_shift(torch.ones(10**6), timeout=2.0)
     dist.barrier()
     if rank == 0:
-        with pytest.raises(ExchangeTimeout, match="rank 1 has started the exchange but not called"):
+        with pytest.raises(ExchangeTimeout, match=r"(?s)rank 1 .* after exchange #2 .*wait\(\)"):
             pending.wait()
     dist.barrier()
 
@@ -72,21 +66,12 @@ def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, 3)
-def test_failure_saves_flight_records(
-    rank: int, world_size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLLECTIVES_FLIGHT_RECORD", str(tmp_path))
+def test_mismatch_fails_the_group_on_all_ranks(rank: int, world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))
-    with pytest.raises(ExchangeMismatch, match=f"Flight record: {tmp_path}"):  # noqa: PT012
+    with pytest.raises(ExchangeMismatch, match="tensors: "):  # noqa: PT012
         for _ in range(world_size):  # A distant rank may complete a few exchanges first.
             exchange.shift(torch.ones(1, dtype=torch.int32 if rank == 1 else None))
-    while len(list(tmp_path.glob("*.json"))) < world_size:
-        time.sleep(0.01)
-    assert "tensors: " in report(load(tmp_path))
-    if rank == 0:  # A record taken after the failure gives the same diagnosis.
-        exchange.flight_record().save(tmp_path)
-        assert "tensors: " in report(load(tmp_path))
     with pytest.raises(ExchangeError, match="can no longer be used"):
         exchange.shift(torch.ones(1))
 
@@ -112,8 +97,8 @@ def test_closed_exchange_does_not_fail_its_successor(rank: int, world_size: int)
 
 
 @pytest.mark.ranks(2)
-def test_timeout_applies_without_verification(rank: int) -> None:
-    exchange = Exchange(Ring, RawDDPAdapter(), verify="off")
+def test_cpu_tensors_are_verified_and_time_out_without_verify(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
     exchange.shift(torch.ones(1))
     if rank == 0:
         with pytest.raises(

@@ -159,6 +159,16 @@ def forward(worker: Worker) -> torch.Tensor:
     return worker.exchange.join(from_left.sum() + from_right.sum())
 
 
+def shift_by(offset: int, length: int = 1) -> Action:
+    return lambda worker: worker.exchange.shift(torch.ones(length, device=worker.device), offset)
+
+
+def forward_twice(worker: Worker, used: int = 1) -> None:
+    """Run two identical exchanges, and without a join, the backward of those up to ``used``."""
+    x = worker.payloads()[0].requires_grad_()
+    [worker.exchange.shift(x) for _ in range(2)][used].sum().backward()
+
+
 keys, values = step_with(name="k"), step_with(name="v")
 
 MISMATCHES = (
@@ -179,6 +189,12 @@ MISMATCHES = (
     Fault("backward against forward",
           loop(lambda worker: forward(worker).backward(), normal=chain(forward, forward)),
           mismatch("phase: ", "forward", "backward")),
+    Fault("skipped backward", loop(partial(forward_twice, used=0), normal=forward_twice),
+          mismatch("backward of: ", "join(loss)")),
+    Fault("different peers", loop(shift_by(2), normal=shift_by(1)),
+          replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
+    Fault("different peers of large tensors", loop(shift_by(2, 10**5), normal=shift_by(1, 10**5)),
+          replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
     Fault("no_grad on one rank", loop(torch.no_grad()(forward), normal=forward),
           mismatch("grad: ", "no grad")),
     Fault("reversed ring", loop(step_with(topology=Reversed)), mismatch("Ring(4)", "Reversed(4)")),
@@ -239,7 +255,7 @@ def die_while_receiving(worker: Worker) -> None:
     idle(worker)
 
 
-def die_after_header(worker: Worker) -> None:
+def die_after_envelope(worker: Worker) -> None:
     with mock.patch.object(dist, "batch_isend_irecv", side_effect=lambda _: die(worker)):
         step(worker)
 
@@ -258,12 +274,12 @@ RANK_2_RAISES = {2: Expected((ValueError,))}
 TIMES_OUT = Expected((errors.ExchangeTimeout, errors.PeerLost), SHORT_TIMEOUT + 0.5)
 # A thread that waits for a frozen store cannot be interrupted, but it must not prevent the exit.
 FAILS_WITHOUT_STORE = Expected((errors.ExchangeError,), SHORT_TIMEOUT + 3, leaks_threads=True)
-DEATH_AFTER_HEADER = {
-    ACCELERATOR: "Only NCCL's timeout detects a death between a header and the end of its payload."
+DEATH_AFTER_ENVELOPE = {
+    ACCELERATOR: "Only NCCL's timeout detects a death between an envelope and the end of a payload."
 }
 DEATH_IN_TRANSFER = {
     GLOO: "gloo does not report a death in the middle of a message, so the peer times out.",
-    **DEATH_AFTER_HEADER,
+    **DEATH_AFTER_ENVELOPE,
 }
 
 LOSSES = (
@@ -275,7 +291,7 @@ LOSSES = (
           loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
           peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_IN_TRANSFER),
     # The thread that is blocked in NCCL cannot be stopped, but it must not prevent the exit.
-    Fault("SIGKILL before NCCL has connected", loop(die_after_header, at=0),
+    Fault("SIGKILL before NCCL has connected", loop(die_after_envelope, at=0),
           replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True), EXCEPT_2, size=3,
           leaves_nccl_waiting=True,
           not_applicable=dict.fromkeys((SAME_HOST, GLOO), "CPU tensors do not use NCCL.")),
@@ -337,17 +353,9 @@ def on_sigterm(handler: Callable[[Worker], object]) -> Action:
     return lambda worker: signal.signal(SIGTERM, lambda *_: handler(worker))
 
 
-def broadcast(worker: Worker, group: dist.ProcessGroup | None = None) -> None:
-    """Block in a collective that no other rank calls, as Lightning's SIGTERM handler does."""
-    flag = torch.ones(1, device=worker.device)
-    dist.broadcast(flag, src=0, group=group)
-    flag.item()
-
-
-def step_with_sigterm_broadcast_on_new_group(worker: Worker) -> None:
-    if worker.step == 0:
-        on_sigterm(partial(broadcast, group=dist.new_group()))(worker)
-    step(worker)
+def block(_: Worker) -> None:
+    """Block in a signal handler, as Lightning's does in a broadcast that no other rank calls."""
+    time.sleep(2 * SHORT_TIMEOUT)
 
 
 def use_in_a_fork(worker: Worker) -> None:
@@ -397,8 +405,6 @@ def use_pickled_copy(worker: Worker) -> None:
 interrupt = signal_rank_1(SIGINT, until_rank_1_raises)
 terminate = signal_rank_1(SIGTERM, sleep(1.2))
 INTERRUPTED = {1: Expected((KeyboardInterrupt,), latency=1.0)}
-BROADCAST_FAILS = {1: Expected((RuntimeError,), latency=5.0)}
-BLOCKED_IN_NCCL = {ACCELERATOR: "Only NCCL's timeout ends the handler's own collective."}
 
 PROCESSES = (
     Fault("Ctrl-C", loop(interrupt, enter=True), peer_lost("rank 1"), INTERRUPTED,
@@ -406,23 +412,18 @@ PROCESSES = (
     # Rank 2 arrives so late that it may first notice the exit of another rank.
     Fault("Ctrl-C at startup", at_startup(interrupt), peer_lost("rank 1"),
           {**INTERRUPTED, 2: peer_lost("rank ")}),
+    Fault("SIGTERM handler sets a flag", chain(on_sigterm(skip), loop(terminate))),
+    # Over gloo, a handler runs only once the exchange has completed, as after dist.barrier().
     Fault("SIGTERM handler exits",
-          chain(on_sigterm(lambda _: sys.exit(1)),
-                loop(signal_rank_1(SIGTERM, until_rank_1_raises), enter=True)),
-          peer_lost("rank 1"), {1: Expected((SystemExit,), latency=1.0)}, external_store=True),
-    Fault("SIGTERM handler blocks", chain(on_sigterm(broadcast), loop(terminate, enter=True)),
-          peer_lost("rank 1"), BROADCAST_FAILS, external_store=True,
-          not_applicable=BLOCKED_IN_NCCL),
-    Fault("SIGTERM handler blocks on another group",
-          loop(terminate, normal=step_with_sigterm_broadcast_on_new_group, enter=True),
-          peer_lost("rank 1"), BROADCAST_FAILS, external_store=True,
-          not_applicable=BLOCKED_IN_NCCL),
-    Fault("SIGTERM handler blocks at startup", chain(on_sigterm(broadcast), at_startup(terminate)),
-          peer_lost("rank 1"), BROADCAST_FAILS, external_store=True,
-          not_applicable=BLOCKED_IN_NCCL),
+          chain(on_sigterm(lambda _: sys.exit(1)), loop(terminate, enter=True)),
+          peer_lost("rank 1", latency=2), {1: Expected((SystemExit,), latency=2)},
+          external_store=True),
+    Fault("SIGTERM handler blocks", chain(on_sigterm(block), loop(terminate, enter=True)),
+          replace(TIMES_OUT, latency=SHORT_TIMEOUT + 2, mentions=("rank 1 has received SIGTERM",)),
+          {1: None}, external_store=True, timeout=SHORT_TIMEOUT),
     Fault("SIGTERM without a handler", loop(terminate, enter=True), peer_lost("rank 1"),
           {1: Expected(exit_code=-SIGTERM)}, external_store=True,
-          not_applicable=DEATH_AFTER_HEADER),
+          not_applicable=DEATH_AFTER_ENVELOPE),
     Fault("use in a forked process", loop(use_in_a_fork)),
     Fault("use in a second thread", loop(use_in_a_thread)),
     Fault("use of a pickled copy outside the job", use_pickled_copy, size=3,

@@ -14,7 +14,7 @@ def test_batches_of_all_ranks_complete_without_deadlock() -> None:
     size, batches = 5, {}
     for rank in range(size):
         messages = [
-            Message(torch.empty(0), peer, 0, receive)
+            Message(torch.empty(0), peer, receive)
             for receive in (True, False)
             for peer in range(size)
             if peer != rank and (peer + rank) % 4

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -13,12 +12,24 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.engine import rendezvous
 from collectives.engine.rendezvous import group_store
 from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
-from collectives.transport import ConnectionLostError, Message, TransportTimeoutError, host
+from collectives.transport import (
+    MAX_EAGER_BYTES,
+    MAX_HEADER_BYTES,
+    ConnectionLostError,
+    Message,
+    TransportTimeoutError,
+    eager_limit,
+    host,
+    same_host,
+)
 from collectives.transport.host import HostTransport
 
-TIMEOUT = timedelta(seconds=20)
+
+def after(seconds: float = 20) -> float:
+    return time.monotonic() + seconds
 
 
 def open_transport(ranks_per_host: int) -> HostTransport:
@@ -31,27 +42,66 @@ def open_transport(ranks_per_host: int) -> HostTransport:
 
 
 def wait_for_unsent_message(transport: HostTransport, seconds: float) -> None:
-    message = Message(torch.zeros(1), 1 - transport.rank, 1, receive=True)
-    transport.post([message], "")[0].wait(timedelta(seconds=seconds))
+    message = Message(torch.zeros(1), 1 - transport.rank, receive=True)
+    transport.post([message], "")[0].wait(after(seconds))
 
 
 @pytest.mark.ranks(2, 3, 5)
-def test_tags_distinguish_the_two_neighbors(rank: int, world_size: int) -> None:
+def test_order_distinguishes_the_two_neighbors(rank: int, world_size: int) -> None:
     left, right = (rank - 1) % world_size, (rank + 1) % world_size
     for transport in [open_transport(ranks_per_host) for ranks_per_host in (1, 2, 8)]:
         for length in (0, 3, 100_000):
             from_left, from_right = torch.zeros(length), torch.zeros(length)
             messages = [
-                Message(from_right, right, 2, receive=True),
-                Message(from_left, left, 1, receive=True),
-                Message(torch.full((length,), 10.0 + rank), right, 1, receive=False),
-                Message(torch.full((length,), 20.0 + rank), left, 2, receive=False),
+                Message(from_left, left, receive=True),
+                Message(from_right, right, receive=True),
+                Message(torch.full((length,), 10.0 + rank), right, receive=False),
+                Message(torch.full((length,), 20.0 + rank), left, receive=False),
             ]
             for work in transport.post(messages, ""):
-                work.wait(TIMEOUT)
+                work.wait(after())
             assert (from_left == 10 + left).all()
             assert (from_right == 20 + right).all()
         transport.barrier(20)
+
+
+@pytest.mark.ranks(2, 3)
+def test_envelopes_of_any_size_arrive_in_order(rank: int, world_size: int) -> None:
+    peers = [peer for peer in range(world_size) if peer != rank]
+    for transport in [open_transport(ranks_per_host) for ranks_per_host in (1, 2, 8)]:
+        for length in (MAX_EAGER_BYTES, 0, 1, MAX_EAGER_BYTES, MAX_EAGER_BYTES, 5):
+            header = bytes([rank]) * min(length + 1, MAX_HEADER_BYTES)
+            payload = torch.full((length,), 10 + rank, dtype=torch.uint8)
+            for peer in peers:
+                transport.send_envelope(peer, header, [payload], "")
+            for peer in transport.waiting_order(peers):
+                expected = bytes([peer]) * len(header) + bytes([10 + peer]) * length
+                assert transport.receive_envelope(peer, after(), "") == expected
+        transport.barrier(20)
+
+
+@pytest.mark.parametrize("size", [2, 256, 257, 4096])
+def test_posted_receives_have_bounded_memory(size: int) -> None:
+    """Even a rank that has exchanged with every other rank holds at most 48 MiB."""
+    assert (size - 1) * (MAX_HEADER_BYTES + eager_limit(size)) <= 48 << 20
+
+
+@pytest.mark.ranks(4)
+def test_exchanges_across_hosts_start_no_threads(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rendezvous, "host_identity", lambda: f"host {rank // 2}")
+    exchange = Exchange(Ring, RawDDPAdapter())
+    exchange.shift(torch.ones(1))
+    assert len(list(same_host._instances.values())) == 1
+    started: list[threading.Thread] = []
+    start = threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda self: [started.append(self), start(self)])
+    for length in [1, 100_000] * 10:
+        x = torch.ones(length, requires_grad=True)
+        from_left, from_right = exchange.exchange(to_left=x, to_right=x)
+        exchange.join(exchange.all_gather(from_left + from_right).sum()).backward()
+    assert started == []
 
 
 @pytest.mark.ranks(2)
@@ -59,13 +109,13 @@ def test_gloo_wait_advances_same_host_messages(rank: int) -> None:
     sockets, gloo = open_transport(2), open_transport(1)
     x, y = torch.full((100_000,), rank), torch.tensor(rank)
     if rank == 0:
-        (earlier,) = sockets.post([Message(x, 1, 1, receive=True)], "")
-        gloo.post([Message(y, 1, 1, receive=True)], "")[0].wait(TIMEOUT)
-        earlier.wait(TIMEOUT)
+        (earlier,) = sockets.post([Message(x, 1, receive=True)], "")
+        gloo.post([Message(y, 1, receive=True)], "")[0].wait(after())
+        earlier.wait(after())
         assert x[-1] == y == 1
     else:
-        sockets.post([Message(x, 0, 1, receive=False)], "")[0].wait(TIMEOUT)
-        gloo.post([Message(y, 0, 1, receive=False)], "")[0].wait(TIMEOUT)
+        sockets.post([Message(x, 0, receive=False)], "")[0].wait(after())
+        gloo.post([Message(y, 0, receive=False)], "")[0].wait(after())
     dist.barrier()
 
 
@@ -75,7 +125,7 @@ def test_abort_fails_both_ends_and_spares_the_user_group(rank: int, ranks_per_ho
     transport = open_transport(ranks_per_host)
     dist.barrier()
     if rank == 0:
-        threading.Timer(0.2, transport.abort).start()
+        threading.Timer(0.2, transport.abort, [PeerLost()]).start()
     with pytest.raises(ConnectionLostError) as caught:
         wait_for_unsent_message(transport, 20)
     assert caught.value.peer == 1 - rank
@@ -97,7 +147,7 @@ def test_connection_failure_names_the_remedies(rank: int, monkeypatch: pytest.Mo
     if rank == 1:
         monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
     expected = ContextError if rank == 1 else PeerLost
-    with pytest.raises(expected, match=r'(?s)GLOO_SOCKET_IFNAME.*verify="off"'):
+    with pytest.raises(expected, match=r"(?s)GLOO_SOCKET_IFNAME.*verify=False"):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
 
 

@@ -10,7 +10,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
@@ -38,8 +37,7 @@ pytestmark = [
     pytest.mark.skipif(not host_identity(), reason="needs Linux"),
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
 ]
-TIMEOUT = timedelta(seconds=20)
-LARGE = same_host.MAX_INLINE_BYTES + 1
+LARGE = 1 << 20
 
 
 def run(size: int, program: Callable[..., None], groups: int = 1) -> None:
@@ -60,42 +58,31 @@ def data(size: int, value: int = 7) -> torch.Tensor:
     return torch.full((size,), value, dtype=torch.uint8)
 
 
-def send(host: SameHost, peer: int, tensor: torch.Tensor, tag: int = 1) -> list[Work]:
-    return host.post([Message(tensor, peer, tag, receive=False)])[0]
+def send(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+    return host.post([Message(tensor, peer, receive=False)])[0]
 
 
-def receive(host: SameHost, peer: int, tensor: torch.Tensor, tag: int = 1) -> list[Work]:
-    return host.post([Message(tensor, peer, tag, receive=True)])[0]
+def receive(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+    return host.post([Message(tensor, peer, receive=True)])[0]
 
 
-def wait(works: list[Work], limit: timedelta = TIMEOUT) -> None:
+def wait(works: list[Work], seconds: float = 20) -> None:
     for work in works:
-        work.wait(limit)
+        work.wait(time.monotonic() + seconds)
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_messages_match_by_tag_in_any_order(size: int) -> None:
-    lengths = [
-        0,
-        1,
-        5000,
-        same_host.MAX_INLINE_BYTES,
-        LARGE,
-        99,
-        99,
-        70 << 20 if size == 2 else 1 << 20,
-    ]
-    tags = [0, 1, 2, 3, 4, 5, 5, 2**31 - 1]  # Messages with the same tag arrive in order.
+def test_messages_match_by_order_and_complete_in_any_order(size: int) -> None:
+    lengths = [0, 1, 5000, LARGE, 99, 99, 70 << 20 if size == 2 else LARGE]
 
     def program(rank: int, host: SameHost) -> None:
-        pairs = [(peer, index) for index in range(8) for peer in host.connections]
-        sent = {pair: data(lengths[pair[1]], 10 * rank + pair[1]) for pair in pairs}
+        pairs = [(peer, index) for index in range(len(lengths)) for peer in host.connections]
         received = {pair: data(lengths[pair[1]], 0) for pair in pairs}
         works = []
-        for peer, index in sorted(pairs, key=lambda pair: -tags[pair[1]]):
-            works += receive(host, peer, received[peer, index], tags[index])
         for peer, index in pairs:
-            works += send(host, peer, sent[peer, index], tags[index])
+            works += receive(host, peer, received[peer, index])
+        for peer, index in pairs:
+            works += send(host, peer, data(lengths[index], 10 * rank + index))
         random.Random(rank).shuffle(works)
         wait(works)
         assert len(host.connections) == size - 1
@@ -105,23 +92,25 @@ def test_messages_match_by_tag_in_any_order(size: int) -> None:
     run(size, program)
 
 
-def test_sender_runs_ahead_until_the_socket_is_full() -> None:
-    ahead = threading.Event()
+def test_frames_that_do_not_fit_into_the_socket_are_sent_later() -> None:
+    ahead, count = threading.Event(), 5000
 
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
-            works = [send(host, 1, data(10_000, tag % 251), tag) for tag in range(500)]
-            assert not works[0]  # The send completed before the receive was posted.
-            assert works[-1]
+            works = [work for i in range(count) for work in send(host, 1, data(1, i % 251))]
+            host.send_envelope(1, [b"last"])
+            assert host.connections[1].backlog
             ahead.set()
-            for work in works:
-                wait(work)
+            assert host.receive_envelope(1, time.monotonic() + 20) == b"reply"
+            wait(works)
         else:
             assert ahead.wait(20)
-            for tag in reversed(range(500)):
-                arrived = data(10_000, 0)
-                wait(receive(host, 0, arrived, tag))
-                assert bool((arrived == tag % 251).all())
+            host.send_envelope(0, [b"reply"])
+            assert host.receive_envelope(0, time.monotonic() + 20) == b"last"
+            for i in range(count):
+                arrived = data(1, 0)
+                wait(receive(host, 0, arrived))
+                assert arrived == i % 251
 
     run(2, program)
 
@@ -144,7 +133,7 @@ def test_wait_advances_other_groups() -> None:
 def test_size_mismatch_raises() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
-            wait(send(host, 1, data(4)))
+            send(host, 1, data(4))
         else:
             with pytest.raises(RuntimeError, match="expected 8 bytes from rank 0, got 4"):
                 wait(receive(host, 0, data(8)))
@@ -156,10 +145,10 @@ def test_wait_ends_on_timeout_and_on_abort() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
             with pytest.raises(TransportTimeoutError):
-                wait(receive(host, 1, data(4), 1), timedelta(seconds=0.1))
+                wait(receive(host, 1, data(4)), seconds=0.1)
             threading.Timer(0.1, host.abort).start()
         with pytest.raises(ConnectionLostError):  # on both ranks
-            wait(receive(host, 1 - rank, data(4), 2))
+            wait(receive(host, 1 - rank, data(4)))
 
     run(2, program)
 
@@ -170,7 +159,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> No
     if child == 0:
         host = connect(store, 1, range(2), 20)
         assert host is not None
-        wait(send(host, 0, data(4)))
+        host.send_envelope(0, [b"last"])
         worker = os.fork()  # Fork a child, as a DataLoader does.
         if worker:
             pids.set("worker", str(worker))
@@ -182,9 +171,8 @@ def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> No
     os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
     try:
-        result = data(4, 0)
-        wait(receive(host, 1, result))  # Messages sent before the kill still arrive.
-        assert result.tolist() == [7] * 4
+        # An envelope that was sent before the kill still arrives.
+        assert host.receive_envelope(1, time.monotonic() + 20) == b"last"
         for start in (send, receive):
             with pytest.raises(ConnectionLostError, match="rank 1"):
                 wait(start(host, 1, data(LARGE)))
@@ -193,7 +181,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_large_messages_use_gloo_if_remote_reads_are_denied(
+def test_payloads_use_gloo_if_remote_reads_are_denied(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Yama denies ``process_vm_readv`` between siblings. One denial must switch all ranks."""
@@ -201,11 +189,10 @@ def test_large_messages_use_gloo_if_remote_reads_are_denied(
     monkeypatch.setattr(same_host, "_is_readable", lambda *_: next(answers, True))
 
     def program(rank: int, host: SameHost) -> None:
-        large = Message(data(LARGE), (rank + 1) % size, 1, receive=False)
+        large = Message(data(LARGE), (rank + 1) % size, receive=False)
         assert host.post([large]) == ([], [large])
-        small = data(4, 0)
-        wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, small))
-        assert small.tolist() == [7] * 4
+        host.send_envelope((rank + 1) % size, [b"envelope"])
+        assert host.receive_envelope((rank - 1) % size, time.monotonic() + 20) == b"envelope"
 
     run(size, program)
 

@@ -1,0 +1,155 @@
+"""Tests for what envelopes compare and carry."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Context, Exchange, Mesh, Ring, even_steps
+from collectives.engine.description import Description, Label
+from collectives.engine.envelope import MAX_GRADIENTS, Envelopes
+from collectives.engine.messages import dissemination
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.nn import ClipLoss
+from collectives.testing import SimulatedAdapter, Simulation, simulate
+from collectives.transport import MAX_EAGER_BYTES, MAX_HEADER_BYTES
+
+
+def test_mismatch_is_reported_before_any_separate_payload() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter, name="键" * 300)
+        with pytest.raises(ExchangeMismatch, match=r"different exchanges; tensors: .*\[100001\]"):
+            exchange.shift(torch.ones(100_000 + adapter.rank))
+
+    simulation = Simulation(2)
+    simulation.run(program)
+    assert simulation.traffic == {}
+
+
+@pytest.mark.parametrize("extra", [0, 1])
+def test_payloads_up_to_the_eager_limit_travel_in_the_envelope(extra: int) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        first = torch.full((MAX_EAGER_BYTES - 8 + extra,), adapter.rank, dtype=torch.uint8)
+        received = Exchange(Ring, adapter).shift([first, torch.tensor(adapter.rank)])
+        assert all((x == (adapter.rank - 1) % 3).all() for x in received)
+
+    simulation = Simulation(3)
+    simulation.run(program)
+    assert simulation.traffic[0, 1] == (1 + extra, MAX_EAGER_BYTES + extra)
+
+
+def test_longest_header_fits_into_the_posted_receive() -> None:
+    """A message that is longer than its buffer would kill the receiver over gloo."""
+    label = Label(1, Description(*["键" * 1000] * 7), "", {1: 1})
+    envelopes, absent = Envelopes(0, label, None), 2**MAX_GRADIENTS - 1
+    header = envelopes.header(1, 0, 0, absent)
+    assert len(header) == MAX_HEADER_BYTES
+    assert envelopes.verify(1, 0, 0, header) == absent
+
+
+def test_more_gradients_than_a_header_can_describe_are_rejected() -> None:
+    tensors = [torch.ones(1)] * (MAX_GRADIENTS + 1)
+    with pytest.raises(ArgumentError, match=f"at most {MAX_GRADIENTS} tensors"):
+        simulate(2, lambda adapter: Exchange(Ring, adapter).shift(tensors))
+
+
+def test_rows_of_a_mesh_may_run_different_numbers_of_exchanges() -> None:
+    def program(adapter: SimulatedAdapter) -> float:
+        exchange = Exchange(Mesh((2, 2), axes=("y", "x"), periodic=True), adapter)
+        features = torch.eye(4)[: 3 if adapter.rank == 3 else 4].requires_grad_()
+        loss = ClipLoss(exchange, axis="x")(features, features, torch.tensor(1.0))
+        for _ in range(adapter.rank // 2):
+            exchange.all_gather(features, axis="x")
+        exchange.join(exchange.all_reduce(loss)).backward()
+        return exchange.all_reduce(torch.ones(())).item()
+
+    assert simulate(4, program) == [4] * 4
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.ranks(2)
+def test_backward_meets_only_the_backward_of_the_same_exchange(rank: int, compiled: bool) -> None:
+    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(1, requires_grad=True)
+    shift = torch.compile(exchange.shift, backend="aot_eager") if compiled else exchange.shift
+    losses = [exchange.join(shift(x).sum()) for _ in range(2)]
+    with pytest.raises(ExchangeMismatch, match=r"(?s)backward of: exchange #\d / #\d.*join"):
+        losses[rank].backward()
+
+
+@dataclass
+class SteppingAdapter:
+    """Reports a step, as the Lightning adapter does."""
+
+    adapter: SimulatedAdapter
+    batch: int = 0
+
+    def context(self) -> Context:
+        return self.adapter.context()
+
+    def step(self) -> tuple[int, ...]:
+        return (self.batch,)
+
+
+def test_mark_step_does_not_hide_the_step_of_the_adapter() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        stepping = SteppingAdapter(adapter)
+        exchange = Exchange(Ring, stepping)
+        exchange.mark_step(7)
+        exchange.shift(torch.ones(1))
+        stepping.batch = 1 + adapter.rank
+        exchange.shift(torch.ones(1))
+
+    with pytest.raises(ExchangeMismatch, match=r"step: '[12]/7' / '[12]/7'"):
+        simulate(2, program)
+
+
+@pytest.mark.ranks(2)
+def test_second_backward_in_a_later_step_with_a_slow_rank(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
+    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(1, requires_grad=True)
+    loss = exchange.join(exchange.shift(x).sum())
+    loss.backward(retain_graph=True)
+    exchange.mark_step(1)
+    time.sleep(1.0 if rank == 0 else 0)
+    loss.backward()
+    assert x.grad == 2
+
+
+def test_ranks_may_collect_an_abandoned_loop_at_different_times() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        iterators = [iter(even_steps(range(3), exchange))]
+        next(iterators[0])
+        if adapter.rank == 0:
+            iterators.clear()
+        exchange.shift(torch.ones(1))
+        assert [exchange.shift(torch.tensor(i)) for i in even_steps(range(2), exchange)] == [0, 1]
+        exchange.shift(torch.ones(1))
+
+    simulate(2, program)
+
+
+@pytest.mark.usefixtures("payloads")
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_each_leaf_has_its_own_presence_flag(size: int) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        dtypes = [torch.float32, torch.float64] * 300
+        leaves = [torch.ones(1, dtype=dtype, requires_grad=True) for dtype in dtypes]
+        torch.cat(Exchange(Ring, adapter).shift(leaves)[::7]).sum().backward()
+        assert [x.grad is not None for x in leaves] == [i % 7 == 0 for i in range(600)]
+
+    simulate(size, program)
+
+
+def test_dissemination_reaches_every_rank() -> None:
+    for size in range(1, 90):
+        heard = [{rank} for rank in range(size)]
+        for peers in zip(*(dissemination(rank, size) for rank in range(size)), strict=True):
+            heard = [heard[r].union(*(heard[peer] for peer in peers[r])) for r in range(size)]
+        assert all(len(ranks) == size for ranks in heard)

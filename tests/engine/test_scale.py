@@ -1,0 +1,143 @@
+"""Drives the real watchdogs of thousands of ranks, and counts what goes through the store."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.engine import communicator
+from collectives.engine.description import Description, Label
+from collectives.engine.watchdog import Cause, Progress, Wait, Watchdog
+from tests.support.stores import CountingStore
+
+POLL_INTERVAL = 0.25
+START = 1000.0  # The simulated time at which the ranks stall.
+
+
+class Job:
+    """The watchdogs of ``size`` ranks, which take turns on a simulated clock."""
+
+    def __init__(self, size: int) -> None:
+        self.store, self.now = CountingStore(), START
+        self.causes: dict[int, Cause] = {}
+        self.progress = [Progress() for _ in range(size)]
+        self.watchdogs = [
+            Watchdog(rank, size, progress, self.store, partial(self.causes.__setitem__, rank))
+            for rank, progress in enumerate(self.progress)
+        ]
+
+    def block(self, rank: int, peer: int, operation: str = "shift()", number: int = 1) -> None:
+        """Let ``rank`` send its envelope to ``peer``, and wait for the one from that peer."""
+        label = Label(1, Description(operation, tensors="float32[8]"), "train.py:1", {peer: number})
+        progress = self.progress[rank]
+        progress.envelopes[peer] = number
+        progress.latest, progress.wait = label, Wait(label, self.now, peer, number)
+
+    def run(self, seconds: float, frozen: int | None = None) -> None:
+        for _ in range(round(seconds / POLL_INTERVAL)):
+            self.now += POLL_INTERVAL
+            for rank, watchdog in enumerate(self.watchdogs):
+                if rank != frozen and rank not in self.causes:
+                    watchdog.poll(self.now)
+
+
+@pytest.mark.parametrize("pattern", ["all_gather", "ring"])
+def test_traffic_per_rank_does_not_depend_on_the_world_size(pattern: str) -> None:
+    """Rank 0 is 4 s late. The others wait for it directly, or in a chain."""
+    per_rank = {}
+    for size in (16, 256, 4096):
+        job = Job(size)
+        for rank in range(1, size):
+            job.block(rank, 0 if pattern == "all_gather" else rank - 1)
+        job.run(4)
+        assert job.causes == {}
+        per_rank[size] = job.store.bytes / size, job.store.operations / size
+    assert 16 * per_rank[16][0] < 1e6
+    assert per_rank[4096][0] < 1.2 * per_rank[256][0] < 30_000
+    assert per_rank[4096][1] < 1.2 * per_rank[256][1] < 250
+
+
+def test_store_is_not_used_while_exchanges_complete() -> None:
+    job = Job(2)
+    for number in range(1, 100):
+        job.block(0, 1, number=number)
+        job.block(1, 0, number=number)
+        job.run(0.5)
+    assert job.store.operations == 0
+
+
+def test_status_has_a_fixed_size() -> None:
+    job, long = Job(4096), "键" * 100_000
+    label = Label(1, Description(*[long] * 7), long, dict.fromkeys(range(4096), 64))
+    progress = job.progress[0]
+    progress.envelopes.update(label.sequence_numbers)
+    progress.closed.extend([label.sequence_numbers] * 1000)
+    progress.latest, progress.wait = label, Wait(label, START, 1, 64)
+    job.watchdogs[0].poll(START + 2)
+    job.watchdogs[0].announce_exit(long)
+    assert 0 < job.store.largest_value < 8000
+
+
+@pytest.mark.parametrize("length", [3, 10, 64])
+def test_cycle_is_named_within_seconds_among_4096_ranks(length: int) -> None:
+    job = Job(4096)
+    job.block(0, length - 1, f"shift(offset={length - 1})")
+    for rank in range(1, 4096):
+        job.block(rank, rank - 1, "shift(offset=1)")
+    job.run(2.25)
+    assert len(job.causes) == 4096
+    (cause,) = set(job.causes.values())
+    assert cause.error_type == "ExchangeMismatch"
+    assert "are waiting for each other; operation: " in cause.text
+    assert f"shift(offset={length - 1})" in cause.text
+
+
+@pytest.mark.parametrize("frozen", range(3))
+def test_outdated_status_does_not_complete_a_cycle(frozen: int) -> None:
+    """One rank is suspended while it waits. Its peer then sends the envelope, and moves on."""
+    job, peer, third = Job(3), (frozen + 1) % 3, (frozen + 2) % 3
+    job.block(frozen, peer)
+    job.block(third, frozen)
+    job.run(2)
+    job.progress[peer].envelopes[frozen] = 1
+    job.block(peer, third)
+    job.run(20, frozen=frozen)
+    job.run(20)  # Its watchdog may even run before its main thread does.
+    assert job.causes == {}
+
+
+@pytest.mark.parametrize("sent", [False, True])
+def test_rank_that_has_left_fails_only_the_waits_that_it_has_not_served(sent: bool) -> None:
+    job = Job(2)
+    job.block(0, 1)
+    job.progress[1].envelopes[0] = int(sent)
+    job.watchdogs[1].announce_exit("finished")
+    job.run(3)
+    assert [cause.error_type for cause in job.causes.values()] == ([] if sent else ["PeerLost"] * 2)
+
+
+def test_rank_that_has_left_and_does_not_answer_is_named() -> None:
+    """Its connections stay open if it has never connected, or if a forked child holds them."""
+    job = Job(2)
+    job.block(0, 1)
+    job.watchdogs[1].announce_exit("exited")
+    job.run(8, frozen=1)
+    assert "for rank 1, which exited after 0 exchanges" in job.causes[0].text
+
+
+@pytest.mark.ranks(4)
+def test_late_rank_in_real_processes(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each process counts the traffic that its watchdog causes while rank 0 is late."""
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.2")
+    store = CountingStore()
+    monkeypatch.setattr(communicator, "Watchdog", lambda *args: Watchdog(*args[:3], store, args[4]))
+    exchange = Exchange(Ring, RawDDPAdapter())
+    for step in range(70):
+        time.sleep(1.0 if step == 69 and rank == 0 else 0)
+        exchange.all_gather(torch.ones(8))
+    assert 0 < store.bytes < 20_000
