@@ -18,6 +18,7 @@ A single process without a process group can exchange with itself as rank 0.
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
@@ -45,7 +46,8 @@ def neighbour_exchange(
 ) -> Tensor:
     """Send ``tensor`` to ``to_rank`` and return the tensor received from ``from_rank``.
 
-    This function is not differentiable; see :func:`neighbour_exchange_with_grad`.
+    This function is not differentiable, and warns if that drops a gradient; see
+    :func:`neighbour_exchange_with_grad`.
 
     Args:
         from_rank: The global rank to receive from.
@@ -57,6 +59,7 @@ def neighbour_exchange(
         ArgumentError: A rank is not a member of the group.
         ExchangeError: The communication failed.
     """
+    _warn_if_detaching("neighbour_exchange", "neighbour_exchange_with_grad", group, tensor)
     with torch.no_grad():
         return neighbour_exchange_with_grad(from_rank, to_rank, tensor, group)
 
@@ -82,12 +85,15 @@ def neighbour_exchange_bidir(
 
     ``from_right`` has the shape and dtype of ``tensor_to_left``, and ``from_left`` those of
     ``tensor_to_right``. Each rank must be the ``right_rank`` of its ``left_rank``. This function is
-    not differentiable; see :func:`neighbour_exchange_bidir_with_grad`.
+    not differentiable, and warns if that drops a gradient; see
+    :func:`neighbour_exchange_bidir_with_grad`.
 
     Raises:
         ArgumentError: A rank is not a member of the group.
         ExchangeError: The communication failed.
     """
+    name = "neighbour_exchange_bidir"
+    _warn_if_detaching(name, f"{name}_with_grad", group, tensor_to_left, tensor_to_right)
     with torch.no_grad():
         return neighbour_exchange_bidir_with_grad(
             left_rank, right_rank, tensor_to_left, tensor_to_right, group
@@ -191,6 +197,7 @@ class RingComm:
             The receive buffer, which holds the previous rank's tensor after :meth:`wait`.
         """
         self._check_not_in_flight("send_recv")
+        _warn_if_detaching("RingComm.send_recv", "Exchange.ring_pass", self._group, to_send)
         if recv_tensor is None:
             recv_tensor = torch.empty(to_send.shape, dtype=to_send.dtype, device=to_send.device)
         self._sends.append(to_send)
@@ -250,6 +257,20 @@ class RingComm:
 
 
 # ---- helpers -------------------------------------------------------------------------------------
+
+
+def _warn_if_detaching(
+    operation: str, alternative: str, group: ProcessGroup | None, *tensors: Tensor
+) -> None:
+    """Warn if a call that is not differentiable receives a tensor that expects a gradient."""
+    if torch.is_grad_enabled() and any(x.requires_grad for x in tensors):
+        context = GroupAdapter(_weak(group or default_group()), None).context()
+        warnings.warn(
+            f"{operation} is not differentiable, but a tensor requires grad (rank {context.rank} of"
+            f" {context.size}), so it will get no gradient from the rank that receives it; use"
+            f" {alternative}, or detach the tensor if that is intended",
+            stacklevel=3,
+        )
 
 
 def _weak(group: ProcessGroup | None) -> GroupOrFunction | None:

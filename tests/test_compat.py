@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -57,10 +58,29 @@ def test_destroyed_group_is_not_kept_alive(rank: int) -> None:
 def test_non_differentiable_loss_error_names_the_with_grad_variant() -> None:
     mine = torch.ones(2, requires_grad=True)
     compat.join(torch.zeros((), requires_grad=True))  # Clear exchanges left by other tests.
-    loss = compat.join(compat.neighbour_exchange(0, 0, mine).sum())
+    with pytest.warns(UserWarning, match="not differentiable"):
+        loss = compat.join(compat.neighbour_exchange(0, 0, mine).sum())
     assert loss.item() == 2
     with pytest.raises(ArgumentError, match="use neighbour_exchange_with_grad"):
         loss.backward()
+
+
+@pytest.mark.parametrize(
+    ("remedy", "call"),
+    [
+        ("neighbour_exchange_with_grad", lambda x: compat.neighbour_exchange(0, 0, x)),
+        ("bidir_with_grad", lambda x: compat.neighbour_exchange_bidir(0, 0, x.detach(), x)),
+        ("Exchange.ring_pass", lambda x: compat.RingComm().send_recv(x)),
+    ],
+)
+def test_dropping_a_gradient_warns(remedy: str, call: Callable[[Tensor], object]) -> None:
+    x = torch.ones(2, requires_grad=True)
+    with pytest.warns(UserWarning, match=rf"rank 0 of 1.*{remedy}") as caught:
+        call(x)
+    assert [warning.filename for warning in caught] == [__file__]
+    call(x.detach())
+    with torch.no_grad():  # The forward of an autograd.Function also runs in this mode.
+        call(x)
 
 
 @pytest.mark.ranks(4)
@@ -85,7 +105,7 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
 def test_ring_comm_visits_every_block(rank: int, world_size: int) -> None:
     """This is ring_flash_attn's double-buffered loop."""
     comm = compat.RingComm()
-    k, v = torch.full((2,), float(rank), requires_grad=True), torch.full((2,), -float(rank))
+    k, v = torch.full((2,), float(rank)), torch.full((2,), -float(rank))
     seen = []
     buffers: tuple[Tensor | None, Tensor | None] = None, None
     for step in range(world_size):

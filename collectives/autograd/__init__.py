@@ -6,5 +6,6 @@
 ``token``        orders the autograd nodes that communicate.
 ``join``         makes a loss depend on all exchanges.
 ``absent``       prepares the upstream graph for gradients that are ``None``.
+``sparse``       converts sparse gradients to dense ones.
 ``arguments``    validates tensors and options.
 """

@@ -11,8 +11,10 @@ from torch import Tensor
 from ..engine.messages import Spec, differentiable
 from ..engine.prepared import Options, prepare_call
 from ..errors import ArgumentError
+from ..utils.memory import storage_address
 from ..utils.settings import check_timeout
 from ..utils.torch_internals import transforms_active
+from .sparse import to_dense
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -69,8 +71,12 @@ def common_device(
 
 
 def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Select the gradients or tangents that belong to floating-point and complex tensors."""
-    return [x for spec, x in zip(specs, values, strict=True) if differentiable(spec.dtype)]
+    """Select the gradients or tangents of floating-point and complex tensors, for sending.
+
+    Sparse ones are made dense, because the receiver knows only their shape and dtype.
+    """
+    pairs = zip(specs, values, strict=True)
+    return [to_dense(x) for spec, x in pairs if differentiable(spec.dtype)]
 
 
 def none_for_integers(
@@ -205,9 +211,9 @@ def _check_out(
     tensors: Sequence[Tensor],
 ) -> None:
     """Reject ``out`` buffers that do not match the received tensors or that share memory."""
-    used = {x.untyped_storage().data_ptr() for x in tensors} | communicator.receiving
+    used = {storage_address(x) for x in tensors} | communicator.receiving
     for buffer, spec in zip(out, call.expected, strict=True):
-        memory = buffer.untyped_storage().data_ptr()
+        memory = storage_address(buffer)
         problem = ""
         if (buffer.shape, buffer.dtype) != spec:
             problem = f"must hold a {spec}, got {Spec(tuple(buffer.shape), buffer.dtype)}"
@@ -216,6 +222,8 @@ def _check_out(
                 f"must be a plain buffer on {call.device} that needs no gradient, got one"
                 f" on {buffer.device} with requires_grad={buffer.requires_grad}"
             )
+        elif not memory and buffer.numel():
+            problem = "has no dense memory to receive into; use torch.empty(shape)"
         elif any(stride == 0 and n > 1 for stride, n in zip(buffer.stride(), buffer.shape)):  # noqa: B905
             problem = "is expanded, so its elements overlap in memory; use .clone()"
         elif buffer.is_conj() or buffer.is_neg():

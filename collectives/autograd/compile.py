@@ -115,7 +115,9 @@ def communicate(
     order, grad = exchange.communicator.order, torch.is_grad_enabled()
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
-    linked = grad and any(d.is_floating_point or d.is_complex for d, _ in outputs)
+    # A rank that only sends has no outputs, but it receives gradients in the backward pass.
+    dtypes = [x.dtype for x in tensors] + [dtype for dtype, _ in outputs]
+    linked = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
     device = common_device(exchange.communicator, plan.operation, tensors)
     fill, timeout = specialize(fill), specialize(timeout)
     text = _serialize(

@@ -12,7 +12,8 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from ..errors import ArgumentError, ExchangeMismatch
-from ..utils.compiler import cached_unless_compiling, specialize
+from ..utils.compiler import cached_unless_compiling
+from ..utils.values import to_builtin
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -81,7 +82,7 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
     """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
     source, destination = mesh.neighbors(rank, index, offset)
-    arguments = f"offset={specialize(offset)}, axis={mesh.axes[index]!r}"
+    arguments = f"offset={to_builtin(offset)}, axis={mesh.axes[index]!r}"
     return Plan("shift", (Transfer(destination),), (Transfer(source),), arguments)
 
 

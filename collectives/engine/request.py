@@ -18,6 +18,7 @@ from torch.autograd.graph import increment_version
 from ..transport import Message
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.memory import allocate
+from ..utils.torch_internals import is_zero_tensor
 from .headers import HeaderCheck, control_message, time_until
 from .messages import dissemination, step_digest
 from .watchdog import describe
@@ -267,7 +268,8 @@ class Request:
 
 def _materialize(tensor: Tensor) -> Tensor:
     """Return a contiguous tensor whose memory holds its values, without lazy conj or neg bits."""
-    if type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
-        # A gradient can be a wrapper subclass, such as AsyncCollectiveTensor.
+    is_wrapper = type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if is_wrapper or is_zero_tensor(tensor):
+        # A gradient may have no memory of its own, like an AsyncCollectiveTensor or a ZeroTensor.
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return (tensor.resolve_conj() if tensor.is_complex() else tensor).resolve_neg().contiguous()

@@ -117,7 +117,8 @@ def ring_attention(
         lengths = [query.size(2)] * len(ranks)
         if document_ids is not None or shapes == "discover":
             # Without documents, an empty tensor still tells the other ranks the shard length.
-            ids = torch.empty(0, query.size(2)) if document_ids is None else document_ids
+            no_ids = torch.empty(0, query.size(2), dtype=torch.int64, device="cpu")
+            ids = no_ids if document_ids is None else document_ids
             with torch.no_grad():
                 ids_by_rank = dict(exchange.ring_pass(ids.cpu(), axis=axis, shapes=shapes))
             lengths = [ids_by_rank[rank].size(1) for rank in ranks]

@@ -18,6 +18,7 @@ from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..operations.halo import Halo, exchange_edges, plan_halo, recompute_padding
 from ..utils.compiler import disable_compile, specialize
+from ..utils.values import to_builtin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -354,7 +355,7 @@ def _gather_sizes(
     exchange: Exchange, name: str, dim: int, window: _Window, ranks: Sequence[int], size: int
 ) -> list[int]:
     """All-gather the shard sizes of ``ranks`` as CPU tensors, which avoids a device sync."""
-    arguments = f"dim={dim}, window={window[1:]}"
+    arguments = f"dim={dim}, window={to_builtin(window[1:])}"
     transfers = tuple(Transfer(rank) for rank in ranks)
     sent = [torch.tensor(size, device="cpu")] * len(ranks)
     return [

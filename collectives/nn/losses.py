@@ -248,7 +248,7 @@ class ClipLoss(_ContrastiveLoss):
 
     def __init__(self, exchange: Exchange, *, axis: Axis = None, symmetric: bool = True) -> None:
         super().__init__(exchange, axis=axis)
-        self.symmetric = symmetric
+        self.symmetric = bool(symmetric)
 
     def extra_repr(self) -> str:
         """Return the options to show in ``repr``."""

@@ -20,12 +20,14 @@ from torch import Tensor
 
 from ..autograd.arguments import checked, common_device
 from ..autograd.communicate import communicate
+from ..autograd.sparse import accept_sparse_gradients
 from ..engine.messages import STANDARD_DTYPES, Spec, differentiable
 from ..engine.plan import Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..utils.compiler import specialize
-from ..utils.precision import HALF_DTYPES, fan_out, upcast, with_dtypes
+from ..utils.precision import HALF_DTYPES, cat, fan_out, upcast, with_dtypes
 from ..utils.torch_internals import transforms_active
+from ..utils.values import to_builtin
 from .trees import flatten, unflatten
 
 if TYPE_CHECKING:
@@ -411,7 +413,7 @@ def _concatenate(blocks: Sequence[Leaves], dim: int) -> Leaves:
 def _cat(parts: Leaves, dim: int) -> Tensor:
     dtype = parts[0].dtype
     if dtype.itemsize > 1 or dtype in STANDARD_DTYPES:
-        return torch.cat(list(parts), dim)
+        return cat(parts, dim)
     # torch.cat does not support dtypes such as bits8.
     return torch.cat([x.view(torch.uint8) for x in parts], dim).view(dtype)
 
@@ -462,7 +464,7 @@ class _Collective:
         if axis is not None:
             mesh, index = find_axis(exchange.topology, axis, name)
             self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
-        formatted = ", ".join([f"{key}={specialize(value)!r}" for key, value in arguments.items()])
+        formatted = ", ".join([f"{key}={to_builtin(value)!r}" for key, value in arguments.items()])
         self._name, self._arguments = name, formatted
         self._operation = f"{name}({formatted})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
@@ -491,7 +493,7 @@ class _Collective:
     def unflatten(self, results: Leaves) -> Any:
         """Build the output pytree, with the dtypes of the inputs."""
         rounded = [y.to(x.dtype) for x, y in zip(self.leaves, results, strict=True)]
-        return unflatten(self._tree_spec, iter(rounded))
+        return unflatten(self._tree_spec, iter(accept_sparse_gradients(rounded)))
 
     # ---- communication ---------------------------------------------------------------------------
 

@@ -17,8 +17,10 @@ from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer
 from ..errors import ArgumentError
 from ..utils.compiler import specialize
-from ..utils.precision import upcast
+from ..utils.memory import storage_address
+from ..utils.precision import cat, upcast
 from ..utils.torch_internals import forward_ad_active, transforms_active
+from ..utils.values import to_builtin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -172,10 +174,10 @@ def _pad_differentiably(
     if in_several_halos and torch.is_grad_enabled():
         x = upcast(x)
     for halo in earlier:
-        x = torch.cat(exchange_edges(exchange, x, halo, timeout=timeout), halo.dim)
+        x = cat(exchange_edges(exchange, x, halo, timeout=timeout), halo.dim)
     # The gradients of the last halos are not sums yet, so they need no extra precision.
     pieces = exchange_edges(exchange, x, last, dtype=dtype, timeout=timeout)
-    return torch.cat([piece.to(dtype) for piece in pieces], last.dim)
+    return cat([piece.to(dtype) for piece in pieces], last.dim)
 
 
 def exchange_edges(
@@ -218,7 +220,9 @@ def recompute_padding(pad_and_apply: Callable[[Tensor], Tensor], x: Tensor) -> T
     """
     if not torch.is_grad_enabled() or transforms_active() or forward_ad_active():
         return pad_and_apply(x)
-    result = checkpoint(pad_and_apply, x, use_reentrant=False, preserve_rng_state=False)
+    # The recomputation must record a graph even if backward() is called in inference mode.
+    recorded = torch.inference_mode(mode=False)(pad_and_apply)
+    result = checkpoint(recorded, x, use_reentrant=False, preserve_rng_state=False)
     return cast("Tensor", result)
 
 
@@ -240,7 +244,8 @@ def plan_halo(
     if not wrap:
         ranks = mesh.along(axis, rank)
         left, right = None if rank == ranks[0] else left, None if rank == ranks[-1] else right
-    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, width=({before}, {after}), mode={mode!r}"
+    options = f"width=({before}, {after}), mode={to_builtin(mode)!r}"
+    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, {options}"
     receives = Transfer(right, 0), Transfer(left, 1)
     plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives, arguments)
     mirrored, min_size = [], max(width)
@@ -325,7 +330,7 @@ def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[Halo], out: Tensor
         raise _invalid(exchange, message, actual)
     interior = _nested_views(x, halos, out)[0]
     is_interior = (interior.data_ptr(), interior.stride()) == (x.data_ptr(), x.stride())
-    if x.untyped_storage().data_ptr() == out.untyped_storage().data_ptr() and not is_interior:
+    if storage_address(x) == storage_address(out) and not is_interior:
         raise ArgumentError(
             "halo_exchange: x shares memory with out= but is not its interior"
             f" {exchange.communicator.here}; pass x.clone()"

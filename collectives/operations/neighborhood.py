@@ -25,10 +25,11 @@ from ..engine.messages import differentiable
 from ..engine.plan import Plan, Transfer, plan_edges
 from ..errors import ArgumentError, TopologyError
 from ..topology import Schedule
-from ..topology.base import ROUNDING
+from ..topology.base import ROUNDING, check_int
 from ..topology.mesh import Cartesian
+from ..topology.schedule import random_partner
 from ..utils.compiler import assume_constant_result, disable_compile, specialize
-from ..utils.precision import fan_out, upcast, with_dtypes
+from ..utils.precision import cat, fan_out, upcast, with_dtypes
 from .p2p import send_trees
 from .trees import flatten, unflatten
 
@@ -274,8 +275,8 @@ def gossip_(
     with torch.no_grad():
         groups = _group_by_dtype(self, "gossip_", params)
         plan, weights = _plan_step(self, "gossip_", step, _signature(params, groups))
-        _check_mixing(_graph_at("gossip_", self.topology, step))
-        buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
+        _check_mixing(self.topology)
+        buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
         received = _send_to_all(self, plan, buckets, timeout)
         for group, bucket, *neighbors in zip(groups, buckets, *received, strict=True):
             for chunks in zip(*[x.split(_CHUNK_NUMEL) for x in (bucket, *neighbors)], strict=True):
@@ -316,7 +317,7 @@ def consensus_distance(
     """
     with torch.no_grad():
         groups = _group_by_dtype(self, "consensus_distance", params)
-        buckets = [torch.cat([x.reshape(-1) for x in group]) for group in groups]
+        buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
         # Dictionary keys are compared between ranks, so differing shapes raise a mismatch.
         key = f"consensus_distance({_signature(params, groups)})"
         squares = buckets[0].new_zeros(1, dtype=torch.float64)
@@ -386,20 +387,24 @@ def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
 
 
 @lru_cache(maxsize=64)
-def _check_mixing(graph: Topology) -> None:
-    """Raise unless the mixing matrix is row stochastic. Warn unless it is doubly stochastic."""
-    for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
-        if abs(total - 1) > ROUNDING:
-            raise TopologyError(
-                "gossip_: each rank's weights, including its self-weight, must sum to 1, got"
-                f" {total:g} at rank {rank}; omit self_weights=, or use graph.metropolis()"
+def _check_mixing(topology: Topology) -> None:
+    """Raise unless each mixing matrix is row stochastic. Warn unless it is doubly stochastic.
+
+    A random matching stores no graphs, and is doubly stochastic by construction.
+    """
+    for graph in topology.graphs if isinstance(topology, Schedule) else [topology]:
+        for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
+            if abs(total - 1) > ROUNDING:
+                raise TopologyError(
+                    "gossip_: each rank's weights, including its self-weight, must sum to 1, got"
+                    f" {total:g} at rank {rank}; omit self_weights=, or use graph.metropolis()"
+                )
+        if not graph.is_doubly_stochastic():
+            warnings.warn(
+                "gossip_: the mixing matrix is not doubly stochastic, so the ranks will not"
+                " converge to their mean; use graph.metropolis() if the graph is undirected",
+                stacklevel=3,
             )
-    if not graph.is_doubly_stochastic():
-        warnings.warn(
-            "gossip_: the mixing matrix is not doubly stochastic, so the ranks will not converge to"
-            " their mean; use graph.metropolis() if the graph is undirected",
-            stacklevel=3,
-        )
 
 
 # ---- edges ---------------------------------------------------------------------------------------
@@ -424,25 +429,36 @@ def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _Wei
 def _plan_step(
     exchange: Exchange, operation: str, step: int | None, signature: str = ""
 ) -> _WeightedPlan:
-    topology = exchange.topology
-    graph = _graph_at(operation, topology, step)
+    topology, rank = exchange.topology, exchange.rank
     arguments = [signature] if signature else []
-    if isinstance(topology, Schedule) and step is not None:
-        arguments.append(f"step={step % topology.period if topology.period else step}")
-    plan, weights = _plan_graph(graph, exchange.rank, operation)
+    if not isinstance(topology, Schedule):
+        plan, weights = _plan_graph(topology, rank, operation)
+    else:
+        step = _check_step(operation, topology, step)
+        arguments.append(f"step={step}")
+        if topology.period:
+            plan, weights = _plan_graph(topology[step], rank, operation)
+        else:
+            plan, weights = _plan_pair(random_partner(topology, rank, step), operation)
     return plan._replace(arguments=", ".join(arguments)), weights
 
 
-def _graph_at(operation: str, topology: Topology, step: int | None) -> Topology:
-    """Return the graph of a Schedule at ``step``, or any other topology unchanged."""
-    if not isinstance(topology, Schedule):
-        return topology
+def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
+    """Return ``step`` as an int within the first period of the schedule."""
     if step is None:
         raise TopologyError(
-            f"{operation}: step= is required to select a graph of {topology!r}; pass the same"
+            f"{operation}: step= is required to select a graph of {schedule!r}; pass the same"
             " training step on all ranks"
         )
-    return topology[step]
+    step = check_int(operation, "step", step, low=0)
+    return step % schedule.period if schedule.period else step
+
+
+def _plan_pair(partner: int | None, operation: str) -> _WeightedPlan:
+    """Plan one step of a random matching without its graph, which takes linear time to build."""
+    if partner is None:
+        return Plan(operation, (), ()), (1.0,)
+    return Plan(operation, (Transfer(partner),), (Transfer(partner),)), (0.5, 0.5)
 
 
 @lru_cache(maxsize=1024)

@@ -21,13 +21,16 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 from ..autograd.absent import propagate_absence
 from ..autograd.arguments import checked, common_device, drop_integers, none_for_integers
 from ..autograd.communicate import start_gradient_exchange
+from ..autograd.sparse import to_dense
 from ..autograd.token import Link, apply_ordered
 from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
+from ..utils.memory import storage_address
 from ..utils.precision import HALF_DTYPES, no_autocast_cache, upcast
+from ..utils.sketch import Sketch
 from ..utils.torch_internals import (
     forward_ad_active,
     inside_backward,
@@ -113,8 +116,10 @@ def ring_fold(
     Unlike a loop over :func:`ring_pass`, this saves neither the blocks nor the activations of
     ``fn``, so memory does not grow with the number of ranks. The backward pass receives the blocks
     again and recomputes ``fn`` with the same RNG and autocast state, like
-    ``torch.utils.checkpoint``. The recomputed results are compared with the original ones. On an
-    accelerator, that synchronizes the host, so only the first step is checked.
+    ``torch.utils.checkpoint``. Variables that ``fn`` captures must not be rebound before then, so
+    pass a loop variable such as the current layer in ``args``. The recomputed results are compared
+    with the original ones. On an accelerator, that synchronizes the host, so only the first step
+    is checked.
 
     Gradients flow to ``tree``, ``args`` and any tensor that ``fn`` captures. For fp16 and bf16, the
     result and the gradients of ``tree`` and of tensor ``args`` are accumulated in float32 and
@@ -406,7 +411,7 @@ class _Body:
         self._block_spec, self._carry_spec = block_spec, carry_spec
         self._blocks: dict[int, list[Tensor]] = {}
         self._requires_grad: dict[int, list[bool]] = {}
-        self._checksums: dict[int, list[Tensor]] = {}
+        self._sketches: dict[int, list[Sketch]] = {}
         self._key = (find_call_site(), getattr(fn, "__code__", type(fn)))
         verified = self._communicator.order.is_recomputation_verified(self._key)
         self._verify = self._communicator.device.type == "cpu" or not verified
@@ -453,23 +458,23 @@ class _Body:
 
     def _call_and_verify(self, hop: int, _: Tensor, *inputs: Any) -> list[Tensor] | None:
         """Call the function. If this is a recomputation, compare the result with the original."""
-        outputs = self._call(hop, *inputs)
+        with torch.inference_mode(mode=False):  # backward() may be called in inference mode.
+            outputs = self._call(hop, *inputs)
         if not self._verify:
             return outputs
-        results = [y.detach() for y in outputs or () if differentiable(y.dtype)]
-        checksums = [y.sum(dtype=_accumulation_dtype(y.dtype)) for y in results]
-        if hop not in self._checksums:
-            self._checksums[hop] = checksums
+        sketches = [Sketch.of(y) for y in outputs or () if differentiable(y.dtype)]
+        if hop not in self._sketches:
+            self._sketches[hop] = sketches
             return outputs
-        for y, new, old in zip(results, checksums, self._checksums[hop], strict=True):
-            # The tolerance allows for nondeterministic GPU kernels.
-            if (new - old).abs() > 0.01 * torch.linalg.vector_norm(y, dtype=new.dtype):
-                raise ArgumentError(
-                    f"{self._loop.operation}: fn returned a different result when it was recomputed"
-                    f" in backward {self._communicator.here}, so its gradients would be wrong. Only"
-                    " the state of PyTorch's default generators is restored; draw other random"
-                    " numbers beforehand and pass them to fn"
-                )
+        originals = self._sketches[hop]
+        if len(sketches) != len(originals) or any(map(Sketch.differs, sketches, originals)):
+            raise ArgumentError(
+                f"{self._loop.operation}: fn returned a different result when it was recomputed in"
+                f" backward {self._communicator.here}, so its gradients would be wrong. If fn"
+                " captures a variable that has changed since, such as the layer of a loop, pass it"
+                " as an argument instead. Only the state of PyTorch's default generators is"
+                " restored, so do the same with other random numbers"
+            )
         self._communicator.order.mark_recomputation_verified(self._key)
         return outputs
 
@@ -519,7 +524,7 @@ class _Downcast(torch.autograd.Function):
 
     @staticmethod
     def backward(_: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
-        return gradient, None  # Autograd casts it to the dtype of the input.
+        return to_dense(gradient), None  # Autograd casts it to the dtype of the input.
 
 
 # ---- backward ------------------------------------------------------------------------------------
@@ -563,7 +568,7 @@ class _RingBackward:
 
     def accumulate(self, hop: int, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Add the local gradients of a block to those from the ranks that received it later."""
-        totals = [x if x is None else upcast(x) for x in gradients]
+        totals = [x if x is None else upcast(x) for x in map(to_dense, gradients)]
         wait, self._wait = self._wait, None
         if wait is not None:
             for i, received in enumerate(none_for_integers(self._block_specs[hop], wait())):
@@ -603,7 +608,9 @@ class _RingBackward:
             return self.accumulate(hop, gradients)
         if hop < self.num_hops:
             self.send_gradients(hop, self.accumulate(hop, gradients))
-        self.restore_block(hop - 1, local_block)
+        # The recomputation cannot save inference tensors.
+        with torch.inference_mode(mode=False), torch.no_grad():
+            self.restore_block(hop - 1, local_block)
         return [None] * len(gradients)
 
     def finish(self, boundary: int) -> None:
@@ -666,5 +673,5 @@ def _clone_aliases(outputs: Iterable[Tensor], inputs: Iterable[object]) -> list[
     """Clone the outputs that share memory with an input."""
     if transforms_active():  # Wrapped tensors do not expose their storage.
         return [y.clone() for y in outputs]
-    used = {x.untyped_storage().data_ptr() for x in inputs if isinstance(x, Tensor)}
-    return [y.clone() if y.untyped_storage().data_ptr() in used else y for y in outputs]
+    used = {storage_address(x) for x in inputs if isinstance(x, Tensor)}
+    return [y.clone() if storage_address(y) in used else y for y in outputs]

@@ -14,13 +14,16 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from ..errors import ArgumentError
 from ..utils.torch_internals import pytree
+from ..utils.values import to_builtin
 
 _MAX_DEPTH = 100
+_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
 _Builder = Callable[[list[Any]], Any]
 
 
@@ -90,13 +93,13 @@ def _flatten_node(
         values, context = registered.flatten_fn(node)
         keys, static = [], ""
         if kind in (dict, OrderedDict, defaultdict):
-            keys = [repr(key) for key in node]
+            keys = [repr(to_builtin(key)) for key in node]
         elif context is not None:
             static = f"<{_describe(kind._fields if is_namedtuple else context)}>"
         return list(values), keys, static, lambda new: registered.unflatten_fn(new, context)
     if isinstance(node, Mapping):
         names = list(node)
-        values, keys = list(node.values()), [repr(name) for name in names]
+        values, keys = list(node.values()), [repr(to_builtin(name)) for name in names]
         return values, keys, "", lambda new: kind(dict(zip(names, new, strict=True)))
     if isinstance(node, (tuple, list)):
         return list(node), [], "", kind
@@ -117,8 +120,8 @@ def _describe(context: Any) -> str:
     Opaque objects are described by their type only, because their ``repr`` may contain a memory
     address or a device index that legitimately differs between ranks.
     """
-    if context is None or isinstance(context, (str, bytes, int, float, Enum, torch.dtype)):
-        return repr(context)
+    if context is None or isinstance(context, _SCALARS):
+        return repr(to_builtin(context))
     if isinstance(context, (tuple, list)):
         return f"({', '.join([_describe(item) for item in context])})"
     if isinstance(context, (Mapping, set, frozenset)):

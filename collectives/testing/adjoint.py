@@ -84,11 +84,11 @@ def check_adjoint(
 
 
 def _random_like(y: Tensor, generator: torch.Generator) -> Tensor:
-    return torch.randn(y.shape, dtype=y.dtype, generator=generator).to(y.device)
+    return torch.randn(y.shape, dtype=y.dtype, generator=generator, device="cpu").to(y.device)
 
 
 def _dot(left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
-    total = torch.zeros((), dtype=torch.float64)
+    total = torch.zeros((), dtype=torch.float64, device="cpu")
     for a, b in zip(left, right, strict=True):
         total = total + (a.conj() * b).sum().real.to("cpu", torch.float64)
     return total

@@ -86,8 +86,9 @@ class Schedule(Topology):
     def random_matching(size: SupportsIndex, seed: SupportsIndex) -> Schedule:
         """Return a schedule in which random pairs of ranks average their values at each step.
 
-        The pairs depend only on the seed and the step, so all ranks compute the same ones. If
-        ``size`` is odd, one rank is unpaired.
+        Each step is a random round of a round-robin tournament, so all pairs are equally likely,
+        and a rank finds its partner in constant time. The pairs depend only on the seed and the
+        step, so all ranks compute the same ones. If ``size`` is odd, one rank is unpaired.
 
         Source: Boyd et al., "Randomized Gossip Algorithms", 2006, with all pairs at once.
         """
@@ -126,13 +127,8 @@ class Schedule(Topology):
         step = check_int("Schedule", "step", step, low=0)
         if self.graphs:
             return self.graphs[step % len(self.graphs)]
-
-        def sort_key(rank: int) -> bytes:  # Unlike `random`, this is stable across versions.
-            return sha256(f"{self.seed} {step} {rank}".encode()).digest()
-
-        order = sorted(range(self.size), key=sort_key)
-        pairs = zip(order[::2], order[1::2], strict=False)
-        edges = [edge for a, b in pairs for edge in ((a, b), (b, a))]
+        partners = [random_partner(self, rank, step) for rank in range(self.size)]
+        edges = [(rank, partner) for rank, partner in enumerate(partners) if partner is not None]
         return make_graph(self.size, edges, [0.5] * len(edges))
 
     def reverse(self) -> Schedule:
@@ -161,5 +157,25 @@ class Schedule(Topology):
     def _graphs_to_plot(self) -> list[Graph]:
         return [self[step] for step in range(self.period or 3)]
 
+    def __hash__(self) -> int:
+        # Schedules are cache keys in every step and may be long, so only one graph is hashed.
+        return hash((self.size, self.seed, self.graphs[:1]))
+
     def __repr__(self) -> str:
         return self._short_repr or f"Schedule.cycle({list(self.graphs)!r})"
+
+
+def random_partner(schedule: Schedule, rank: int, step: int) -> int | None:
+    """Return the partner of a rank in a random matching, or ``None`` if it is unpaired.
+
+    This is the circle method: an odd number of ranks stand in a circle, one of them is left out,
+    and the others meet their mirror image. If the size is even, the last rank meets that one.
+    """
+    circle = schedule.size if schedule.size % 2 else schedule.size - 1
+    digest = sha256(f"{schedule.seed} {step}".encode()).digest()  # `random` varies by version.
+    left_out = int.from_bytes(digest, "little") % circle
+    if rank == circle:
+        return left_out
+    if rank == left_out:
+        return circle if circle < schedule.size else None
+    return (2 * left_out - rank) % circle

@@ -39,12 +39,13 @@ def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:
     """Memoize a pure function in eager mode.
 
     Dynamo cannot trace through a cache, so compiled code calls the function once per graph.
+    Tensors are hashed by identity and can change, so calls with a tensor are not cached either.
     """
     cached = lru_cache(maxsize=4096, typed=True)(function)
 
     @wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        if torch.compiler.is_dynamo_compiling():
+        if torch.compiler.is_dynamo_compiling() or torch.Tensor in map(type, args):
             return function(*args, **kwargs)
         return cached(*args, **kwargs)  # type: ignore[arg-type]  # arguments are hashable
 

@@ -1,4 +1,4 @@
-"""A caching allocator for large receive buffers on the CPU."""
+"""Tensor memory: storage addresses, and a caching allocator for large CPU receive buffers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import torch
+
+from .torch_internals import is_zero_tensor
 
 _MIN_BLOCK_BYTES = 2**20  # Below this size, torch.empty is just as fast.
 _MAX_CACHED_BYTES = 2**28
@@ -32,6 +34,13 @@ def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> t
         return torch.frombuffer(view, dtype=dtype).view(size).data
     _free_blocks.clear()  # Return the memory to the system.
     return torch.empty(size=size, dtype=dtype, device=device)
+
+
+def storage_address(tensor: torch.Tensor) -> int:
+    """Return the address of a tensor's storage, or 0 if it has none, like a sparse tensor."""
+    if tensor.layout is not torch.strided or is_zero_tensor(tensor):
+        return 0
+    return tensor.untyped_storage().data_ptr()
 
 
 def _find_block(nbytes: int) -> mmap.mmap:

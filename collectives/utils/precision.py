@@ -1,4 +1,4 @@
-"""Helpers for accumulating fp16 and bf16 values in float32."""
+"""Helpers for fp16 and bf16 values, which are accumulated in float32."""
 
 from __future__ import annotations
 
@@ -33,6 +33,14 @@ def no_autocast_cache() -> Iterator[None]:
         yield
     finally:
         torch.set_autocast_cache_enabled(enabled)
+
+
+def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
+    """Concatenate tensors, even fp16 ones under CPU autocast to bf16, which torch.cat rejects."""
+    if tensors[0].dtype not in HALF_DTYPES:
+        return torch.cat(list(tensors), dim)
+    with torch.autocast("cpu", enabled=False):
+        return torch.cat(list(tensors), dim)
 
 
 def fan_out(x: Tensor, count: int) -> tuple[Tensor, ...]:

@@ -91,6 +91,15 @@ def forward_ad_active() -> bool:
     return forward_ad._current_level >= 0
 
 
+def is_zero_tensor(tensor: Tensor) -> bool:
+    """Return whether a tensor is a ZeroTensor, which some derivative formulas return.
+
+    It has no memory, but its type, layout and strides are those of a dense tensor, and the data
+    pointer of a slice is not even null.
+    """
+    return tensor._is_zerotensor()
+
+
 def tensor_version(tensor: Tensor) -> int:
     """Return the version counter of a tensor, which public API can increment but not read."""
     return tensor._version

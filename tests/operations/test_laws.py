@@ -4,15 +4,29 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
-from collectives.testing import Simulation, Traffic
-from tests.support.operations import OPERATIONS, Operation, example, reference, weights
+from collectives import Adapter, Exchange, Graph, Ring
+from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from collectives.testing import Simulation, Traffic, simulate
+from collectives.topology import Topology
+from tests.support.operations import (
+    IRREGULAR,
+    OPERATIONS,
+    Operation,
+    example,
+    reference,
+    total,
+    weights,
+)
 
 SIZES = (1, 2, 3, 5)
 
@@ -149,3 +163,197 @@ def test_compiles_without_graph_breaks(name: str, backend: str) -> None:
 def test_compiled_operations_on_real_ranks() -> None:
     for name in ("exchange", "all_reduce"):
         compiled(RawDDPAdapter(), name, "aot_eager")
+
+
+# ---- irregular graphs ----------------------------------------------------------------------------
+
+Step = Callable[[Exchange, list[Operation], list[Tensor]], tuple[Tensor, list[Tensor]]]
+
+
+def run_all(
+    exchange: Exchange, operations: list[Operation], inputs: list[Tensor]
+) -> tuple[Tensor, list[Tensor]]:
+    """Run each operation on an input of its own, and return the joined loss and the results."""
+    results = [operation.call(exchange, x) for operation, x in zip(operations, inputs, strict=True)]
+    return exchange.join(torch.stack([(weights(y) * y).sum() for y in results]).sum()), results
+
+
+def check_irregular(
+    adapter: Adapter, topology: Topology, operations: dict[str, Operation], step: Step
+) -> None:
+    exchange = Exchange(topology, adapter)
+    inputs = [example(exchange.rank, exchange.size).requires_grad_() for _ in operations]
+    loss, results = step(exchange, list(operations.values()), inputs)
+    loss.backward()
+    actual, expected = {}, {}
+    for name, x, y in zip(operations, inputs, results, strict=True):
+        _, values, gradients = reference(operations[name], exchange.size)
+        actual[name], expected[name] = (
+            (y, x.grad),
+            (values[exchange.rank], gradients[exchange.rank]),
+        )
+    torch.testing.assert_close(actual, expected, atol=1e-12, rtol=1e-12)
+
+
+@pytest.mark.parametrize("topology", IRREGULAR, ids=["graph", "open ring"])
+def test_irregular_graphs_in_eager_and_asynchronous_mode(topology: Topology) -> None:
+    for name, operation in IRREGULAR[topology].items():
+        simulate(topology.size, check_irregular, topology, {name: operation}, run_all)
+    simulate(topology.size, check_irregular, topology, IRREGULAR[topology], run_all, seed=0)
+
+
+@pytest.mark.parametrize("topology", IRREGULAR, ids=["graph", "open ring"])
+def test_irregular_graphs_in_compiled_mode(topology: Topology) -> None:
+    """One graph holds all operations, because compiling is slow."""
+    torch.compiler.reset()
+    operations = {name: row for name, row in IRREGULAR[topology].items() if row.compiles}
+    step = torch.compile(run_all, fullgraph=True, backend="aot_eager")
+    simulate(topology.size, check_irregular, topology, operations, step)
+
+
+def test_compiled_rank_that_only_sends_receives_its_gradient() -> None:
+    def program(adapter: Adapter) -> list[float]:
+        exchange = Exchange(Graph(2, [(0, 1)]), adapter)
+
+        @torch.compile(fullgraph=True, backend="aot_eager")
+        def loss(w: Tensor) -> Tensor:
+            return total((2 * w).sum(), [z.sum() for z in exchange.neighbor_allgather(2 * w)])
+
+        w = torch.ones(1, requires_grad=True)
+        exchange.join(loss(w)).backward()
+        assert w.grad is not None
+        return w.grad.tolist()
+
+    assert simulate(2, program) == [[22], [2]]
+
+
+# ---- unusual gradients and ambient modes ---------------------------------------------------------
+
+
+@contextmanager
+def default_dtype(dtype: torch.dtype) -> Iterator[None]:
+    previous = torch.get_default_dtype()
+    torch.set_default_dtype(dtype)
+    try:
+        yield
+    finally:
+        torch.set_default_dtype(previous)
+
+
+Mode = Callable[[], AbstractContextManager[object]]
+MODES: dict[str, Mode] = {
+    "none": nullcontext,
+    "autocast": partial(torch.autocast, "cpu", torch.bfloat16),
+    "inference mode": torch.inference_mode,
+    "default device": partial(torch.device, "meta"),
+    "default dtype": partial(default_dtype, torch.float16),
+}
+
+
+def zero_tensor(like: Tensor) -> Tensor:
+    """Return a ZeroTensor, which has no memory. It is the derivative of ``sgn``."""
+    x = like.detach().real.clone().requires_grad_()
+    return torch.autograd.grad(x.sgn(), x, torch.ones_like(x))[0]
+
+
+# Each function builds a gradient for the result of an operation.
+GRADIENTS: dict[str, Callable[[Tensor], Tensor]] = {
+    "ZeroTensor": zero_tensor,
+    "sparse": lambda y: weights(y).to_sparse(1),
+    "expanded": lambda y: weights(y)[:1].expand(y.shape),
+    "conjugate": lambda y: (weights(y) * (1 + 2j)).conj(),
+    "negative": lambda y: (weights(y) * (1 + 2j)).conj().imag,
+}
+# These reject the gradient in one process as well, or their row in the table does, in torch.stack.
+UNSUPPORTED = {
+    "sparse": {"exchange", "ring_pass", "neighbor_allgather", "ring_attention", "halo_exchange",
+               "halo_reduce", "ring_fold", "ring_scan", "scan_states"},
+    "conjugate": {"ring_attention"},
+}  # fmt: skip
+
+
+def in_mode(size: int, mode: str, program: Callable[[Exchange, Mode], Any]) -> list[Any]:
+    """Simulate a program that enters a mode. Only the default dtype is shared by all threads."""
+    shared, local = (
+        (MODES[mode], nullcontext) if mode == "default dtype" else (nullcontext, MODES[mode])
+    )
+    with shared():
+        return simulate(size, lambda adapter: program(Exchange(Ring, adapter), local))
+
+
+def check_unusual_gradient(name: str, kind: str, exchange: Exchange, mode: Mode) -> None:
+    operation, rank, size = OPERATIONS[name], exchange.rank, exchange.size
+    factor = 1 - 1j if kind == "conjugate" else 1
+    inputs = [(example(r, size) * factor).requires_grad_() for r in range(size)]
+    results = [operation.reference(inputs, r) for r in range(size)]
+    upstream = [GRADIENTS[kind](y) for y in results]
+    dense = [gradient.to_dense().clone() for gradient in upstream]
+    expected = torch.autograd.grad(results, inputs, dense, materialize_grads=True)[rank]
+    x = inputs[rank]
+    with mode():
+        y = operation.call(exchange, x)
+    label = f"{name} with a {kind} gradient"
+    torch.testing.assert_close(y, results[rank], atol=1e-12, rtol=1e-12, msg=label)
+    if not y.requires_grad:  # Inference mode can apply only to the backward pass.
+        y = operation.call(exchange, x)
+    joined = exchange.join(y)
+    with mode():
+        joined.backward(upstream[rank])
+    actual = torch.zeros_like(x) if x.grad is None else x.grad.to_dense()
+    torch.testing.assert_close(actual, expected, atol=1e-12, rtol=1e-12, msg=label)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("kind", GRADIENTS)
+def test_unusual_gradients_in_every_ambient_mode(kind: str, mode: str) -> None:
+    def program(exchange: Exchange, enter: Mode) -> None:
+        for name in OPERATIONS:
+            if name not in UNSUPPORTED.get(kind, ()):
+                check_unusual_gradient(name, kind, exchange, enter)
+
+    for size in (1, 3) if mode == "none" else (2,):
+        in_mode(size, mode, program)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32], ids=str)
+def test_ambient_modes_do_not_change_results(dtype: torch.dtype, mode: str) -> None:
+    """Autocast ignores float64. It may affect attention, as it does in one process."""
+
+    def program(exchange: Exchange, enter: Mode) -> dict[str, Tensor]:
+        x = example(exchange.rank, exchange.size).to(dtype)
+        with enter():
+            results = {name: OPERATIONS[name].call(exchange, x) for name in names}
+            results["exchange"] = exchange.exchange(to_left=x, to_right=x).from_left
+            results["all_reduce, max"] = exchange.all_reduce(x, "max")
+            results["consensus_distance"] = exchange.consensus_distance([x, x])
+            exchange.gossip_([x, x.clone()])
+        return {**results, "gossip_": x}
+
+    # The rows that use torch.stack are left out, because CPU autocast rejects fp16 there.
+    names = OPERATIONS.keys() - {"ring_attention", "exchange", "ring_pass", "neighbor_allgather"}
+    expected = in_mode(2, "none", program)
+    torch.testing.assert_close(in_mode(2, mode, program), expected, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_masked_attention_and_losses_in_every_ambient_mode(mode: str) -> None:
+    def program(exchange: Exchange, enter: Mode) -> list[Tensor | None]:
+        x = example(exchange.rank, exchange.size).requires_grad_()
+        qkv, ids = [x[None, None]] * 3, torch.arange(len(x))[None] // 3
+        with enter():
+            results = [
+                ring_attention(*qkv, exchange, is_causal=True, shapes="discover"),
+                ring_attention(*qkv, exchange, document_ids=ids, window_size=2, zigzag=True),
+                ClipLoss(exchange)(x, x.sin(), 2.0),
+                SigLipLoss(exchange)(x, x.sin(), 2.0, -1.0),
+            ]
+            if torch.is_grad_enabled():
+                exchange.join(sum(y.square().sum() for y in results)).backward()
+                results.append(x.grad)
+        return results
+
+    for actual, expected in zip(
+        in_mode(2, mode, program), in_mode(2, "none", program), strict=True
+    ):
+        torch.testing.assert_close(actual, expected[: len(actual)], atol=1e-12, rtol=1e-12)

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, Schedule
 from collectives.errors import ExchangeMismatch
-from collectives.nn import ring_attention
+from collectives.nn import ClipLoss, HaloConv2d, ring_attention
 from collectives.parallel import domain_parallel, shard
 from collectives.testing import simulate
+from collectives.utils.torch_internals import pytree
 from tests.support.operations import OPERATIONS, example
 
 X = torch.ones(1, 1, 6, 6)
@@ -67,3 +71,78 @@ def test_sharded_dimensions(size: int) -> None:
 
     assert_compared(size, pool, 2, 3)
     assert_compared(size, lambda exchange, dim: shard(X, exchange, {dim: "ring"}), 2, 3)
+
+
+@dataclass
+class Scaled:
+    """A pytree whose scale is static data."""
+
+    values: torch.Tensor
+    scale: object
+
+
+pytree.register_pytree_node(
+    Scaled, lambda node: ([node.values], node.scale), lambda values, scale: Scaled(*values, scale)
+)
+
+
+class Name(str, Enum):
+    SUM = "sum"
+    RING = "ring"
+    ZEROS = "zeros"
+
+
+def conv(exchange: Exchange, stride: Any) -> object:
+    dims = {2: "ring"}
+    return HaloConv2d(1, 1, 3, stride, 1, exchange=exchange, dims=dims, shapes="discover")(X)
+
+
+INTEGERS = [np.int64(1), torch.tensor(1), torch.tensor([1])]
+# Each entry has a call, a plain argument, and equal values of other types.
+SPELLINGS: dict[str, tuple[Callable[[Exchange, Any], object], object, list[Any]]] = {
+    "source": (lambda e, source: e.broadcast(X, source), 1, INTEGERS),
+    "offset": (lambda e, offset: e.shift(X, offset), 1, INTEGERS),
+    "pairs": (lambda e, rank: e.permute(X, [(0, rank)]), 1, INTEGERS),
+    "sizes": (lambda e, n: e.all_gather(X, sizes=[n] * e.size), 1, INTEGERS),
+    "step": (lambda e, step: e.neighbor_allreduce(X, step=step), 1, INTEGERS),
+    "op": (lambda e, op: e.all_reduce(X, op), "sum", [Name.SUM, np.str_("sum")]),
+    "axis": (lambda e, axis: e.shift(X, axis=axis), "ring", [Name.RING, np.str_("ring"), 0]),
+    "mode": (lambda e, mode: e.halo_exchange(X, {2: "ring"}, 1, mode), "zeros", [Name.ZEROS]),
+    "key": (lambda e, key: e.shift({key: X}), 1, [np.int64(1)]),
+    "tuple key": (lambda e, key: e.shift({(key, 0): X}), "sum", [Name.SUM, np.str_("sum")]),
+    "static data": (lambda e, value: e.shift(Scaled(X, value)), 0.5, [np.float64(0.5), np.float32(0.5)]),
+    "scale": (lambda e, scale: ring_attention(X, X, X, e, scale=scale), 1.0, [1, np.float32(1)]),
+    "stride": (conv, 2, [np.int64(2)]),
+    "symmetric": (lambda e, flag: ClipLoss(e, symmetric=flag)(X[0, 0], X[0, 0], 1.0), True, [1]),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", SPELLINGS)
+def test_equal_values_of_different_types_match(size: int, name: str) -> None:
+    call, plain, others = SPELLINGS[name]
+
+    def program(adapter: Adapter) -> None:
+        topology = Schedule.random_matching(size, seed=0) if name == "step" else Ring(size)
+        exchange = Exchange(topology, adapter)
+        for other in others:
+            call(exchange, plain if exchange.rank else other)
+
+    simulate(size, program)
+
+
+def test_numpy_scalars_in_static_data_are_compared(size: int) -> None:
+    assert_compared(size, lambda e, value: e.shift(Scaled(X, value)), np.int64(1), np.int64(2))
+
+
+def test_offset_tensor_is_read_at_every_call(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        offset: Any = torch.tensor(0)
+        for distance in range(size):
+            assert (
+                exchange.shift(torch.tensor(exchange.rank), offset)
+                == (exchange.rank - distance) % size
+            )
+            offset += 1
+
+    simulate(size, program)

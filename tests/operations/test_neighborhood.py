@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import inspect
 import random
+import sys
 import warnings
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import pairwise
+from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -15,6 +20,7 @@ from torch import Tensor
 
 from collectives import Adapter, Exchange, Graph, Mesh, Received, Ring, Schedule
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
+from collectives.operations import neighborhood
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
 
@@ -299,3 +305,64 @@ def test_parameters_in_shared_memory_are_refused(
     simulate(1, lambda adapter: call(Exchange(Ring, adapter), [shared]))
     with pytest.raises(ArgumentError, match=r"is_shared\(\).*clone"):
         simulate(2, lambda adapter: call(Exchange(Ring, adapter), [shared]))
+
+
+def count_lines(function: Callable[[], object]) -> int:
+    """Count the lines that a function runs in the topologies and the neighborhood operations."""
+    files, count = (str(Path(inspect.getfile(Graph)).parent), inspect.getfile(neighborhood)), 0
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        nonlocal count
+        count += event == "line"
+        return trace if frame.f_code.co_filename.startswith(files) else None
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return count
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        partial(Schedule.random_matching, seed=0),
+        Schedule.one_peer_exponential,
+        lambda size: Schedule.cycle(
+            [Graph(size, [(0, 1), (1, 0)], [w / 128] * 2) for w in range(70)]
+        ),
+        Ring,
+    ],
+    ids=["random matching", "exponential", "long period", "ring"],
+)
+def test_work_per_gossip_step_is_independent_of_the_world_size(
+    make: Callable[[int], Topology],
+) -> None:
+    def program(adapter: Adapter, topology: Topology) -> int:
+        exchange, x = Exchange(topology, adapter), torch.ones(1)
+        period = getattr(topology, "period", None) or 1
+        for step in range(period):
+            exchange.gossip_([x], step)
+        return count_lines(lambda: exchange.gossip_([x], period))
+
+    small, large = (max(simulate(size, program, make(size))) for size in (4, 8))
+    assert small == large
+
+
+@pytest.mark.parametrize("size", [1, 2, 5, 6])
+def test_random_matching_follows_its_graphs(size: int) -> None:
+    schedule = Schedule.random_matching(size, seed=3)
+
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(schedule, adapter)
+        x = torch.tensor(2.0**exchange.rank, dtype=torch.float64)
+        for step in range(4):
+            exchange.gossip_([x], step)
+        return x.item()
+
+    expected = 2.0 ** np.arange(size)
+    for step in range(4):
+        expected = schedule[step].mixing_matrix() @ expected
+    assert simulate(size, program) == expected.tolist()

@@ -240,6 +240,58 @@ def test_differing_recomputation_raises(size: int) -> None:
     simulate(size, program)
 
 
+# Each function hides a change of its input from a plain sum, or from a tolerance of 1 %.
+DISGUISES: dict[str, Callable[[Tensor], Tensor]] = {
+    "softmax": lambda y: y.softmax(1),
+    "layer_norm": lambda y: functional.layer_norm(y, y.shape[1:]),
+    "centered rows": lambda y: y - y.mean(0),
+    "large offset": lambda y: y.sin() + 1000,
+    "infinity": lambda y: y.exp() + torch.full_like(y, -torch.inf).triu(),
+}
+
+
+@pytest.mark.parametrize("name", DISGUISES)
+def test_rebinding_a_captured_variable_raises(name: str) -> None:
+    def program(adapter: Adapter, operation: str) -> None:
+        exchange, x = Exchange(Ring, adapter), random(0, 8, 256)
+
+        def fn(_: int, *inputs: Tensor) -> Tensor:
+            return DISGUISES[name](inputs[-1] @ weight)
+
+        losses = []
+        for seed in (1, 2):
+            weight = random(seed, 256, 256) / 16
+            y = exchange.ring_fold(fn, x) if operation == "fold" else exchange.ring_scan(fn, x, x)
+            losses.append(y.sigmoid().sum())
+        with pytest.raises(
+            ArgumentError, match=r"when it was recomputed .* pass it as an argument"
+        ):
+            exchange.join(losses[0] + losses[1]).backward()
+
+    simulate(1, program, "fold")
+    simulate(1, program, "scan")
+
+
+def test_layers_of_a_loop_can_be_passed_as_arguments() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange, layers = Exchange(Ring, adapter), [nn.Linear(3, 3).double() for _ in range(2)]
+
+        def network(x: Tensor) -> Tensor:
+            for layer in layers:
+                x = exchange.ring_fold(lambda _, b, layer: layer(b).softmax(1), x, layer)
+            return x
+
+        def reference(x: Tensor) -> Tensor:
+            for layer in layers:
+                x = torch.stack([layer(b).softmax(1) for _, b in exchange.ring_pass(x)]).sum(0)
+            return x
+
+        x = random(exchange.rank, 4, 3)
+        assert_equal(*[torch.autograd.grad(f(x).square().sum(), x) for f in (network, reference)])
+
+    simulate(2, program)
+
+
 @pytest.mark.parametrize("size", [1, 3])
 def test_backward_restores_autocast_state(size: int) -> None:
     def program(adapter: Adapter) -> list[torch.dtype]:

@@ -5,22 +5,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
-from collectives import Exchange, Received
+from collectives import Exchange, Graph, Received, Ring
 from collectives.nn import ring_attention, scan_states
+from collectives.topology import Topology
 
 
 class Operation(NamedTuple):
     """An operation and its reference.
 
     Args:
-        call: Runs the operation on one rank of a ring, given the input of that rank.
+        call: Runs the operation on one rank, given the input of that rank.
         reference: Computes the result of one rank from the inputs of all ranks.
         exact: Whether the result must be bitwise identical to the reference.
         compiles: Whether the operation supports ``torch.compile(fullgraph=True)``.
@@ -159,4 +160,80 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: e.all_to_all(x), lambda xs, r: torch.cat([part(x, r, len(xs)) for x in xs])
     ),
     "broadcast": Operation(lambda e, x: e.broadcast(x, e.size - 1), lambda xs, r: xs[-1] * 1),
+}  # fmt: skip
+
+
+# ---- irregular graphs ----------------------------------------------------------------------------
+
+
+def total(x: Tensor, received: Iterable[Tensor]) -> Tensor:
+    """Combine any number of received tensors, each with a different weight."""
+    for index, y in enumerate(received):
+        x = x + (10 + index) * y
+    return x
+
+
+def scattered(exchange: Exchange, x: Tensor) -> Tensor:
+    trees, like = ([x, 2 * x], []) if exchange.rank == 0 else ([], [x, x] * (exchange.rank == 1))
+    return total(x, exchange.neighbor_alltoall(trees, like=like))
+
+
+def gathered(xs: list[Tensor], rank: int) -> Tensor:
+    return total(xs[rank], [xs[0], xs[0]] if rank == 1 else [])
+
+
+def first_to_last(xs: list[Tensor], rank: int) -> Tensor:
+    return total(xs[rank], [xs[0]] if rank == 2 else [])
+
+
+def open_sides(xs: list[Tensor], rank: int) -> Tensor:
+    padded = [torch.zeros_like(xs[0]), *xs, torch.zeros_like(xs[0])]
+    return total(xs[rank], [2 * padded[rank], padded[rank + 2]])
+
+
+# Operations on three ranks, among which one only sends, one only receives or one has no edge. A
+# result depends on the local input as well, so a missing gradient gives a wrong value, not None.
+IRREGULAR: dict[Topology, dict[str, Operation]] = {
+    Graph(3, [(0, 1), (0, 1)]): {
+        "neighbor_allgather": Operation(lambda e, x: total(x, e.neighbor_allgather(x)), gathered),
+        "neighbor_allgather, discovering shapes": Operation(
+            lambda e, x: total(x, e.neighbor_allgather(x, shapes="discover")), gathered,
+            compiles=False,
+        ),
+        "neighbor_alltoall": Operation(
+            scattered, lambda xs, r: total(xs[r], [xs[0], 2 * xs[0]] if r == 1 else [])
+        ),
+        "neighbor_allreduce": Operation(
+            lambda e, x: e.neighbor_allreduce(x),
+            lambda xs, r: (xs[1] + 2 * xs[0]) / 3 if r == 1 else xs[r] * 1,
+            exact=False,
+        ),
+        "permute": Operation(lambda e, x: total(x, [e.permute(x, [(0, 2)])]), first_to_last),
+        "broadcast": Operation(
+            lambda e, x: total(x, [e.broadcast(x, 0)]), lambda xs, r: total(xs[r], [xs[0]])
+        ),
+    },
+    Ring(3, periodic=False): {
+        "shift": Operation(lambda e, x: total(x, [e.shift(x, 2)]), first_to_last),
+        "start_shift": Operation(
+            lambda e, x: total(x, [e.start_shift(x, 2).wait()]), first_to_last, compiles=False
+        ),
+        "exchange": Operation(
+            lambda e, x: total(x, e.exchange(to_left=x, to_right=2 * x)), open_sides
+        ),
+        "start_exchange": Operation(
+            lambda e, x: total(x, e.start_exchange(to_left=x, to_right=2 * x).wait()), open_sides,
+            compiles=False,
+        ),
+        "ring_pass": Operation(
+            lambda e, x: total(x, [block for _, block in e.ring_pass(x)]),
+            lambda xs, r: total(xs[r], xs[r::-1]),
+            compiles=False,
+        ),
+        "ring_fold": Operation(
+            lambda e, x: e.ring_fold(lambda _, block: block * x, x),
+            lambda xs, r: torch.stack(xs[: r + 1]).sum(0) * xs[r],
+            exact=False, compiles=False,
+        ),
+    },
 }  # fmt: skip

@@ -294,8 +294,9 @@ def test_one_peer_exponential_sends_one_message_per_rank_and_step(size: int) -> 
 
 def test_random_matching_depends_only_on_seed_and_step() -> None:
     schedule = Schedule.random_matching(8, seed=1)
-    assert schedule[5].edges == ((1, 5), (5, 1), (2, 7), (7, 2), (3, 4), (4, 3), (6, 0), (0, 6))
-    assert len({schedule[step] for step in range(30)}) > 20
+    assert schedule[5].edges == ((0, 6), (1, 5), (2, 4), (3, 7), (4, 2), (5, 1), (6, 0), (7, 3))
+    rounds = {schedule[step] for step in range(100)}  # Every pair meets in exactly one round.
+    assert sorted(e for graph in rounds for e in graph.edges) == sorted(Graph.complete(8).edges)
     assert schedule[3] != Schedule.random_matching(8, seed=2)[3]
     assert len(Schedule.random_matching(5, seed=1)[0].edges) == 4  # One rank is unpaired.
 
