@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..engine.messages import Spec
+from ..engine.messages import Spec, differentiable
 from ..engine.prepared import Options, prepare_call
 from ..errors import ArgumentError
 from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
@@ -37,8 +37,22 @@ def communicate(
             f"{call.plan.operation}: out= cannot be used inside torch.func transforms"
             f" {call.exchange.communicator.here}; omit it"
         )
+    if marker is None:
+        _check_reachable(call, tensors)
     apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
     return apply(call, options, marker, *tensors)[1:]
+
+
+def _check_reachable(call: PreparedCall, tensors: Sequence[Tensor]) -> None:
+    """Reject an exchange that owes this rank gradients, but has no result for a loss to use."""
+    sends = zip(call.plan.sends, tensors, strict=True)
+    expects_gradient = any(send.peer is not None and x.requires_grad for send, x in sends)
+    if expects_gradient and not any(differentiable(spec.dtype) for spec in call.expected):
+        raise ArgumentError(
+            f"{call.plan.operation}: a rank that only sends cannot receive gradients inside"
+            f" torch.func transforms {call.exchange.communicator.here}, because they ignore join;"
+            " use torch.autograd with exchange.join(loss) instead"
+        )
 
 
 class _Transformed(torch.autograd.Function):

@@ -56,7 +56,7 @@ def neighbor_allgather(
     """Send the same pytree along every outgoing edge, and receive one per incoming edge.
 
     Every rank must call this. The gradient of ``tree`` is the sum over the outgoing edges,
-    accumulated in at least float32.
+    accumulated in at least float32. A rank without incoming edges gets it only through ``join``.
 
     Args:
         tree: A tensor or a pytree of tensors.
@@ -191,7 +191,10 @@ def neighbor_allreduce(
     leaves: list[Tensor] = []
     spec = flatten(tree, leaves, plan.operation)
     _check_floating(self, plan.operation, leaves)
-    plan = Plan(plan.name, plan.sends, plan.receives, with_dtypes(plan.arguments, leaves))
+    receives = plan.receives
+    if plan.sends and not receives:  # Adding zeros keeps the exchange in the graph of the result.
+        receives, weights = (Transfer(None),), (*weights, 0.0)
+    plan = Plan(plan.name, plan.sends, receives, with_dtypes(plan.arguments, leaves))
     sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
     received: list[Tensor] = []
     flatten(

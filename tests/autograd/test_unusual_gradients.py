@@ -52,7 +52,7 @@ LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
     "pytree": (lambda e, w: sum(map(look_up, e.shift([w, w])), look_up(w)), [3, 3, 3]),
     "exchange": (lambda e, w: look_up(e.exchange(to_left=w, to_right=w)[0]), [1, 1, 1]),
     "neighbor_allgather": (lambda e, w: look_up(e.neighbor_allgather(w)[0]), [1, 1, 1]),
-    "ring_pass": (lambda e, w: torch.stack([look_up(b) for _, b in e.ring_pass(w)]).sum(), [3, 3, 3]),
+    "ring_pass": (lambda e, w: look_up(dict(e.ring_pass(w))[1]), [0, 3, 0]),
     "ring_fold": (lambda e, w: e.ring_fold(lambda _, b: look_up(b), w), [3, 3, 3]),
     "ring_fold argument": (lambda e, w: e.ring_fold(lambda _, b, t: look_up(t), IDS, w), [3, 3, 3]),
     "ring_scan": (lambda e, w: e.ring_scan(lambda _, c, b: c + look_up(b), IDS[0], w), [3, 3, 3]),
@@ -84,8 +84,8 @@ def test_received_tensor_can_be_a_sparse_embedding_table(
 def test_sparse_gradient_can_be_differentiated_again() -> None:
     def program(adapter: Adapter) -> None:
         exchange, w = Exchange(Ring, adapter), torch.ones(3, 2, requires_grad=True)
-        scale = torch.ones(2, 2, requires_grad=True)
-        upstream = torch.sparse_coo_tensor([[0, 2]], scale, (3, 2), check_invariants=True)
+        rows, scale = torch.tensor([[0, 2]]), torch.ones(2, 2, requires_grad=True)
+        upstream = torch.sparse_coo_tensor(rows, scale, (3, 2), check_invariants=True)
         (gradient,) = torch.autograd.grad(exchange.shift(w * w), w, upstream, create_graph=True)
         exchange.join(gradient.sum()).backward()
         torch.testing.assert_close(scale.grad, torch.full((2, 2), 2.0))

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Ring
-from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from collectives.errors import ArgumentError
+from collectives.nn import ClipLoss, HaloConv1d, SigLipLoss, ring_attention
 from collectives.testing import Simulation, Traffic, simulate
 from collectives.topology import Topology
 from tests.support.operations import (
@@ -227,6 +228,19 @@ def test_compiled_rank_that_only_sends_receives_its_gradient() -> None:
     assert simulate(2, program) == [[22], [2]]
 
 
+def test_rank_that_only_sends_under_torch_func() -> None:
+    """A transform ignores ``join``, so it reaches an exchange only through a result."""
+
+    def program(adapter: Adapter, call: Callable[[Exchange, Tensor], Tensor]) -> float:
+        exchange = Exchange(Graph(2, [(0, 1)]), adapter)
+        gradient: Tensor = torch.func.grad(partial(call, exchange))(torch.tensor(1.0))
+        return gradient.item()
+
+    assert simulate(2, program, lambda e, x: e.neighbor_allreduce(x)) == [1.5, 0.5]
+    with pytest.raises(ArgumentError, match=r"only sends .*rank 0 of 2.* torch\.autograd"):
+        simulate(2, program, lambda e, x: total(x, e.neighbor_allgather(x)))
+
+
 # ---- unusual gradients and ambient modes ---------------------------------------------------------
 
 
@@ -264,12 +278,14 @@ GRADIENTS: dict[str, Callable[[Tensor], Tensor]] = {
     "conjugate": lambda y: (weights(y) * (1 + 2j)).conj(),
     "negative": lambda y: (weights(y) * (1 + 2j)).conj().imag,
 }
-# These reject the gradient in one process as well, or their row in the table does, in torch.stack.
+# The single-process forms of these operations reject such gradients as well.
 UNSUPPORTED = {
-    "sparse": {"exchange", "ring_pass", "neighbor_allgather", "ring_attention", "halo_exchange",
-               "halo_reduce", "ring_fold", "ring_scan", "scan_states"},
+    "sparse": {"ring_attention", "halo_exchange", "halo_reduce"},
     "conjugate": {"ring_attention"},
-}  # fmt: skip
+}
+# These rows end with torch.stack, which rejects fp16 under CPU autocast, and sparse gradients in
+# inference mode.
+STACKED = {"exchange", "ring_pass", "neighbor_allgather"}
 
 
 def in_mode(size: int, mode: str, program: Callable[[Exchange, Mode], Any]) -> list[Any]:
@@ -306,10 +322,13 @@ def check_unusual_gradient(name: str, kind: str, exchange: Exchange, mode: Mode)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("kind", GRADIENTS)
 def test_unusual_gradients_in_every_ambient_mode(kind: str, mode: str) -> None:
+    names = OPERATIONS.keys() - UNSUPPORTED.get(kind, set())
+    if (kind, mode) == ("sparse", "inference mode"):
+        names -= STACKED
+
     def program(exchange: Exchange, enter: Mode) -> None:
-        for name in OPERATIONS:
-            if name not in UNSUPPORTED.get(kind, ()):
-                check_unusual_gradient(name, kind, exchange, enter)
+        for name in sorted(names):
+            check_unusual_gradient(name, kind, exchange, enter)
 
     for size in (1, 3) if mode == "none" else (2,):
         in_mode(size, mode, program)
@@ -330,30 +349,34 @@ def test_ambient_modes_do_not_change_results(dtype: torch.dtype, mode: str) -> N
             exchange.gossip_([x, x.clone()])
         return {**results, "gossip_": x}
 
-    # The rows that use torch.stack are left out, because CPU autocast rejects fp16 there.
-    names = OPERATIONS.keys() - {"ring_attention", "exchange", "ring_pass", "neighbor_allgather"}
+    names = sorted(OPERATIONS.keys() - STACKED - {"ring_attention"})
     expected = in_mode(2, "none", program)
     torch.testing.assert_close(in_mode(2, mode, program), expected, atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_masked_attention_and_losses_in_every_ambient_mode(mode: str) -> None:
+def test_attention_layers_and_losses_in_every_ambient_mode(mode: str) -> None:
+    def forward(exchange: Exchange, conv: HaloConv1d, x: Tensor) -> list[Tensor]:
+        qkv, ids = x[None, None], torch.arange(len(x), device="cpu")[None] // 3
+        return [
+            ring_attention(qkv, qkv, qkv, exchange, is_causal=True, shapes="discover"),
+            ring_attention(qkv, qkv, qkv, exchange, document_ids=ids, window_size=2, zigzag=True),
+            ClipLoss(exchange)(x, x.sin(), 2.0),
+            SigLipLoss(exchange)(x, x.sin(), 2.0, -1.0),
+            conv(x.T[None]),
+        ]
+
     def program(exchange: Exchange, enter: Mode) -> list[Tensor | None]:
         x = example(exchange.rank, exchange.size).requires_grad_()
-        qkv, ids = [x[None, None]] * 3, torch.arange(len(x))[None] // 3
+        conv = HaloConv1d(3, 1, 3, 2, 1, bias=False, exchange=exchange, dims={2: "ring"}).double()
+        torch.nn.init.ones_(conv.weight)
         with enter():
-            results = [
-                ring_attention(*qkv, exchange, is_causal=True, shapes="discover"),
-                ring_attention(*qkv, exchange, document_ids=ids, window_size=2, zigzag=True),
-                ClipLoss(exchange)(x, x.sin(), 2.0),
-                SigLipLoss(exchange)(x, x.sin(), 2.0, -1.0),
-            ]
-            if torch.is_grad_enabled():
-                exchange.join(sum(y.square().sum() for y in results)).backward()
-                results.append(x.grad)
-        return results
+            results = forward(exchange, conv, x)
+        recorded = results if results[0].requires_grad else forward(exchange, conv, x)
+        loss = exchange.join(torch.stack([y.square().sum() for y in recorded]).sum())
+        with enter():
+            loss.backward()
+        return [*results, x.grad]
 
-    for actual, expected in zip(
-        in_mode(2, mode, program), in_mode(2, "none", program), strict=True
-    ):
-        torch.testing.assert_close(actual, expected[: len(actual)], atol=1e-12, rtol=1e-12)
+    expected = in_mode(2, "none", program)
+    torch.testing.assert_close(in_mode(2, mode, program), expected, atol=1e-12, rtol=1e-12)

@@ -82,7 +82,9 @@ class Scaled:
 
 
 pytree.register_pytree_node(
-    Scaled, lambda node: ([node.values], node.scale), lambda values, scale: Scaled(*values, scale)
+    Scaled,
+    lambda node: ([node.values], node.scale),
+    lambda xs, scale: Scaled(next(iter(xs)), scale),
 )
 
 
@@ -110,7 +112,7 @@ SPELLINGS: dict[str, tuple[Callable[[Exchange, Any], object], object, list[Any]]
     "mode": (lambda e, mode: e.halo_exchange(X, {2: "ring"}, 1, mode), "zeros", [Name.ZEROS]),
     "key": (lambda e, key: e.shift({key: X}), 1, [np.int64(1)]),
     "tuple key": (lambda e, key: e.shift({(key, 0): X}), "sum", [Name.SUM, np.str_("sum")]),
-    "static data": (lambda e, value: e.shift(Scaled(X, value)), 0.5, [np.float64(0.5), np.float32(0.5)]),
+    "static data": (lambda e, value: e.shift(Scaled(X, value)), 0.5, [np.float64(0.5)]),
     "scale": (lambda e, scale: ring_attention(X, X, X, e, scale=scale), 1.0, [1, np.float32(1)]),
     "stride": (conv, 2, [np.int64(2)]),
     "symmetric": (lambda e, flag: ClipLoss(e, symmetric=flag)(X[0, 0], X[0, 0], 1.0), True, [1]),

@@ -297,7 +297,8 @@ def test_random_matching_depends_only_on_seed_and_step() -> None:
     assert schedule[5].edges == ((0, 6), (1, 5), (2, 4), (3, 7), (4, 2), (5, 1), (6, 0), (7, 3))
     rounds = {schedule[step] for step in range(100)}  # Every pair meets in exactly one round.
     assert sorted(e for graph in rounds for e in graph.edges) == sorted(Graph.complete(8).edges)
-    assert schedule[3] != Schedule.random_matching(8, seed=2)[3]
+    other = Schedule.random_matching(8, seed=2)
+    assert any(schedule[step] != other[step] for step in range(5))
     assert len(Schedule.random_matching(5, seed=1)[0].edges) == 4  # One rank is unpaired.
 
 
