@@ -21,7 +21,12 @@ from ..transport import Message, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.memory import allocate
-from ..utils.torch_internals import disable_dispatch_modes, dispatch_modes_active, profiler_enabled
+from ..utils.torch_internals import (
+    disable_dispatch_modes,
+    dispatch_modes_active,
+    is_zero_tensor,
+    profiler_enabled,
+)
 from .description import Label, at_step, describe
 from .envelope import Envelopes
 from .messages import dissemination
@@ -356,8 +361,9 @@ def _select(indices: Collection[int], bits: int) -> list[int]:
 
 def _materialize(tensor: Tensor) -> Tensor:
     """Return a contiguous tensor whose memory holds its values, without lazy conj or neg bits."""
-    if type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
-        # A gradient can be a wrapper subclass, such as AsyncCollectiveTensor.
+    is_wrapper = type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if is_wrapper or is_zero_tensor(tensor):
+        # A gradient may have no memory of its own, like an AsyncCollectiveTensor or a ZeroTensor.
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return (tensor.resolve_conj() if tensor.is_complex() else tensor).resolve_neg().contiguous()
 
