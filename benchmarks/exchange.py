@@ -141,6 +141,7 @@ def ring_jobs() -> Iterator[Job]:
     """Yield the jobs for two ranks, where the peer is both the left and the right neighbor."""
     rank, peer = dist.get_rank(), 1 - dist.get_rank()
     yield from (exchange_job(rank, title) for title in SIZES)
+    yield from (backward_job(rank, title) for title in ("1 KiB", "1 MiB"))
     many = list(torch.full((100, 1024), float(rank)))
     yield Job(
         "100 tensors of 4 KiB",
@@ -164,6 +165,36 @@ def exchange_job(rank: int, title: str) -> Job:
         lambda exchange: exchange.exchange(to_left=a, to_right=b),
         {RAW_GLOO: raw_gloo_calls(peer, a, b), **mpi_calls(peer, a, b)},
     )
+
+
+def backward_job(rank: int, title: str) -> Job:
+    """Like :func:`exchange_job`, but also return the gradients to their senders."""
+    peer, x = 1 - rank, torch.full((SIZES[title] // 4,), float(rank), requires_grad=True)
+
+    def gradient(exchange: Callable[[Tensor, Tensor], Pair]) -> Tensor:
+        with torch.enable_grad():
+            return torch.autograd.grad(exchange(x, x), x, [x, x])[0]
+
+    return Job(
+        f"{title}, forward and backward",
+        partial(gradient, partial(BaselineExchange.apply, peer)),
+        lambda exchange: gradient(lambda a, b: exchange.exchange(to_left=a, to_right=b)),
+    )
+
+
+class BaselineExchange(torch.autograd.Function):
+    """The differentiable form of :func:`baseline_exchange` on two ranks, as in open_clip."""
+
+    @staticmethod
+    def forward(ctx: Any, peer: int, to_left: Tensor, to_right: Tensor) -> Pair:
+        """Exchange the tensors."""
+        ctx.peer = peer
+        return baseline_exchange(peer, peer, to_left, to_right)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        """Exchange their gradients."""
+        return None, *baseline_exchange(ctx.peer, ctx.peer, *gradients)
 
 
 def baseline_exchange(left: int, right: int, to_left: Tensor, to_right: Tensor) -> Pair:

@@ -8,12 +8,12 @@ The package is layered, and each layer imports only from the layers below it::
     exchange                       the user-facing Exchange class
     operations                     the methods of Exchange, one module per family
     autograd                       differentiable communication, eager and compiled
-    engine                         plan execution, message matching, failure detection
+    engine                         plan execution, envelopes, failure detection
     topology  transport  runtime   neighbor relations, data movement, rank and device discovery
     utils  errors                  shared helpers and exception types
 
 For ``exchange.shift(x)``, ``operations/p2p.py`` builds a plan of sends and receives,
-``autograd/communicate.py`` records it for autograd, ``engine/communicator.py`` posts the messages
+``autograd/communicate.py`` records it for autograd, ``engine/request.py`` posts the messages
 and waits for them, and ``transport/`` moves the bytes. The backward pass runs the reversed plan.
 """
 

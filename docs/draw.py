@@ -132,28 +132,36 @@ def draw_exchange() -> None:
 
 
 def draw_call() -> None:
-    """Draw the modules that a call passes through in the forward and backward passes."""
-    steps = {
-        "your training step": "exchange.exchange(to_left=a, to_right=b)",
-        "operations/p2p.py": "a plan: who sends what to whom",
-        "autograd/communicate.py": "records the call for autograd",
-        "engine/messages.py": "plan and shapes become tagged messages",
-        "engine/communicator.py": "posts messages, waits, reports failures",
-        "transport/": "same host, gloo, NCCL, or simulated",
-    }
+    """Draw the sequence of messages with which two ranks shift a small and a large tensor."""
+    left, right = 190, 530
     parts = []
-    for step, (module, text) in enumerate(steps.items()):
-        y = 16 + 78 * step
-        color = DARK if step else GRAY
-        parts.append(f'<rect x="70" y="{y}" width="360" height="50" rx="8" fill="{color}"/>')
-        parts.append(label(250, y + 16, module, "white", 'font-weight="bold"'))
-        parts.append(label(250, y + 34, text, "white"))
-        if step:
-            parts.append(arrow(f"M210 {y - 28}V{y - 1}", BLUE))
-            parts.append(arrow(f"M290 {y}V{y - 27}", ORANGE))
-    parts.append(label(165, 80, "forward", BLUE))
-    parts.append(label(340, 80, "backward", ORANGE))
-    write_svg("call.svg", 500, 472, *parts)
+    for x, name in ((left, "rank 0"), (right, "rank 1")):
+        parts.append(f'<path d="M{x} 44V452" stroke="{GRAY}" stroke-width="2"/>')
+        parts.append(f'<rect x="{x - 45}" y="14" width="90" height="30" rx="8" fill="{DARK}"/>')
+        parts.append(label(x, 29, name, "white", 'font-weight="bold"'))
+
+    def both_ways(y: int, text: str, color: str) -> None:
+        parts.append(label((left + right) / 2, y - 14, text, color))
+        parts.append(arrow(f"M{left} {y}H{right - 2}", color))
+        parts.append(arrow(f"M{right} {y + 14}H{left + 2}", color))
+
+    def note(y: int, text: str, *, bold: bool = False) -> None:
+        weight = 'font-weight="bold"' if bold else ""
+        parts.append(label(left - 14, y, text, DARK, f'text-anchor="end" {weight}'))
+
+    note(84, "shift(small)", bold=True)
+    both_ways(84, "envelope 1: key, description, payload", BLUE)
+    note(118, "compare keys, copy out")
+    note(176, "shift(large)", bold=True)
+    both_ways(176, "envelope 2: key, description", BLUE)
+    note(210, "compare keys")
+    both_ways(242, "payload, matched by order", DARK)
+    note(276, "wait")
+    note(334, "backward", bold=True)
+    both_ways(334, "envelope 3: backward of 2, absent gradients", ORANGE)
+    both_ways(384, "gradients", DARK)
+    both_ways(432, "envelope 4: backward of 1, with its gradients", ORANGE)
+    write_svg("call.svg", 600, 468, *parts)
 
 
 if __name__ == "__main__":
