@@ -16,7 +16,8 @@ _SAME_CALLS = (
 )
 SKIPPED_BACKWARD = (
     "One rank skipped a backward exchange. Call backward() on every rank, after"
-    " loss = exchange.join(loss)."
+    " loss = exchange.join(loss). With inputs= or torch.autograd.grad, the tensor that each rank"
+    " sends must depend on the inputs; add 0 * w.sum() to a placeholder, or omit inputs=."
 )
 _LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
 _LOOP = "even_steps iteration"

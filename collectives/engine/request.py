@@ -21,6 +21,7 @@ from ..transport import Message, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.memory import allocate
+from ..utils.precision import cat
 from ..utils.torch_internals import (
     disable_dispatch_modes,
     dispatch_modes_active,
@@ -179,7 +180,7 @@ class Request:
                 buffer = buffer.new_empty(sum(bucket.sizes))
                 self._unpack.append((bucket, buffer))
         elif others:
-            buffer = torch.cat([self._inputs[i].flatten() for i in bucket.indices])
+            buffer = cat([self._inputs[i].flatten() for i in bucket.indices])
         else:
             buffer = self._inputs[first]
         return Message(buffer, bucket.peer, bucket.receive)

@@ -42,6 +42,16 @@ def test_payloads_up_to_the_eager_limit_travel_in_the_envelope(extra: int) -> No
     assert simulation.traffic[0, 1] == (1 + extra, MAX_EAGER_BYTES + extra)
 
 
+@pytest.mark.usefixtures("payloads")
+def test_autocast_does_not_affect_buckets() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        leaves = [torch.full((2,), 1 + 2**-10, dtype=torch.float16)] * 2
+        with torch.autocast("cpu", torch.bfloat16):
+            assert all(map(torch.equal, Exchange(Ring, adapter).shift(leaves), leaves))
+
+    simulate(2, program)
+
+
 def test_longest_header_fits_into_the_posted_receive() -> None:
     """A message that is longer than its buffer would kill the receiver over gloo."""
     label = Label(1, Description(*["键" * 1000] * 7), "", {1: 1})
