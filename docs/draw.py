@@ -4,16 +4,6 @@ from __future__ import annotations
 
 from itertools import pairwise
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from time import sleep
-
-import torch
-from torch.multiprocessing.spawn import spawn
-
-from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
-from collectives.engine.flight_recorder import load
-from collectives.tools.timeline import plot_timeline
 
 IMAGES = Path(__file__).parent / "images"
 BLUE, ORANGE, DARK, GRAY = "#1c6fd1", "#d9560b", "#22384f", "#8a97a5"
@@ -84,25 +74,6 @@ def draw_halo() -> None:
     write_svg("halo.svg", 620, 338, *parts)
 
 
-def record_rank(rank: int, folder: str) -> None:
-    """Record a few shifts on one of three ranks. Rank 1 is a straggler in one step."""
-    with RawDDPAdapter(rank=rank, size=3, device="cpu") as adapter:
-        exchange = Exchange(Ring, adapter)
-        for step in range(4):
-            exchange.shift(torch.zeros(1024))
-            sleep(0.08 if (rank, step) == (1, 1) else 0.03)  # This stands in for computation.
-        exchange.shift(torch.zeros(1024))
-        exchange.flight_record().save(folder)
-
-
-def draw_timeline() -> None:
-    """Draw the output of ``python -m collectives timeline`` for a real run."""
-    with TemporaryDirectory() as folder:
-        spawn(record_rank, (folder,), nprocs=3)
-        figure = plot_timeline(load(folder)).figure
-    figure.savefig(IMAGES / "timeline.svg", metadata={"Date": None})
-
-
 def draw_exchange() -> None:
     """Draw a two-way exchange on a ring of four ranks."""
     xs, y = (110, 270, 430, 590), 106
@@ -159,6 +130,5 @@ def draw_call() -> None:
 if __name__ == "__main__":
     IMAGES.mkdir(exist_ok=True)
     draw_halo()
-    draw_timeline()
     draw_exchange()
     draw_call()
