@@ -126,11 +126,11 @@ def draw_call() -> None:
     note(176, "shift(large)", bold=True)
     both_ways(176, "envelope 2: key, description", BLUE)
     note(210, "compare keys")
-    both_ways(242, "payload, matched by order", DARK)
+    both_ways(242, "payload, matched by order", BLUE)
     note(276, "wait")
     note(334, "backward", bold=True)
     both_ways(334, "envelope 3: backward of 2, absent gradients", ORANGE)
-    both_ways(384, "gradients", DARK)
+    both_ways(384, "gradients", ORANGE)
     both_ways(432, "envelope 4: backward of 1, with its gradients", ORANGE)
     write_svg("call.svg", 600, 468, *parts)
 

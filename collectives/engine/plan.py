@@ -1,17 +1,13 @@
 """Plans describe which tensors a rank sends and receives in one operation.
 
-The backward of a plan is its reverse. Plans are plain data, so those of all ranks can be checked in
-a single process::
-
-    check_plans([plan_shift(Ring(4), rank, 0, 1) for rank in range(4)])
+Plans are plain data, and the backward of a plan is its reverse.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from ..errors import ArgumentError, ExchangeMismatch
+from ..errors import ArgumentError
 from ..utils.compiler import cached_unless_compiling
 from ..utils.values import to_builtin
 
@@ -134,27 +130,3 @@ def plan_edges(name: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
     sends = tuple(Transfer(d, channel) for channel, (s, d) in enumerate(edges) if s == rank)
     receives = tuple(Transfer(s, channel) for channel, (s, d) in enumerate(edges) if d == rank)
     return Plan(name, sends, receives)
-
-
-def check_plans(plans: Sequence[Plan]) -> None:
-    """Check that every send in the plans of all ranks has a matching receive.
-
-    Raises:
-        ExchangeMismatch: Two ranks disagree.
-    """
-    sent: dict[tuple[int, int], list[Transfer]] = defaultdict(list)
-    received: dict[tuple[int, int], list[Transfer]] = defaultdict(list)
-    for rank, plan in enumerate(plans):
-        for transfer in plan.sends:
-            if transfer.peer is not None:
-                sent[rank, transfer.peer].append(transfer._replace(peer=None))
-        for transfer in plan.receives:
-            if transfer.peer is not None:
-                received[transfer.peer, rank].append(transfer._replace(peer=None))
-    for source, destination in sorted(sent.keys() | received.keys()):
-        here, there = sorted(sent[source, destination]), sorted(received[source, destination])
-        if here != there:
-            raise ExchangeMismatch(
-                f"rank {source} sends {[t.channel for t in here]} to rank {destination}, which"
-                f" receives {[t.channel for t in there]} (channel numbers)"
-            )

@@ -419,7 +419,7 @@ class Watchdog:
             return f"rank {rank} is waiting too, for rank {last.peer} in {last.exchange}"
         if not last.exchange:
             return f"rank {rank} has not published its status"
-        return f"rank {rank} is not in an exchange; it was last seen after {last.exchange}"
+        return f"rank {rank} is not in an exchange of this group; its last was {last.exchange}"
 
     def _peer_lost(self, rank: int, waiter: Status, reason: str) -> Cause:
         text = f"rank {rank} waits in {waiter.exchange} for rank {waiter.peer}, which {reason}"

@@ -37,7 +37,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     if rank == 1:
         (line,) = lines
         assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert "rank 0 is not in an exchange; it was last seen after exchange #1" in line
+        assert "rank 0 is not in an exchange of this group; its last was exchange #1" in line
         assert "test_watchdog.py:" in line
         assert "even_steps" in line
 
@@ -52,7 +52,7 @@ def test_timeout_names_a_rank_that_started_but_never_waited(
     pending = exchange.start_shift(torch.ones(10**6), timeout=2.0)
     dist.barrier()
     if rank == 0:
-        with pytest.raises(ExchangeTimeout, match=r"(?s)rank 1 .* after exchange #2 .*wait\(\)"):
+        with pytest.raises(ExchangeTimeout, match=r"(?s)rank 1 .* last was exchange #2 .*wait\(\)"):
             pending.wait()
     dist.barrier()
 
