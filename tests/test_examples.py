@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,10 +12,9 @@ NOTEBOOK = Path(__file__).parents[1] / "examples" / "tour.ipynb"
 
 
 def outputs(path: Path) -> list[str]:
-    """Return the text that each cell printed, without message tags, which are hashes."""
+    """Return the text that each cell printed."""
     cells = json.loads(path.read_text())["cells"]
-    texts = ["".join("".join(x["text"]) for x in cell.get("outputs", [])) for cell in cells]
-    return [re.sub(r"tag \d+", "tag", text) for text in texts]
+    return ["".join("".join(x["text"]) for x in cell.get("outputs", [])) for cell in cells]
 
 
 def test_saved_notebook_output_is_current(tmp_path: Path) -> None:

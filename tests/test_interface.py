@@ -26,7 +26,7 @@ PUBLIC_NAMES = {
         neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
     """,
     "collectives.errors": """
-        ArgumentError CollectivesError ContextError DeadExchange ExchangeClosed ExchangeError
+        ArgumentError CollectivesError ContextError ExchangeClosed ExchangeError
         ExchangeMismatch ExchangeTimeout PeerLost PendingDropped TopologyError
     """,
     "collectives.integration": "Tracker destroy_default_group leave_all_groups rendezvous",
@@ -47,19 +47,6 @@ EXCHANGE_MEMBERS = """
     neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_fold ring_pass ring_scan
     shift size start_exchange start_shift stats topology
 """
-
-# Temporary: delete this set once these members have been made private or removed (issue 29).
-MEMBERS_TO_BE_MADE_PRIVATE = {
-    "bind",
-    "calls",
-    "communicator",
-    "flight_record",
-    "handle",
-    "identity",
-    "read_step",
-    "statistics",
-    "timeout",
-}
 
 
 def public_names(module: ModuleType) -> set[str]:
@@ -83,7 +70,7 @@ def test_public_members_of_exchange() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
     exchange.shift(torch.ones(1))
     members = {name for name in dir(exchange) if not name.startswith("_")}
-    assert members - MEMBERS_TO_BE_MADE_PRIVATE == set(EXCHANGE_MEMBERS.split())
+    assert members == set(EXCHANGE_MEMBERS.split())
 
 
 def test_mypy_accepts_valid_calls_and_rejects_invalid_ones() -> None:

@@ -55,11 +55,11 @@ def check(adapter: Adapter, name: str) -> None:
     assert program(exchange) == expected((rank - 1) % size, rank, (rank + 1) % size)
 
 
-@pytest.mark.parametrize("tags", [True, False], ids=["tags", "order"])
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", REPORTS)
-def test_scenario_in_the_simulator(name: str, size: int, tags: bool) -> None:
-    Simulation(size, seed=size, tags=tags).run(check, name)
+def test_scenario_in_the_simulator(name: str, size: int) -> None:
+    Simulation(size, seed=size).run(check, name)
 
 
 @pytest.mark.ranks(1, 2, 3, timeout=60)

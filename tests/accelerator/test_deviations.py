@@ -127,16 +127,17 @@ class Program:
         return (y * grad_output.to(ring.device)).sum()
 
 
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize(
     "seeds", [range(200), pytest.param(range(200, 1000), marks=pytest.mark.matrix)], ids=str
 )
-def test_simulated_ranks_without_tags(seeds: range) -> None:
+def test_simulated_ranks(seeds: range) -> None:
     for seed in seeds:
         program = Program(seed, size=(2, 2, 3, 3, 4, 5)[seed % 6])
         with pytest.raises(ExchangeMismatch) as caught:
-            Simulation(program.size, seed=seed, tags=False).run(program.run)
+            Simulation(program.size, seed=seed).run(program.run)
         assert program.wrong == [], seed
-        # Unlike NCCL, the simulator compares payload sizes. The headers must catch them first.
+        # Unlike NCCL, the simulator compares payload sizes. The envelopes must catch them first.
         assert "does not match its receive" not in str(caught.value), seed
         assert program.completed_steps >= WARMUP_STEPS, (seed, caught.value)
 

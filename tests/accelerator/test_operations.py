@@ -59,7 +59,7 @@ def test_operations_match_single_process() -> None:
 
 @accelerator.ranks(3)
 def test_operations_without_verification() -> None:
-    check_operations(Exchange(Ring, RawDDPAdapter(), verify="off"), accelerator.device())
+    check_operations(Exchange(Ring, RawDDPAdapter(), verify=False), accelerator.device())
 
 
 @accelerator.ranks(1, 3)

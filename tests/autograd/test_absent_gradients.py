@@ -181,7 +181,7 @@ def test_gradient_for_a_freed_graph_is_an_error() -> None:
 
 def test_unused_clip_loss_gives_no_gradient_without_verification() -> None:
     def program(adapter: Adapter) -> Tensor | None:
-        exchange = Exchange(Ring, adapter, verify="off")
+        exchange = Exchange(Ring, adapter, verify=False)
         x = torch.full((2, 2), torch.nan, requires_grad=True)
         ClipLoss(exchange)(x, x, 1.0)
         exchange.join(parameter(exchange).sum()).backward()

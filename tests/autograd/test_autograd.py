@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import re
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -18,12 +19,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.engine import order
-from collectives.errors import (
-    ArgumentError,
-    DeadExchange,
-    ExchangeError,
-    ExchangeMismatch,
-)
+from collectives.engine.request import Request
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.nn import HaloConv1d
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
@@ -186,13 +183,12 @@ def create_graph_keeps_the_chain_open(exchange: Exchange) -> None:
     close(x.grad, torch.full_like(x, 3 if right == 0 else 13))
 
 
-def skipped_backward_is_reported_once(exchange: Exchange) -> None:
+def backward_that_all_ranks_skip_is_harmless(exchange: Exchange) -> None:
     x = leaf(exchange)
     used = exchange.shift(x)
     exchange.shift(3 * x, -1)
     used.sum().backward()
-    with pytest.raises(DeadExchange, match=r"offset=-1.*test_autograd\.py:.*join\(loss\)"):
-        exchange.mark_step()
+    close(x.grad, torch.ones_like(x))
 
 
 def separate_backward_passes_need_separate_joins(exchange: Exchange) -> None:
@@ -213,12 +209,19 @@ def penalty_that_only_rank_0_uses(exchange: Exchange) -> None:
 
 def gradient_of_some_inputs_completes_every_exchange(exchange: Exchange) -> None:
     x, other = leaf(exchange), leaf(exchange)
+    envelopes, right = (
+        exchange._communicator.progress.envelopes,
+        (exchange.rank + 1) % exchange.size,
+    )
+    before = envelopes.get(right, 0)
     pending = exchange.start_shift(other)
     loss = exchange.shift(x).sum() + pending.wait().sum()
     close(torch.autograd.grad(exchange.join(loss), x)[0], torch.ones_like(x))
     loss = exchange.ring_fold(lambda _, block: (block + x).sum(), other)
     close(torch.autograd.grad(loss, x)[0], torch.full_like(x, exchange.size))
-    assert all(entry.finished for entry in exchange.flight_record().entries)
+    # An exchange sends its envelope when it starts, and enters the statistics when it completes.
+    started = envelopes[right] - before if exchange.size > 1 else 4
+    assert exchange.stats()["exchanges"] == started
 
 
 def vmap_with_a_constant_gradient_on_rank_0(exchange: Exchange) -> None:
@@ -244,16 +247,16 @@ PROGRAMS: list[Program] = [
     inference_mode,
     valid_programs_do_not_raise,
     create_graph_keeps_the_chain_open,
-    skipped_backward_is_reported_once,
+    backward_that_all_ranks_skip_is_harmless,
     separate_backward_passes_need_separate_joins,
 ]
 
 
-@pytest.mark.parametrize("tags", [True, False], ids=["tags", "order"])
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.__name__)
-def test_autograd(program: Program, size: int, tags: bool) -> None:
-    Simulation(size, seed=size, tags=tags).run(check, program)
+def test_autograd(program: Program, size: int) -> None:
+    Simulation(size, seed=size).run(check, program)
 
 
 @pytest.mark.ranks(1, 2, 3, timeout=90)
@@ -263,10 +266,19 @@ def test_autograd_on_real_ranks() -> None:
 
 
 @accelerator.ranks(2, 3)
-def test_double_backward_order_does_not_depend_on_autograd_sequence_numbers() -> None:
+def test_double_backward_order_does_not_depend_on_autograd_sequence_numbers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The main thread and the device thread number their autograd nodes independently."""
     exchange = Exchange(Ring, RawDDPAdapter())
     x, w = (torch.ones(2, device=exchange.device, requires_grad=True) for _ in range(2))
+    phases, finish = list[str](), Request.finish
+
+    def record_phase(request: Request) -> list[Tensor]:
+        phases.append(request.label.description.phase)
+        return finish(request)
+
+    monkeypatch.setattr(Request, "finish", record_phase)
 
     def create_nodes(*_: Tensor) -> None:
         with torch.enable_grad():
@@ -285,12 +297,11 @@ def test_double_backward_order_does_not_depend_on_autograd_sequence_numbers() ->
         (grad,) = torch.autograd.grad(hidden.square().sum(), x, create_graph=True)
         loss = exchange.join((grad + data).sum())
         assert torch.autograd.grad(loss, w)[0].tolist() == [7, 7]
-        phases = [entry.description.phase for entry in exchange.flight_record().entries]
         assert phases[-3:] == ["backward of backward", "backward", "backward"]
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_missing_join_is_reported_on_the_responsible_rank(size: int) -> None:
+def test_missing_join_is_reported_on_every_rank(size: int) -> None:
     def program(adapter: Adapter) -> str:
         exchange = Exchange(Ring, adapter)
         x = leaf(exchange)
@@ -299,9 +310,12 @@ def test_missing_join_is_reported_on_the_responsible_rank(size: int) -> None:
             (first if exchange.rank == 0 else first + second).sum().backward()
         return str(caught.value)
 
-    culprit, *others = simulate(size, program)
-    assert "This rank never ran the backward of exchange #2 shift(offset=-1" in culprit
-    assert not any("This rank never ran" in text for text in others)
+    for text in simulate(size, program):
+        assert re.search(
+            r"rank 0 .* exchange #1 shift\(offset=1.*backward.*test_autograd\.py:", text
+        )
+        assert re.search(r"rank [12] .* exchange #2 shift\(offset=-1.*backward", text)
+        assert "loss = exchange.join(loss)" in text
 
 
 def test_long_chain_without_backward_warns_once(

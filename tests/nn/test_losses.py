@@ -109,12 +109,12 @@ BATCHES = [  # The number of pairs and of hard negatives on each rank.
 
 
 @every_loss
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize(("pairs", "negatives"), BATCHES, ids=str)
 def test_matches_one_process(name: str, pairs: list[int], negatives: list[int]) -> None:
-    for tags in (True, False):
-        Simulation(len(pairs), tags=tags).run(
-            lambda adapter: check(Exchange(Ring, adapter), name, pairs, negatives)
-        )
+    Simulation(len(pairs)).run(
+        lambda adapter: check(Exchange(Ring, adapter), name, pairs, negatives)
+    )
 
 
 @every_loss

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives.errors import ArgumentError, DeadExchange, TopologyError
+from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
 from collectives.operations import collective
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
@@ -132,13 +132,10 @@ def single_process_reference(topology: Topology, axis: str | None) -> list[Resul
     return found
 
 
-@pytest.mark.usefixtures("algorithm")
-@pytest.mark.parametrize("tags", [True, False])
+@pytest.mark.usefixtures("algorithm", "payloads")
 @pytest.mark.parametrize(("topology", "axis"), LAYOUTS, ids=str)
-def test_values_and_gradients_match_a_single_process(
-    topology: Topology, axis: str | None, tags: bool
-) -> None:
-    simulation = Simulation(topology.size, seed=1, tags=tags)
+def test_values_and_gradients_match_a_single_process(topology: Topology, axis: str | None) -> None:
+    simulation = Simulation(topology.size, seed=1)
     found = simulation.run(all_operations, topology, axis)
     torch.testing.assert_close(
         found, single_process_reference(topology, axis), rtol=1e-12, atol=1e-12
@@ -250,20 +247,17 @@ def test_results_do_not_alias_and_nothing_is_saved_for_backward(size: int) -> No
 
 
 @pytest.mark.usefixtures("algorithm")
-@pytest.mark.parametrize("needed", [True, False])
-def test_skipped_backward_is_reported_only_if_an_input_requires_grad(needed: bool) -> None:
-    def program(adapter: Adapter) -> None:
+def test_skipped_backward_is_an_error_only_if_another_rank_runs_it() -> None:
+    def program(adapter: Adapter, skipping: Sequence[int]) -> None:
         exchange = Exchange(Ring, adapter)
         loss = exchange.shift(torch.ones(3, requires_grad=True)).sum()
-        exchange.all_reduce(torch.ones(5, requires_grad=needed))
-        loss.backward()
+        total = exchange.all_reduce(torch.ones(5, requires_grad=True)).sum()
+        (loss if exchange.rank in skipping else loss + total).backward()
         exchange.mark_step()
 
-    if not needed:
-        simulate(3, program)
-        return
-    with pytest.raises(DeadExchange, match="all_reduce"):
-        simulate(3, program)
+    simulate(3, program, [0, 1, 2])
+    with pytest.raises(ExchangeMismatch, match=r"(?s)all_reduce.*exchange\.join\(loss\)"):
+        simulate(3, program, [0])
 
 
 @pytest.mark.ranks(2, timeout=200)

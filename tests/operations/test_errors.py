@@ -160,7 +160,7 @@ INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("expected an adapter", lambda: Exchange(Ring, RawDDPAdapter)),  # type: ignore[arg-type]
     (r"Mesh\.balanced", lambda: Exchange(Mesh, ADAPTER)),
     ("expected a topology", lambda: Exchange(3, ADAPTER)),
-    ("'always' or 'off', got 'no'", lambda: Exchange(Ring, ADAPTER, verify="no")),  # type: ignore[arg-type]
+    ("True or False, got 'no'", lambda: Exchange(Ring, ADAPTER, verify="no")),  # type: ignore[arg-type]
     ("finite number of seconds", lambda: Exchange(Ring, ADAPTER, timeout=float("inf"))),
     ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
     ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[type-var]
@@ -188,7 +188,7 @@ def test_closed_exchange_raises() -> None:
     exchange.close()
     calls: list[Callable[[], object]] = [
         lambda: exchange.shift(X), lambda: exchange.rank, lambda: exchange.join(X),
-        exchange.mark_step, exchange.stats, exchange.flight_record,
+        exchange.mark_step, exchange.stats,
     ]  # fmt: skip
     for call in calls:
         with pytest.raises(ExchangeClosed, match="was closed"):

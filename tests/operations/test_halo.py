@@ -90,10 +90,10 @@ def check_values(adapter: Adapter, field: Field) -> None:
                 assert torch.equal(exchange.halo_exchange(x, **arguments), expected)
 
 
-@pytest.mark.parametrize("tags", [True, False])
+@pytest.mark.usefixtures("payloads")
 @on_every_field
-def test_halos_match_padded_field(field: Field, tags: bool) -> None:
-    Simulation(field.mesh.size, seed=1, tags=tags).run(check_values, field)
+def test_halos_match_padded_field(field: Field) -> None:
+    Simulation(field.mesh.size, seed=1).run(check_values, field)
 
 
 @pytest.mark.ranks(4)

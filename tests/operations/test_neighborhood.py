@@ -67,10 +67,10 @@ def check_edges(adapter: Adapter, graph: Graph) -> None:
     )
 
 
-@pytest.mark.parametrize("tags", [True, False])
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("graph", GRAPHS, ids=lambda graph: repr(graph)[:30])
-def test_each_edge_delivers_the_data_of_its_source(graph: Graph, tags: bool) -> None:
-    Simulation(graph.size, tags=tags).run(check_edges, graph)
+def test_each_edge_delivers_the_data_of_its_source(graph: Graph) -> None:
+    Simulation(graph.size).run(check_edges, graph)
 
 
 @pytest.mark.parametrize("mesh", MESHES, ids=repr)

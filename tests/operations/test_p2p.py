@@ -14,8 +14,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Pending, Ring
-from collectives.engine.communicator import Communicator
-from collectives.engine.request import Request
+from collectives.engine import request
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeError, PendingDropped
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian
@@ -50,14 +49,14 @@ MOVES: list[tuple[Any, Callable[[Exchange, Tensor], Tensor], list[int]]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("tags", [True, False])
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize(("topology", "move", "expected"), MOVES)
-def test_routing(topology: Any, move: Any, expected: list[int], tags: bool) -> None:
+def test_routing(topology: Any, move: Any, expected: list[int]) -> None:
     def program(adapter: Adapter) -> object:
         exchange = Exchange(topology, adapter)
         return move(exchange, full(exchange.rank)).item()
 
-    assert Simulation(topology.size, tags=tags).run(program) == expected
+    assert Simulation(topology.size).run(program) == expected
 
 
 TOPOLOGIES: list[Cartesian] = [
@@ -153,10 +152,10 @@ def results_are_contiguous_and_new(exchange: Exchange) -> None:
         results_are_contiguous_and_new,
     ],
 )
+@pytest.mark.usefixtures("payloads")
 @EVERY_SIZE
 def test_shapes_and_buffers(size: int, program: Callable[[Exchange], None]) -> None:
     Simulation(size, seed=1).run(lambda adapter: program(Exchange(Ring, adapter)))
-    Simulation(size, seed=1, tags=False).run(lambda adapter: program(Exchange(Ring, adapter)))
 
 
 @pytest.mark.ranks(2, 3)
@@ -203,7 +202,7 @@ def test_backward_overlaps_with_computation_as_forward_does(
 ) -> None:
     events: list[str] = []
 
-    def record_calls(owner: type, name: str) -> None:
+    def record_calls(owner: object, name: str) -> None:
         method = getattr(owner, name)
 
         def wrapper(*arguments: object) -> object:
@@ -220,8 +219,8 @@ def test_backward_overlaps_with_computation_as_forward_does(
         events.append("compute")
         (pending.wait().sum() + between.sum()).backward()
 
-    record_calls(Communicator, "start")
-    record_calls(Request, "wait")
+    record_calls(request, "start")
+    record_calls(request.Request, "wait")
     simulate(size, program)
     per_rank = ["start", "compute", "wait"] * 2
     assert events == per_rank if size == 1 else sorted(events) == sorted(per_rank * 2)
@@ -284,11 +283,13 @@ def dropped_handle_raises(exchange: Exchange) -> None:
         dropped_handle_raises,
     ],
 )
+@pytest.mark.usefixtures("payloads")
 @EVERY_SIZE
 def test_asynchronous_exchange(size: int, program: Callable[[Exchange], None]) -> None:
     simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
 
 
+@pytest.mark.usefixtures("payloads")
 def test_async_exchanges_can_be_waited_on_out_of_order() -> None:
     def program(adapter: Adapter) -> list[float]:
         exchange = Exchange(Ring, adapter)

@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives.engine.communicator import Communicator
+from collectives.engine import request
 from collectives.engine.plan import check_plans
 from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
@@ -464,7 +464,7 @@ def test_communication_overlaps_with_computation() -> None:
         return block.exp().sum()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Communicator, "start", traced("start", Communicator.start))
+        patch.setattr(request, "start", traced("start", request.start))
         patch.setattr(Request, "wait", traced("wait", Request.wait))
         loss = exchange.ring_fold(fn, random(0, 3))
         forward = found.copy()

@@ -31,6 +31,7 @@ def batches(rank: int) -> list[int | None]:
     return [None, *[10 * rank + i for i in range(1, (4, 6, 3, 5, 7)[rank % 5])]]
 
 
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("sized", [(True,), (False,), (True, False)], ids=str)
 @pytest.mark.parametrize("when", ["first", "last"])
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7])
@@ -50,7 +51,7 @@ def test_all_ranks_run_the_same_number_of_steps(
     lengths = [len(batches(rank)) for rank in range(size)]
     steps = min(lengths) if when == "first" else max(lengths)
     expected = [[*batches(rank), *[None] * steps][:steps] for rank in range(size)]
-    assert Simulation(size, tags=size % 2 == 0).run(program) == expected
+    assert Simulation(size).run(program) == expected
 
 
 @pytest.mark.parametrize("sized", [True, False])
@@ -117,7 +118,9 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
             exchange.shift(torch.ones(1))
         exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
 
-    with pytest.raises(ExchangeMismatch, match="differ in loop: '2'"):
+    with pytest.raises(
+        ExchangeMismatch, match=r"(?s)even_steps iteration 2.*Break out of an even_steps loop"
+    ):
         simulate(3, program)
 
 

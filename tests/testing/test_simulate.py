@@ -7,7 +7,6 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from datetime import timedelta
 
 import pytest
 import torch
@@ -16,8 +15,6 @@ from collectives import Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeMismatch, PeerLost
 from collectives.testing import SimulatedAdapter, Simulation, Traffic, check_adjoint, simulate
 from collectives.transport import Message, Work
-
-TAGS = pytest.mark.parametrize("tags", [True, False], ids=["tags", "no tags"])
 
 
 @pytest.fixture(autouse=True)
@@ -33,18 +30,16 @@ def post(adapter: SimulatedAdapter, *messages: Message, name: str = "a test") ->
 
 
 def wait(work: Work) -> None:
-    work.wait(timedelta(0))
+    work.wait(deadline=0)
 
 
-def shift_right(
-    adapter: SimulatedAdapter, steps: int = 1, *, tag: int = 7, name: str = "a test"
-) -> float:
+def shift_right(adapter: SimulatedAdapter, steps: int = 1, *, name: str = "a test") -> float:
     """Shift this rank's number to the right ``steps`` times and return the last value received."""
     right, left = (adapter.rank + 1) % adapter.size, (adapter.rank - 1) % adapter.size
     block = torch.tensor([float(adapter.rank)])
     for _ in range(steps):
         arrived = torch.empty(1)
-        messages = Message(arrived, left, tag, True), Message(block, right, tag, False)
+        messages = Message(arrived, left, True), Message(block, right, False)
         wait(post(adapter, *messages, name=name))
         block = arrived
     return block.item()
@@ -98,7 +93,7 @@ def test_exactly_one_rank_runs_at_a_time() -> None:
 def test_unbuffered_send_reads_its_tensor_on_delivery(buffered: bool, received: float) -> None:
     def program(adapter: SimulatedAdapter) -> float:
         tensor = torch.tensor([1.0])
-        work = post(adapter, Message(tensor, 1 - adapter.rank, 0, adapter.rank == 1))
+        work = post(adapter, Message(tensor, 1 - adapter.rank, adapter.rank == 1))
         if adapter.rank == 0:
             tensor.fill_(2.0)
         wait(work)
@@ -107,15 +102,14 @@ def test_unbuffered_send_reads_its_tensor_on_delivery(buffered: bool, received: 
     assert simulate(2, program, buffered=buffered) == [2.0, received]
 
 
-@TAGS
-def test_messages_match_by_tag_or_by_order(tags: bool) -> None:
+def test_messages_match_by_order() -> None:
     def program(adapter: SimulatedAdapter) -> list[float]:
         order, receive = ((3, 1, 2), True) if adapter.rank else ((1, 2, 3), False)
-        tensors = {tag: torch.tensor(0.0 if receive else float(tag)) for tag in order}
-        wait(post(adapter, *(Message(tensors[t], 1 - adapter.rank, t, receive) for t in order)))
-        return [tensors[tag].item() for tag in (1, 2, 3)]
+        tensors = {key: torch.tensor(0.0 if receive else float(key)) for key in order}
+        wait(post(adapter, *(Message(tensors[key], 1 - adapter.rank, receive) for key in order)))
+        return [tensors[key].item() for key in (1, 2, 3)]
 
-    assert Simulation(2, tags=tags).run(program)[1] == ([1, 2, 3] if tags else [2, 3, 1])
+    assert simulate(2, program)[1] == [2, 3, 1]
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.no_grad, torch.inference_mode])
@@ -151,22 +145,20 @@ def test_nested_simulation_and_adapter_deepcopy() -> None:
 # ---- error reports -------------------------------------------------------------------------------
 
 
-def mismatch_report(
-    size: int, program: Callable[[SimulatedAdapter], object], *, tags: bool = True
-) -> str:
+def mismatch_report(size: int, program: Callable[[SimulatedAdapter], object]) -> str:
     with pytest.raises(ExchangeMismatch) as caught:
-        Simulation(size, tags=tags).run(program)
+        Simulation(size).run(program)
     return str(caught.value)
 
 
 def test_blocking_sends_deadlock_unless_buffered() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         for peer, receive in ((adapter.rank + 1) % 3, False), ((adapter.rank - 1) % 3, True):
-            wait(post(adapter, Message(torch.ones(1), peer, 5, receive)))
+            wait(post(adapter, Message(torch.ones(1), peer, receive)))
 
     report = mismatch_report(3, program)
     assert "deadlock: 3 of 3 ranks wait" in report
-    assert "rank 2 sends float32[1] to rank 0 (tag 5) in a test" in report
+    assert "rank 2 sends float32[1] to rank 0 in a test" in report
     simulate(3, program, buffered=True)
 
 
@@ -174,7 +166,7 @@ def test_large_deadlock_report_starts_near_the_cause() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         for step in range(50):
             if (adapter.rank, step) != (30, 10):
-                shift_right(adapter, tag=step, name=f"exchange {step}")
+                shift_right(adapter, name=f"exchange {step}")
 
     lines = mismatch_report(64, program).splitlines()
     assert [line.split()[1] for line in lines[1:4]] == ["29", "30", "31"]
@@ -206,15 +198,15 @@ def missing_step(adapter: SimulatedAdapter) -> None:
 def mismatched_size(adapter: SimulatedAdapter) -> None:
     if adapter.rank < 2:
         tensor = torch.ones(1 + adapter.rank)
-        wait(post(adapter, Message(tensor, 1 - adapter.rank, 0, adapter.rank == 1)))
+        wait(post(adapter, Message(tensor, 1 - adapter.rank, adapter.rank == 1)))
 
 
 def send_without_receive(adapter: SimulatedAdapter) -> None:
     if adapter.rank == 0:
-        post(adapter, Message(torch.ones(1), 1, 0, False))
+        post(adapter, Message(torch.ones(1), 1, False))
 
 
-@TAGS
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize(
     ("program", "texts"),
     [
@@ -227,9 +219,9 @@ def send_without_receive(adapter: SimulatedAdapter) -> None:
     ],
 )
 def test_report_names_the_ranks_and_operations(
-    program: Callable[[SimulatedAdapter], object], texts: str, tags: bool
+    program: Callable[[SimulatedAdapter], object], texts: str
 ) -> None:
-    report = mismatch_report(3, program, tags=tags)
+    report = mismatch_report(3, program)
     assert all(text in report for text in texts.split("|")), report
 
 
@@ -266,8 +258,8 @@ def test_first_exception_propagates_and_stops_other_ranks() -> None:
 def test_abort_interrupts_every_wait() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         if adapter.rank == 0:
-            adapter.transport.abort()
-        with pytest.raises(PeerLost, match="rank 0 of 3 has aborted"):
+            adapter.transport.abort(PeerLost("rank 0 gave up"))
+        with pytest.raises(PeerLost, match="rank 0 gave up"):
             shift_right(adapter)
 
     simulate(3, program)

@@ -1,4 +1,4 @@
-"""Tests for the doctor, bench and flight-record commands."""
+"""Tests for the doctor and bench commands."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring, __main__
+from collectives import Exchange, Ring
 from collectives.errors import ContextError
 from collectives.runtime.launch import Launch
 from collectives.testing import simulate
@@ -215,14 +214,3 @@ def test_sigterm_prints_a_partial_report(listener: socket.socket) -> None:
     output, _ = process.communicate(timeout=60)
     assert process.returncode == 1
     assert "PROBLEM  rank 1 of 2 did not report" in output
-
-
-def test_flight_record_reports_a_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(sys, "argv", ["collectives", "flight-record", str(tmp_path)])
-    assert __main__.main() == 1
-    assert "expected files named" in capsys.readouterr().err
-    Exchange(Ring, RawDDPAdapter(alone=True)).flight_record().save(tmp_path)
-    assert __main__.main() == 0
-    assert capsys.readouterr().out.startswith("rank 0 ")
