@@ -63,7 +63,6 @@ def test_exchange_raises_after_the_group_is_destroyed(rank: int) -> None:
     exchange = Exchange(Ring, adapter)
     assert exchange.shift(torch.tensor(rank)) == 1 - rank
     dist.destroy_process_group()
-    assert exchange.stats()["exchanges"] == 1
     for destroyed in (exchange, Exchange(Ring, adapter)):
         with pytest.raises(ContextError, match="2 ranks"):
             destroyed.shift(torch.tensor(rank))

@@ -311,10 +311,9 @@ def test_missing_join_is_reported_on_every_rank(size: int) -> None:
         return str(caught.value)
 
     for text in simulate(size, program):
-        assert re.search(
-            r"rank 0 .* exchange #1 shift\(offset=1.*backward.*test_autograd\.py:", text
-        )
-        assert re.search(r"rank [12] .* exchange #2 shift\(offset=-1.*backward", text)
+        assert re.search(r"rank 0 is in exchange #1 shift\(offset=1.*backward", text)
+        assert re.search(r"rank [12] is in exchange #2 shift\(offset=-1.*backward", text)
+        assert "test_autograd.py:" in text
         assert "loss = exchange.join(loss)" in text
 
 
@@ -410,7 +409,7 @@ def test_compiled_code_rejects_invalid_options(wrong: dict[str, Any]) -> None:
 
 def test_operator_does_not_evaluate_its_string_argument() -> None:
     with pytest.raises(json.JSONDecodeError):
-        torch.ops.collectives.communicate([], None, torch.zeros(1), [], "1 / 0")
+        torch.ops.collectives.communicate([], None, torch.zeros(1), None, [], "1 / 0")
 
 
 def test_operator_is_excluded_from_cuda_graphs() -> None:

@@ -113,14 +113,27 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         for step in even_steps(range(5) if sized else iter(range(5)), exchange):
+            exchange.shift(torch.ones(1))
+            if exchange.rank == 1 and step == 2:
+                break
+        with pytest.raises(ExchangeMismatch):
+            exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
+
+    with pytest.raises(ExchangeMismatch, match=r"(?s)iteration 2.*even_steps loop .*same step"):
+        simulate(3, program)
+
+
+@pytest.mark.parametrize("sized", [True, False])
+def test_breaking_out_before_the_exchange_of_a_step_raises_in_the_next_step(sized: bool) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        for step in even_steps(range(5) if sized else iter(range(5)), exchange):
             if exchange.rank == 1 and step == 2:
                 break
             exchange.shift(torch.ones(1))
-        exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
+        exchange.shift(torch.ones(1))  # This is indistinguishable from the exchange of step 2.
 
-    with pytest.raises(
-        ExchangeMismatch, match=r"(?s)even_steps iteration 2.*Break out of an even_steps loop"
-    ):
+    with pytest.raises(ExchangeMismatch, match=r"rank 1 has finished.*even_steps iteration 2"):
         simulate(3, program)
 
 

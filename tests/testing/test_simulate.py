@@ -165,12 +165,14 @@ def test_blocking_sends_deadlock_unless_buffered() -> None:
 def test_large_deadlock_report_starts_near_the_cause() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         for step in range(50):
-            if (adapter.rank, step) != (30, 10):
-                shift_right(adapter, name=f"exchange {step}")
+            if (adapter.rank, step) == (30, 10):
+                return
+            shift_right(adapter, name=f"exchange {step}")
 
     lines = mismatch_report(64, program).splitlines()
-    assert [line.split()[1] for line in lines[1:4]] == ["29", "30", "31"]
-    assert lines[1].endswith("in exchange 10")
+    assert [line.split()[1] for line in lines[1:4]] == ["30", "29", "31"]
+    assert lines[1].endswith("has finished; last exchange: exchange 9")
+    assert lines[2].endswith("in exchange 10")
     assert len(lines) < 20
 
 
