@@ -208,8 +208,9 @@ class Request:
             for peers in dissemination(communicator.rank, communicator.size):
                 for peer in peers:
                     self._send_envelope(peer, absent)
-                for bits in self._receive_envelopes().values():
-                    absent &= bits  # A result is absent only if the input of every rank is.
+                absences = self._receive_envelopes()
+                for peer in peers:  # A result is absent only if the input of every rank is.
+                    absent &= absences.get(peer, 0)
             self._absent += _select(indices, absent)
         if plan.collective == "reduce" and root != communicator.rank:
             self._absent += indices
