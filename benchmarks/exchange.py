@@ -29,7 +29,15 @@ from .harness import BLUE, ORANGE, Times, format_ratio, format_table, run_ranks,
 BASELINE, REPEAT = "baseline", "baseline again (A/A)"
 SAME_HOST, OVER_GLOO = "ours, same host", "ours, gloo"
 RAW_GLOO, MPI = "raw gloo", "mpi4py"
-SIZES = {"4 B": 4, "1 KiB": 2**10, "64 KiB": 2**16, "1 MiB": 2**20, "8 MiB": 2**23, "64 MiB": 2**26}
+SIZES = {
+    "4 B": 4,
+    "1 KiB": 2**10,
+    "64 KiB": 2**16,
+    "256 KiB": 2**18,  # Two of these no longer fit into an envelope.
+    "1 MiB": 2**20,
+    "8 MiB": 2**23,
+    "64 MiB": 2**26,
+}
 STYLES = {
     BASELINE: ("#8a97a5", "s-"),
     OVER_GLOO: (ORANGE, "o-"),

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 MAX_HEADER_BYTES = 4 << 10  # The part of an envelope that precedes its payload.
-MAX_EAGER_BYTES = 128 << 10
+MAX_EAGER_BYTES = 256 << 10
 # A rank keeps a receive posted for each peer that it has had, and these share a budget.
 _EAGER_BUDGET_BYTES = 32 << 20
 _Memory = ctypes.c_char * (1 << 40)

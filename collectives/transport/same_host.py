@@ -28,7 +28,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, TypeVar
 
 from ..utils.settings import same_host_enabled
-from . import MAX_EAGER_BYTES, MAX_HEADER_BYTES, ConnectionLostError, TransportTimeoutError
+from . import ConnectionLostError, TransportTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # The first byte of a frame says what it is.
-_ENVELOPE, _PAYLOAD, _ACKNOWLEDGMENT = b"E", b"P", b"A"
+_FRAGMENT, _ENVELOPE, _PAYLOAD, _ACKNOWLEDGMENT = b"F", b"E", b"P", b"A"
+# For a larger frame, Linux needs contiguous memory, which a long-running host may not have.
+_MAX_FRAME_BYTES = 66 << 10
 _LOCATION = struct.Struct("<QQ")  # the address and size of a payload in the sender's memory
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 # The number of socket reads before falling back to poll(), which costs more than a short spin.
@@ -98,7 +100,8 @@ class _Connection:
         self.envelopes: deque[bytes] = deque()
         # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
-        self._buffer = memoryview(bytearray(1 + MAX_HEADER_BYTES + MAX_EAGER_BYTES))
+        self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES))
+        self._fragments: list[bytes] = []  # The beginning of an envelope that needs several frames.
         self._receives: deque[_SocketWork] = deque()
         self._locations: deque[tuple[int, int]] = deque()
         self._unacknowledged: deque[_SocketWork] = deque()
@@ -132,7 +135,10 @@ class _Connection:
             return False
         kind, content = self._buffer[:1], self._buffer[1:length]
         if kind == _ENVELOPE:
-            self.envelopes.append(bytes(content))
+            self.envelopes.append(b"".join([*self._fragments, content]))
+            self._fragments.clear()
+        elif kind == _FRAGMENT:
+            self._fragments.append(bytes(content))
         elif kind == _PAYLOAD:
             self._locations.append(_LOCATION.unpack(content))
             self._deliver()
@@ -200,7 +206,11 @@ class SameHost:
 
     def send_envelope(self, peer: int, parts: Frame) -> None:
         """Send the concatenation of ``parts``."""
-        self.connections[peer].write((_ENVELOPE, *parts))
+        connection, data = self.connections[peer], memoryview(b"".join(parts))
+        while len(data) > _MAX_FRAME_BYTES:
+            connection.write((_FRAGMENT, data[:_MAX_FRAME_BYTES]))
+            data = data[_MAX_FRAME_BYTES:]
+        connection.write((_ENVELOPE, data))
 
     def receive_envelope(self, peer: int, deadline: float) -> bytes:
         """Return the next envelope from ``peer``, once the one to that peer has been written."""

@@ -18,7 +18,7 @@ from collectives.testing import simulate
 
 STALL = 0.02
 # The larger one does not fit into an envelope.
-LENGTHS = (3, 20_000)
+LENGTHS = (3, 40_000)
 OPERATIONS: dict[str, Callable[[Exchange, Tensor, str], Tensor]] = {
     "shift": lambda e, x, axis: e.shift(x, axis=axis),
     "start_shift": lambda e, x, axis: e.start_shift(x, axis=axis).wait(),

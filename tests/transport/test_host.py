@@ -80,7 +80,7 @@ def test_envelopes_of_any_size_arrive_in_order(rank: int, world_size: int) -> No
         transport.barrier(20)
 
 
-@pytest.mark.parametrize("size", [2, 256, 257, 4096])
+@pytest.mark.parametrize("size", [2, 128, 129, 4096])
 def test_posted_receives_have_bounded_memory(size: int) -> None:
     """Even a rank that has exchanged with every other rank holds at most 48 MiB."""
     assert (size - 1) * (MAX_HEADER_BYTES + eager_limit(size)) <= 48 << 20
