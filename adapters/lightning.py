@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING, Any, Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from torch.nn.parallel import DistributedDataParallel
 
@@ -176,7 +176,7 @@ class LightningAdapter:
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
         progress = (trainer.current_epoch, trainer.global_step, trainer.fit_loop.batch_idx)
-        return progress + callback.evaluation_batch(self)
+        return progress + callback.evaluation_batch(trainer)
 
     def _find_trainer(self) -> Any:
         if self._module is None:
@@ -202,15 +202,21 @@ def _install_callback(trainer: Any) -> _ExchangeHooks:
     return installed
 
 
+def _evaluation_loop(trainer: Any) -> Any:
+    """Return the validation, test or prediction loop of the Trainer's current stage."""
+    if trainer.state.fn == "fit":
+        return trainer.fit_loop.epoch_loop.val_loop
+    return getattr(trainer, f"{trainer.state.fn.value}_loop")
+
+
 class _ExchangeHooks:
     """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._base_type = package.Callback
         self._logged_stats: dict[str, float] = {}
-        self._evaluation_batches: WeakKeyDictionary[LightningAdapter, tuple[int, ...]] = (
-            WeakKeyDictionary()
-        )
+        # The number of evaluation batches so far, and the position of the last one.
+        self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
         self._swapped_leaf: tuple[Tensor, Tensor] | None = None
         self._step_at_batch_start = trainer.global_step
         # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
@@ -227,34 +233,37 @@ class _ExchangeHooks:
         """Become a no-op callback in a pickled Trainer."""
         return self._base_type, ()
 
-    def evaluation_batch(self, adapter: LightningAdapter) -> tuple[int, ...]:
+    def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
         """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
 
-        The batch of an adapter's first exchange is not reported, because some ranks may have
-        installed the callback only after that batch started.
+        Ranks with different numbers of batches may thus still exchange at the end of the epoch.
         """
-        return self._evaluation_batches.setdefault(adapter, ())
-
-    def _set_evaluation_batch(self, position: tuple[int, ...]) -> None:
-        for adapter in list(self._evaluation_batches):
-            self._evaluation_batches[adapter] = position
+        loop = _evaluation_loop(trainer)
+        progress = loop.batch_progress
+        if progress.current.ready == progress.current.completed:
+            return ()
+        if self._evaluation_batch[0] == progress.total.ready:
+            return self._evaluation_batch[1]
+        # This callback was installed after the batch had started. The loop counts across loaders.
+        dataloader_idx, batch_idx = 0, progress.current.ready - 1
+        for length in loop.max_batches[:-1]:
+            if batch_idx < length:
+                break
+            dataloader_idx, batch_idx = dataloader_idx + 1, batch_idx - length
+        return dataloader_idx, batch_idx
 
     def on_train_batch_start(self, trainer: Any, *_: object) -> None:
         self.tracker.end_step()
         self._step_at_batch_start = trainer.global_step
 
     def on_validation_batch_start(
-        self, _trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
+        self, trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
     ) -> None:
         self.tracker.end_step()
-        self._set_evaluation_batch((dataloader_idx, batch_idx))
-
-    def on_validation_batch_end(self, *_: object) -> None:
-        # Ranks with different numbers of batches may still exchange at the end of the epoch.
-        self._set_evaluation_batch(())
+        count = _evaluation_loop(trainer).batch_progress.total.ready
+        self._evaluation_batch = count, (dataloader_idx, batch_idx)
 
     on_test_batch_start = on_predict_batch_start = on_validation_batch_start
-    on_test_batch_end = on_predict_batch_end = on_validation_batch_end
 
     def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""

@@ -312,7 +312,11 @@ class Exchange(Generic[TopologyT_co]):
         self._communicator.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
-        """Close this Exchange, but not its process group. Peers that wait for it raise."""
+        """Close this Exchange, but not its process group.
+
+        This does not communicate, but the other ranks must not use their counterpart afterward.
+        Those that wait for this one in it raise ``PeerLost``.
+        """
         communicator = self._unbind()
         if communicator is not None:
             communicator.progress.closed.append(self._sequence_numbers)
@@ -377,8 +381,12 @@ def summarize_statistics(statistics: Mapping[str, Statistics]) -> dict[str, floa
 
 def _report(communicator: Communicator | None, error: BaseException) -> None:
     """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
-    if communicator is not None and communicator.size > 1:
+    if communicator is None:
+        return
+    if communicator.size > 1:
         communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
+    else:
+        communicator.forget_pending()
 
 
 @assume_constant_result

@@ -32,7 +32,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(params=["inline", "separate"])
 def payloads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Send small tensors inside the envelope, and then as large and accelerator tensors are sent."""
+    """Send small tensors inside the envelope, and then separately, like large ones."""
     if request.param == "separate":
         monkeypatch.setattr(transport, "MAX_EAGER_BYTES", 0)
 

@@ -22,6 +22,7 @@ from torch.fx.node import has_side_effect
 from ..engine import request
 from ..engine.call import only_differentiable, phase_of_gradient, prepare_call
 from ..engine.description import Description, Label
+from ..engine.envelope import ANY_FORWARD
 from ..engine.messages import Spec
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
@@ -184,6 +185,9 @@ def _run(
         order.open_chain().add(label)
         order.compiled_exchanges.add(exchange)
     rows = list(label.sequence_numbers.items())
+    if inside_backward():
+        # A checkpoint hands these to the backward, whereas an eager peer keeps the original ones.
+        rows = [(peer, ANY_FORWARD) for peer, _ in rows]
     rows += [(-1, 0)] * (_max_peers(call.plan) - len(rows))
     with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
         numbers = [torch.tensor(values, device="cpu") for values in ([label.number], rows)]

@@ -7,12 +7,14 @@ the outputs::
         @staticmethod
         def forward(ctx, link, token, exchange, x):
             y = ...  # may communicate
+            ctx.scope = BackwardScope(exchange._communicator)
             return link.finish_forward(ctx, [y], save=[x])
 
         @staticmethod
         def backward(ctx, _, grad_y):
             (x,) = ctx.link.begin_backward(ctx)
-            grad_x = ...  # must communicate even if grad_y is None
+            with ctx.scope:
+                grad_x = ...  # must communicate even if grad_y is None
             return None, None, None, grad_x
 
     (y,) = apply_ordered(Example, exchange._communicator, exchange, x)
@@ -138,6 +140,24 @@ class Link:
         token, *saved = ctx.saved_tensors
         self._communicator.order.record_backward(self._chain)
         return token, saved
+
+
+class BackwardScope:
+    """Keeps the exchanges of a hand-written backward from meeting those of another, equal call.
+
+    Create it in the forward, at the same point on all ranks. Enter it in the backward, after the
+    saved tensors have been unpacked, because ranks may recompute a checkpoint at different times.
+    """
+
+    def __init__(self, communicator: Communicator) -> None:
+        self._communicator = communicator
+        self._sequence_numbers = dict(communicator.progress.envelopes)
+
+    def __enter__(self) -> None:
+        self._communicator.backward_of = self._sequence_numbers
+
+    def __exit__(self, *_: object) -> None:
+        self._communicator.backward_of = {}
 
 
 def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:

@@ -63,6 +63,7 @@ class Communicator:
         failure: The first reason why the communicator is no longer open.
         step: The numbers that were last passed to ``mark_step``.
         iteration: The iteration of the latest ``even_steps`` loop, unless it has run to its end.
+        backward_of: During a hand-written backward, the sequence numbers after its forward.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
     """
@@ -77,6 +78,8 @@ class Communicator:
         self.order = BackwardOrder()
         self.step: tuple[int, ...] = ()
         self.iteration: int | None = None
+        self.backward_of: dict[int, int] = {}
+        self.forgotten = 0  # A Pending up to this number may be discarded.
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
         self.receiving: set[int] = set()  # Storages that pending exchanges will write to.
@@ -91,7 +94,6 @@ class Communicator:
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None
         self._deferred: list[tuple[Callable[[], object], str]] = []
-        self._failed_requests: list[object] = []
         self._was_initialized = dist.is_initialized()
         self._release_lock = threading.Lock()
 
@@ -127,6 +129,11 @@ class Communicator:
             dropped: The label of a discarded exchange to report as ``PendingDropped`` afterward.
         """
         self._deferred.append((function, dropped))
+
+    def forget_pending(self) -> None:
+        """Do not report the exchanges that an exception has left unfinished in a single process."""
+        self._deferred.clear()
+        self.forgotten = self.progress.count
 
     def run_deferred(self) -> None:
         """Call the functions that were passed to :meth:`defer`."""
@@ -340,10 +347,6 @@ class Communicator:
             f" {cause.text}{reporter}"
         )
 
-    def keep_alive(self, request: object) -> None:
-        """Hold a failed request, because a transport may still write to its buffers."""
-        self._failed_requests.append(request)
-
     def leave(self, reason: str, *, failed: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
 
@@ -404,7 +407,7 @@ class Communicator:
         if self._host is not None:
             self._host.close()
         self._watchdog = None
-        self._failed_requests.clear()
+        self._deferred.clear()
         self.order = BackwardOrder()  # The last token's graph refers back to this object.
 
     def usable(self) -> bool:

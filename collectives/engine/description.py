@@ -16,8 +16,9 @@ _SAME_CALLS = (
 )
 SKIPPED_BACKWARD = (
     "One rank skipped a backward exchange. Call backward() on every rank, after"
-    " loss = exchange.join(loss). With inputs= or torch.autograd.grad, the tensor that each rank"
-    " sends must depend on the inputs; add 0 * w.sum() to a placeholder, or omit inputs=."
+    " loss = exchange.join(loss), and keep the calls of backward() and of wait() in the same order."
+    " With inputs= or torch.autograd.grad, the tensor that each rank sends must depend on the"
+    " inputs; add 0 * w.sum() to a placeholder, or omit inputs=."
 )
 _LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
 _LOOP = "even_steps iteration"
@@ -63,7 +64,7 @@ class Description(NamedTuple):
 
     def remedy(self, other: Description) -> str:
         """Return the most likely remedy if this exchange has met ``other``."""
-        if self.is_backward != other.is_backward or (self.is_backward and self == other):
+        if self.is_backward != other.is_backward:
             return SKIPPED_BACKWARD
         if self.step.partition(_LOOP)[2] != other.step.partition(_LOOP)[2]:
             return f"{_LEFT_LOOP} {_SAME_CALLS}"

@@ -11,13 +11,14 @@ Both ranks therefore compare the same two keys, and reach the same verdict.
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from functools import lru_cache
 
 from ..errors import ExchangeMismatch
 from ..transport import MAX_HEADER_BYTES
-from .description import Description, Label, digest
+from .description import SKIPPED_BACKWARD, Description, Label, digest
 
-# The sequence number, that of the forward exchange, and digests of the step, sends and receives.
+# The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
 # The sender's number for the exchange, and the lengths of the description and the absence bits.
 _LENGTHS = struct.Struct("<QHH")
@@ -25,6 +26,7 @@ _TEXT_START = _KEY.size + _LENGTHS.size
 _MAX_TEXT_BYTES = 640
 _MAX_FIELD_BYTES = 80
 MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES)
+ANY_FORWARD = 2**63 - 1  # Stands in for an unknown sequence number of a forward exchange.
 
 
 class Envelopes:
@@ -33,18 +35,18 @@ class Envelopes:
     Args:
         rank: The rank of this process.
         label: The exchange.
-        forward: The forward exchange, if this one returns its gradients.
+        forward: In a backward pass, the sequence numbers that identify the forward exchange.
+        compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
     __slots__ = ("_forward", "_label", "_rank", "_step", "_text")
 
-    def __init__(self, rank: int, label: Label, forward: Label | None) -> None:
-        self._rank, self._label = rank, label
-        self._text, self._step = _encode(label.description)
-        self._forward: dict[int, int] = {}
-        if forward is not None:
-            # The step was compared in the forward exchange, which these numbers identify.
-            self._forward, self._step = forward.sequence_numbers, 0
+    def __init__(
+        self, rank: int, label: Label, forward: Mapping[int, int], *, compares_step: bool = True
+    ) -> None:
+        self._rank, self._label, self._forward = rank, label, forward
+        self._text, step = _encode(label.description)
+        self._step = step if compares_step else 0
 
     def header(self, peer: int, sends: int, receives: int, absent: int) -> bytes:
         """Return everything in the envelope for ``peer`` that precedes the payload.
@@ -57,7 +59,7 @@ class Envelopes:
         """
         bits = absent.to_bytes((absent.bit_length() + 7) // 8, "little")
         lengths = _LENGTHS.pack(self._label.number, len(self._text), len(bits))
-        return self._key(peer, sends, receives) + lengths + self._text + bits
+        return _KEY.pack(*self._key(peer, sends, receives)) + lengths + self._text + bits
 
     def verify(self, peer: int, sends: int, receives: int, envelope: bytes) -> int:
         """Check the envelope from ``peer``, and return its bits for absent gradients.
@@ -67,25 +69,29 @@ class Envelopes:
         """
         number, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
         text_end = _TEXT_START + text_bytes
-        if not envelope.startswith(self._key(peer, receives, sends)):
+        forward, *others = _KEY.unpack_from(envelope)
+        own_forward, *expected = self._key(peer, receives, sends)
+        same_forward = forward == own_forward or ANY_FORWARD in (forward, own_forward)
+        if others != expected or not same_forward:
             remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
-            raise self._mismatch(peer, remote, forward=_KEY.unpack_from(envelope)[1])
+            raise self._mismatch(peer, remote, same_forward=same_forward)
         return int.from_bytes(envelope[text_end : text_end + bit_bytes], "little")
 
-    def _key(self, peer: int, sends: int, receives: int) -> bytes:
+    def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
-        return _KEY.pack(sequence_number, self._forward.get(peer, 0), self._step, sends, receives)
+        return self._forward.get(peer, 0), sequence_number, self._step, sends, receives
 
-    def _mismatch(self, peer: int, remote: Label, forward: int) -> ExchangeMismatch:
+    def _mismatch(self, peer: int, remote: Label, *, same_forward: bool) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.
-        differences = local.difference(remote.description)
-        if not differences and forward != self._forward.get(peer, 0):
-            differences = f"backward of: exchange #{self._label.number} / #{remote.number}"
+        differences, remedy = local.difference(remote.description), local.remedy(remote.description)
+        if not differences and not same_forward:
+            differences = "they belong to the backward passes of different calls"
+            remedy = SKIPPED_BACKWARD
         differences = differences or "tensors: one rank does not send what the other expects"
         return ExchangeMismatch(
             f"the ranks are in different exchanges; {differences} (rank {self._rank} / rank {peer})"
             f"\n    rank {self._rank} is in {self._label}"
-            f"\n    rank {peer} is in {remote}\n{local.remedy(remote.description)}"
+            f"\n    rank {peer} is in {remote}\n{remedy}"
         )
 
 

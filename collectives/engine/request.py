@@ -28,6 +28,7 @@ from ..utils.torch_internals import (
     is_zero_tensor,
     profiler_enabled,
 )
+from .communicator import State
 from .description import Label, at_step, describe
 from .envelope import Envelopes
 from .messages import dissemination
@@ -85,12 +86,10 @@ def start(call: Call, tensors: Sequence[Tensor | None], options: Options) -> Req
 
 
 class Request:
-    """A posted exchange, which must be kept alive until ``wait`` returns.
-
-    gloo loses a message whose handle is dropped, and may write into freed memory.
-    """
+    """An exchange whose envelopes have matched, and whose payload has been posted."""
 
     def __init__(self, call: Call, tensors: Sequence[Tensor | None], options: Options) -> None:
+        self._works: list[Work] = []
         exchange, communicator = call.exchange, call.communicator
         self._call, self._options = call, options
         self._exchange, self._communicator = exchange, communicator
@@ -103,10 +102,13 @@ class Request:
         self.label = communicator.progress.latest = self._make_label()
         self._started = time.monotonic()
         self._stream = current_stream(call.device)
-        self._envelopes = Envelopes(communicator.rank, self.label, options.forward)
+        forward = options.forward
+        numbers = communicator.backward_of if forward is None else forward.sequence_numbers
+        self._envelopes = Envelopes(
+            communicator.rank, self.label, numbers, compares_step=forward is None
+        )
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
         self._matched: set[int] = set()
-        self._works: list[Work] = []
         self._unpack: list[tuple[Bucket, Tensor]] = []
         self._absent: list[int] = []  # The indices of the results that are absent gradients.
         try:
@@ -208,6 +210,8 @@ class Request:
         if self._messages:
             transport = self._communicator.payload_transport(call.device)
             self._post(partial(transport.post, self._messages, self.label))
+            # Deferring these would gain no overlap, and would block the peer until our wait().
+            self._wait_for([work for work in self._works if not work.in_background], self._started)
 
     def _post_collective(self, tensors: Sequence[Tensor | None]) -> None:
         """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
@@ -301,6 +305,7 @@ class Request:
             results = self.finish()
         # The results own the autograd graph, which owns this object. Break the cycle.
         self.results, self._inputs, self._messages, self._unpack = [], [], [], []
+        self._absent = []
         return results
 
     def finish(self) -> list[Tensor]:
@@ -309,12 +314,7 @@ class Request:
         # The timeout covers the time in which the host is blocked, and not computation in between.
         since = time.monotonic() - self._posting_seconds
         try:
-            for work in self._works:
-                if work.peer is not None:
-                    self._begin_wait(work.peer, since, payload=True)
-                work.wait(since + self._timeout)
-            self._communicator.progress.wait = None
-            self._works.clear()
+            self._wait_for(self._works, since)
             for bucket, buffer in self._unpack:
                 for i, piece in zip(bucket.indices, buffer.split(bucket.sizes), strict=True):
                     results[i].copy_(piece.view_as(results[i]))
@@ -329,9 +329,24 @@ class Request:
         self._call.statistics.add(self._call, now - self._started, now - since)
         return results
 
+    def _wait_for(self, works: Sequence[Work], since: float) -> None:
+        for work in works:
+            if work.peer is not None:
+                self._begin_wait(work.peer, since, payload=True)
+            work.wait(since + self._timeout)
+        self._communicator.progress.wait = None
+        done = set(works)
+        self._works = [work for work in self._works if work not in done]
+
+    def __del__(self) -> None:
+        # gloo loses a message whose handle is dropped, and may write into freed memory. A request
+        # that an exception has abandoned is therefore completed before the next exchange or, if
+        # the group has failed, kept until its transports are gone.
+        if self._works and self._communicator.state is not State.CLOSED:
+            self._communicator.defer(self.wait)
+
     def _fail(self, error: BaseException) -> NoReturn:
         communicator = self._communicator
-        communicator.keep_alive(self)
         failure = communicator.explain(error, self.label, self._started, self._timeout)
         transport = communicator.payload_transport(self._call.device)
         if isinstance(transport, DeviceTransport) and len(self._matched) < len(self._call.peers):
@@ -346,7 +361,7 @@ class Request:
         A peer whose envelope matched posts its payload regardless of this rank's other peers.
         """
         for peer in list(self._unverified):
-            with suppress(RuntimeError):  # The envelope may have arrived before the failure.
+            with suppress(RuntimeError, OSError):  # It may have arrived before the failure.
                 self._receive_envelope(peer, deadline=0)
         if messages := [message for message in self._messages if message.peer in self._matched]:
             with suppress(RuntimeError):

@@ -461,7 +461,7 @@ class Watchdog:
 
 def _remedy(status: Status) -> str:
     if status.payload:
-        return "Call wait() on all ranks. If the transfer is only slow, increase timeout="
+        return "Check the logs of that rank. If the transfer is only slow, increase timeout="
     if status.description.is_backward:
         return (
             "If that rank's loss does not depend on all of its exchanges, use"

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
-from ..autograd.token import Link, apply_ordered
+from ..autograd.token import BackwardScope, Link, apply_ordered
 from ..engine.messages import Spec
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
@@ -316,6 +316,7 @@ class _RingAttention(torch.autograd.Function):
     def forward(ctx: Any, link: Link, _token: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
         ctx.ring = ring
         output, lse = ring.forward(*qkv)
+        ctx.scope = BackwardScope(ring.exchange._communicator)
         return link.finish_forward(ctx, [output.to(qkv[0].dtype)], save=[*qkv, output, lse])
 
     @staticmethod
@@ -324,4 +325,6 @@ class _RingAttention(torch.autograd.Function):
         refuse_create_graph("ring_attention", ctx.ring.exchange)
         if grad is None:
             propagate_absence(ctx)
-        return None, None, None, *ctx.ring.backward(grad, *ctx.link.begin_backward(ctx))
+        saved = ctx.link.begin_backward(ctx)
+        with ctx.scope:
+            return None, None, None, *ctx.ring.backward(grad, *saved)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
 from ..autograd.absent import propagate_absence
-from ..autograd.token import apply_ordered
+from ..autograd.token import BackwardScope, apply_ordered
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
 from ..operations.ring import check_periodic, refuse_create_graph
@@ -315,6 +315,7 @@ class _ReduceBlocks(torch.autograd.Function):
         remote = loss._remote_blocks(batch, *inputs)
         local = _logits(*inputs)
         stats = loss._reduce(batch, local, remote)
+        ctx.scope = BackwardScope(loss.exchange._communicator)
         return link.finish_forward(ctx, stats, save=[*inputs, local, *stats])
 
     @staticmethod
@@ -330,7 +331,8 @@ class _ReduceBlocks(torch.autograd.Function):
         needs_text_grad = ctx.needs_input_grad[-3]
         # Only the local loss uses the first statistic. With verify=False, the others receive zeros
         # from their peers even if no rank uses its loss.
-        flags = loss._gather_ints("backward", grads[0] is not None, needs_text_grad)
+        with ctx.scope:
+            flags = loss._gather_ints("backward", grads[0] is not None, needs_text_grad)
         any_has_grad, any_needs_text_grad = map(any, flags)
         if not any_has_grad:
             return (None,) * len(ctx.needs_input_grad)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+import torch
 
 from ..errors import ExchangeError
 from ..transport.device import current_stream, take_over_from
@@ -57,6 +60,7 @@ class Pending(Generic[T]):
         ]
         # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
+        self._number, self._grad = communicator.progress.count, torch.is_grad_enabled()
         self._result: list[T] = []
         self._device = next((x.device for x in sent), communicator.device)
         self._stream: Stream | None = None  # The stream that waited first.
@@ -75,6 +79,7 @@ class Pending(Generic[T]):
 
         On an accelerator, this makes the current stream wait and does not block the host. The
         stream may differ from the one that started the exchange, and from those of earlier calls.
+        The grad mode at the start of the exchange decides whether the result is differentiable.
 
         Raises:
             ExchangeError: The exchange failed, or an input was modified while it was in flight.
@@ -84,7 +89,10 @@ class Pending(Generic[T]):
             modified = any(tensor_version(x) != version for x, version in self._versions)
             modified |= self._storages != {x.untyped_storage().data_ptr() for x in self._out}
             self._communicator.receiving -= self._storages
-            received = wait()
+            # inference_mode(False) restores grad mode under no_grad, too.
+            restores_grad = self._grad and not torch.is_grad_enabled()
+            with torch.inference_mode(mode=False) if restores_grad else nullcontext():
+                received = wait()
             if modified:
                 raise ExchangeError(
                     f"{self._label}: an input or out= tensor was modified in place before wait(),"
@@ -102,7 +110,8 @@ class Pending(Generic[T]):
     def __del__(self) -> None:
         if getattr(self, "_wait", None) is not None:
             self._communicator.receiving -= self._storages
-            label = "" if self._may_be_dropped else self._label
+            expected = self._may_be_dropped or self._number <= self._communicator.forgotten
+            label = "" if expected else self._label
             self._communicator.defer(cast("Any", self._wait), dropped=label)
 
     def __repr__(self) -> str:

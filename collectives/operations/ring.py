@@ -22,7 +22,7 @@ from ..autograd.absent import propagate_absence
 from ..autograd.arguments import checked, common_device, drop_integers, none_for_integers
 from ..autograd.communicate import start_gradient_exchange
 from ..autograd.sparse import to_dense
-from ..autograd.token import Link, apply_ordered
+from ..autograd.token import BackwardScope, Link, apply_ordered
 from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
@@ -547,6 +547,8 @@ class _RingBackward:
         self._block_specs: list[list[Spec]] = []
         self._blocks: Iterator[tuple[int | None, list[Tensor]]] = iter(())
         self._wait: Callable[[], Sequence[Tensor | None]] | None = None
+        # All boundaries share one scope, because ranks may run a hop's exchanges in different ones.
+        self.scope = BackwardScope(loop.exchange._communicator)
 
     def add_boundary(
         self, hop: int, anchor: Tensor, block: list[Tensor], state: list[Tensor]
@@ -654,14 +656,15 @@ class _Boundary(torch.autograd.Function):
         ring: _RingBackward = ctx.ring
         refuse_create_graph(ring.loop.operation, ring.loop.exchange)
         local_block = ctx.link.begin_backward(ctx)
-        grad_block = ring.step(ctx.hop, grads[: ctx.num_leaves], local_block)
+        with ring.scope:
+            grad_block = ring.step(ctx.hop, grads[: ctx.num_leaves], local_block)
+            if not will_run_backward(ctx.previous):
+                ring.finish(ctx.hop)
         grad_state = grads[ctx.num_leaves :]
         # The gradient of a block reaches its owner only at the first boundary.
         returned = [*grad_block, *grad_state] if ctx.hop == 0 else grad_state
         if any(grad is None for grad in returned):
             propagate_absence(ctx)
-        if not will_run_backward(ctx.previous):
-            ring.finish(ctx.hop)
         return *[None] * 6, *grad_block, *grad_state
 
 

@@ -70,6 +70,11 @@ class Work(Protocol):
         """The rank for which ``wait`` may block the host, if any."""
         ...
 
+    @property
+    def in_background(self) -> bool:
+        """Whether the messages move while this thread does something other than ``wait``."""
+        ...
+
     def wait(self, deadline: float) -> None:
         """Wait for the messages to complete. This may be called only once.
 

@@ -179,7 +179,7 @@ def bind_to_current_stream(function: Callable[[], T], device: torch.device) -> C
 class _StreamWork:
     """Makes the current stream wait for an operation without blocking the host."""
 
-    peer = None
+    peer, in_background = None, True
 
     def __init__(self, work: Any) -> None:
         self._work = work
@@ -192,7 +192,7 @@ class _StreamWork:
 class _Copy:
     """A copy that runs after the preceding handles have been waited on."""
 
-    peer = None
+    peer, in_background = None, True
 
     def __init__(self, destination: Tensor, source: Tensor) -> None:
         self._destination, self._source = destination, source

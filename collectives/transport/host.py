@@ -170,14 +170,13 @@ class HostTransport:
         return mailbox.receive(deadline)
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
-        """Put the peers on this host first, so that no socket needs attention in a gloo wait."""
+        """Put the peers on this host first, because a gloo wait does not serve their sockets."""
         return sorted(peers, key=self._mailboxes.__contains__)
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages. A closed connection is reported by ``wait``, not here."""
         del label
         works: list[Work] = []
-        # Same-host messages come first because they only make progress while they are waited on.
         if self._same_host is not None:
             works, messages = self._same_host.post(messages)
         works += [_GlooWork(self._backend, message, _PAYLOAD_TAG) for message in messages]
@@ -265,6 +264,7 @@ class _GlooWork:
     """A message over gloo, with gloo's errors translated to those of ``Work``."""
 
     __slots__ = ("_work", "peer")
+    in_background = True
 
     def __init__(self, backend: Any, message: Message, tag: int) -> None:
         self.peer = message.peer
@@ -279,12 +279,7 @@ class _GlooWork:
             raise ConnectionLostError(self.peer)
         seconds = max(0.001, deadline - time.monotonic())  # gloo treats 0 as no timeout.
         try:
-            if same_host.needs_progress():
-                # The peer may be blocked on a same-host message that only this thread can move.
-                wait = partial(self._work.wait, timedelta(0, seconds))
-                call_with_timeout(wait, seconds + 1, partial(same_host.progress, 0))
-            else:
-                self._work.wait(timedelta(0, seconds))
+            self._work.wait(timedelta(0, seconds))
         except RuntimeError as error:
             if "Timed out waiting" in str(error):  # gloo uses one exception type for all failures
                 raise TransportTimeoutError from error

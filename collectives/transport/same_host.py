@@ -2,13 +2,14 @@
 
 Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
 address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
-the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread:
-waiting on one message advances all others.
+the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
+an exchange completes its payloads while it posts them.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import json
 import math
 import os
@@ -24,7 +25,6 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
-from threading import get_ident
 from typing import TYPE_CHECKING, TypeVar
 
 from ..utils.settings import same_host_enabled
@@ -72,8 +72,8 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
     while size > 0:
         copied = _process_vm_readv(pid, _IoVec(local, size), 1, _IoVec(remote, size), 1, 0)
         if copied <= 0:
-            errno = ctypes.get_errno()
-            raise OSError(errno, f"process_vm_readv: {os.strerror(errno)}")
+            code = ctypes.get_errno()
+            raise OSError(code, f"process_vm_readv: {os.strerror(code)}")
         local, remote, size = local + copied, remote + copied, size - copied
 
 
@@ -81,6 +81,7 @@ class _SocketWork:
     """The :class:`~collectives.transport.Work` of one message."""
 
     __slots__ = ("connection", "done", "host", "peer", "tensor")
+    in_background = False
 
     def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor) -> None:
         self.host, self.connection, self.peer, self.done = host, connection, connection.peer, False
@@ -169,11 +170,12 @@ class _Connection:
             )
         try:
             _read_remote(self.pid, address, work.tensor.data_ptr(), size)
-        except OSError:
+        except OSError as error:
+            if error.errno not in (errno.ESRCH, errno.EFAULT):  # The sender or its tensor is gone.
+                raise
             self.closed = True
             return
-        # The receive completes only once the acknowledgment is written. Otherwise the sender would
-        # be blocked until this rank's next wait.
+        # The receive completes only once the acknowledgment, which the sender needs, is written.
         self.write((_ACKNOWLEDGMENT,), work)
 
     def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
@@ -181,7 +183,7 @@ class _Connection:
             self.socket.sendmsg(frame, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             return False
-        except OSError:
+        except ConnectionError:
             self.closed = True
             return False
         if work is not None:
@@ -199,10 +201,9 @@ class SameHost:
 
     def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
         self.connections, self._remote_reads = connections, remote_reads
-        self.thread = 0  # The thread that is responsible for advancing these connections.
         # The finalizer must not hold the connections, whose pending works refer to this object.
         weakref.finalize(self, _close, _sockets(connections)).atexit = False
-        _instances[id(self)] = self
+        _instances.add(self)
 
     def send_envelope(self, peer: int, parts: Frame) -> None:
         """Send the concatenation of ``parts``."""
@@ -224,7 +225,6 @@ class SameHost:
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
         """Post the same-host messages. Return their handles and the messages left for gloo."""
-        self.thread = get_ident()
         works: list[Work] = []
         remaining = []
         for message in messages:
@@ -245,14 +245,22 @@ class SameHost:
             if is_done():
                 return
             connection.read()
-        self.thread = get_ident()
         while not is_done():
             if connection.closed:
                 raise ConnectionLostError(connection.peer)
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise TransportTimeoutError
-            progress(remaining)
+            self._progress(remaining)
+
+    def _progress(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for any active connection to be ready, and advance it."""
+        active = {c.socket.fileno(): c for c in self.connections.values() if c.active}
+        poll = select.poll()
+        for descriptor, connection in active.items():
+            poll.register(descriptor, select.POLLIN | (select.POLLOUT if connection.backlog else 0))
+        for descriptor, _ in poll.poll(math.ceil(min(1000 * timeout, 1e6))):
+            active[descriptor].progress()
 
     def abort(self) -> None:
         """Fail the pending waits on both ends. This may be called from any thread."""
@@ -261,37 +269,7 @@ class SameHost:
                 connection.socket.shutdown(socket.SHUT_RDWR)
 
 
-# A wait in one group must also advance the messages of all other groups, or it could deadlock.
-_instances: weakref.WeakValueDictionary[int, SameHost] = weakref.WeakValueDictionary()
-
-
-def active_connections() -> list[_Connection]:
-    """Return the connections of all groups on which this thread has pending operations."""
-    thread = get_ident()
-    return [
-        connection
-        for reference in _instances.valuerefs()  # a snapshot, since other threads may add groups
-        if (host := reference()) is not None and host.thread == thread
-        for connection in host.connections.values()
-        if connection.active
-    ]
-
-
-def progress(timeout: float) -> None:
-    """Wait up to ``timeout`` seconds for any active connection to be ready, and advance it."""
-    connections, poll = {c.socket.fileno(): c for c in active_connections()}, select.poll()
-    for descriptor, connection in connections.items():
-        poll.register(descriptor, select.POLLIN | (select.POLLOUT if connection.backlog else 0))
-    for descriptor, _ in poll.poll(math.ceil(min(1000 * timeout, 1e6))):
-        connections[descriptor].progress()
-
-
-def needs_progress() -> bool:
-    """Return whether this thread has pending operations that it cannot complete at once."""
-    if not active_connections():
-        return False
-    progress(0)
-    return bool(active_connections())
+_instances: weakref.WeakSet[SameHost] = weakref.WeakSet()
 
 
 def _sockets(connections: dict[int, _Connection]) -> list[socket.socket]:
@@ -305,7 +283,7 @@ def _close(sockets: list[socket.socket]) -> None:
 
 def _close_inherited() -> None:
     """Close the sockets in a forked child, so that peers notice when the parent exits."""
-    for host in list(_instances.values()):
+    for host in list(_instances):
         _close(_sockets(host.connections))
     _instances.clear()
 

@@ -364,6 +364,7 @@ class SimulatedWork:
     """The handle to the messages of one simulated exchange."""
 
     peer = None  # No watchdog needs to know.
+    in_background = True
 
     def __init__(self, world: World, rank: int, ends: Sequence[_PostedMessage]) -> None:
         self._world, self._rank, self._ends = world, rank, ends

@@ -235,6 +235,38 @@ def test_ranks_in_different_evaluation_loaders_raise(stage: str, rank: int) -> N
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("first_batch", [0, 1])
+@pytest.mark.parametrize("setup", ["kept", "new in each step", "after mark_step"])
+def test_ranks_in_different_evaluation_batches_raise(
+    setup: str, first_batch: int, rank: int
+) -> None:
+    def step(self: Any, batch: Tensor, batch_idx: int) -> None:
+        is_new = setup == "new in each step"
+        exchange = Exchange(Ring, LightningAdapter(self)) if is_new else self.exchange
+        if setup == "after mark_step" and batch_idx == 0:
+            exchange.mark_step(0)
+        if batch_idx != first_batch + rank:
+            received.append((batch_idx, int(exchange.shift(batch))))
+
+    received: list[tuple[int, int]] = []
+    with pytest.raises(ExchangeMismatch, match="step"):
+        make_runtime("Trainer").validate(make_net(validation_step=step), torch.arange(4))
+    assert received == [(0, 0)][:first_batch]
+
+
+@pytest.mark.ranks(2)
+def test_first_exchange_in_a_later_evaluation_loader(rank: int) -> None:
+    def step(self: Any, batch: Tensor, batch_idx: int, dataloader_idx: int) -> None:
+        if rank == 0:
+            assert self.exchange.size == 2  # Only this rank's callback sees the batches start.
+        if (dataloader_idx, batch_idx) == (1, 1):
+            assert self.exchange.all_reduce(batch) == 2
+
+    loaders = [torch.arange(2 + rank), torch.arange(2)]
+    make_runtime("Trainer").validate(make_net(validation_step=step), loaders)
+
+
+@pytest.mark.ranks(2)
 def test_valid_asymmetric_evaluation_is_not_a_mismatch(rank: int) -> None:
     def setup(self: Any, **_: object) -> None:
         if rank == 0:

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 import pytest
 import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Context, Exchange, Mesh, Ring, even_steps
+from collectives.engine import request
 from collectives.engine.description import Description, Label
 from collectives.engine.envelope import MAX_GRADIENTS, Envelopes
 from collectives.engine.messages import dissemination
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.nn import ClipLoss
+from collectives.nn import ClipLoss, ring_attention
 from collectives.testing import SimulatedAdapter, Simulation, simulate
 from collectives.transport import MAX_EAGER_BYTES, MAX_HEADER_BYTES
+from collectives.transport.host import HostTransport
 
 
 def test_mismatch_is_reported_before_any_separate_payload() -> None:
@@ -55,7 +62,7 @@ def test_autocast_does_not_affect_buckets() -> None:
 def test_longest_header_fits_into_the_posted_receive() -> None:
     """A message that is longer than its buffer would kill the receiver over gloo."""
     label = Label(1, Description(*["键" * 1000] * 7), "", {1: 1})
-    envelopes, absent = Envelopes(0, label, None), 2**MAX_GRADIENTS - 1
+    envelopes, absent = Envelopes(0, label, {}), 2**MAX_GRADIENTS - 1
     header = envelopes.header(1, 0, 0, absent)
     assert len(header) == MAX_HEADER_BYTES
     assert envelopes.verify(1, 0, 0, header) == absent
@@ -86,8 +93,85 @@ def test_backward_meets_only_the_backward_of_the_same_exchange(rank: int, compil
     exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(1, requires_grad=True)
     shift = torch.compile(exchange.shift, backend="aot_eager") if compiled else exchange.shift
     losses = [exchange.join(shift(x).sum()) for _ in range(2)]
-    with pytest.raises(ExchangeMismatch, match=r"(?s)backward of: exchange #\d / #\d.*join"):
+    with pytest.raises(ExchangeMismatch, match=r"(?s)backward passes of different calls.*join"):
         losses[rank].backward()
+
+
+HAND_WRITTEN: dict[str, Callable[[Exchange, Tensor], Tensor]] = {
+    "ring_attention": lambda e, x: ring_attention(x, x, x, e),
+    "ring_fold": lambda e, x: e.ring_fold(lambda _, block: block.sin(), x),
+    "ClipLoss": lambda e, x: ClipLoss(e)(x[0, 0], x[0, 0], torch.tensor(1.0)),
+}
+
+
+@pytest.mark.parametrize("name", HAND_WRITTEN)
+def test_hand_written_backward_meets_only_that_of_the_same_call(name: str) -> None:
+    def program(adapter: SimulatedAdapter, swapped: bool) -> None:
+        exchange, x = Exchange(Ring, adapter), torch.ones(1, 1, 4, 4, requires_grad=True)
+        losses = [exchange.join(HAND_WRITTEN[name](exchange, i * x).sum()) for i in (1, 2)]
+        for loss in losses[::-1] if swapped and adapter.rank == 0 else losses:
+            loss.backward()
+
+    simulate(3, program, False)
+    with pytest.raises(ExchangeMismatch, match="backward passes of different calls"):
+        simulate(3, program, True)
+
+
+@pytest.mark.ranks(2)
+def test_compiled_and_eager_ranks_share_a_checkpoint(rank: int) -> None:
+    """A rank runs eagerly once it has hit the recompile limit, which its peers may not have."""
+    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(3, requires_grad=True)
+
+    def layer(x: Tensor) -> Tensor:
+        return exchange.shift(x.square()).square()
+
+    function = torch.compile(layer, backend="aot_eager") if rank else layer
+    exchange.join(checkpoint(function, x, use_reentrant=False).sum()).backward()
+    torch.testing.assert_close(x.grad, torch.full((3,), 4.0))
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_grad_mode_of_the_start_decides(mode: Callable[[], AbstractContextManager[None]]) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange, x = Exchange(Ring, adapter), torch.ones(1, requires_grad=True)
+        pending = exchange.start_shift(2 * x)
+        with mode():
+            pending.wait()  # as a logging helper would
+        exchange.join((pending.wait() * x).sum()).backward()
+        assert x.grad == 4
+
+    simulate(2, program)
+
+
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2)
+def test_wait_does_not_depend_on_the_wait_of_the_peer(
+    rank: int, same_host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    for _ in range(10):
+        pending = exchange.start_shift(torch.full((10**6,), rank))
+        if rank == 0:
+            pending.wait()
+        dist.barrier()
+        assert (pending.wait() == 1 - rank).all()
+
+
+@pytest.mark.ranks(2)
+def test_request_that_an_exception_abandons_does_not_disturb_the_next(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This happens if a backward kernel runs out of memory while gradients are in flight."""
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    exchange, x = Exchange(Ring, RawDDPAdapter(), timeout=20), torch.zeros(10**6)
+    exchange.shift(x)
+    (call,) = exchange._calls.values()
+    if rank == 1:  # Rank 0 drops its handles before any data has moved.
+        post = HostTransport.post
+        monkeypatch.setattr(HostTransport, "post", lambda *args: (time.sleep(0.3), post(*args))[1])
+    request.start(call, [x], request.Options())
+    assert (exchange.shift(x + 1 + rank) == 2 - rank).all()
 
 
 @dataclass

@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 import weakref
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -78,8 +78,10 @@ def test_failure_in_a_single_process_does_not_affect_other_exchanges(backend: st
         dist.init_process_group(backend, store=HashStore(), rank=0, world_size=1)
     x, older = torch.ones(1), Exchange(Ring, RawDDPAdapter())
     older.shift(x)
-    with pytest.raises(ZeroDivisionError), Exchange(Ring, RawDDPAdapter()) as exchange:
-        int(exchange.shift(x)) // 0
+    with suppress(ValueError), Exchange(Ring, RawDDPAdapter()) as exchange:
+        pending = exchange.start_shift(x)
+        int("a bug in the cell")
+    del pending
     assert older.shift(x) == Exchange(Ring, RawDDPAdapter()).shift(x) == 1
     older.abort("enough")
     with pytest.raises(PeerLost, match="enough"):

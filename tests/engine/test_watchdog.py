@@ -42,21 +42,6 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
         assert "even_steps" in line
 
 
-@pytest.mark.ranks(2)
-def test_timeout_names_a_rank_that_started_but_never_waited(
-    rank: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
-    exchange = Exchange(Ring, RawDDPAdapter())
-    exchange.shift(torch.ones(1))
-    pending = exchange.start_shift(torch.ones(10**6), timeout=2.0)
-    dist.barrier()
-    if rank == 0:
-        with pytest.raises(ExchangeTimeout, match=r"(?s)rank 1 .* last was exchange #2 .*wait\(\)"):
-            pending.wait()
-    dist.barrier()
-
-
 @pytest.mark.ranks(2, 3)
 def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
     exchange, x = Exchange(Ring, RawDDPAdapter(), timeout=20.0), torch.ones(1)

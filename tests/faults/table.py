@@ -190,7 +190,7 @@ MISMATCHES = (
           loop(lambda worker: forward(worker).backward(), normal=chain(forward, forward)),
           mismatch("phase: ", "forward", "backward")),
     Fault("skipped backward", loop(partial(forward_twice, used=0), normal=forward_twice),
-          mismatch("backward of: ", "join(loss)")),
+          mismatch("backward passes of different calls", "join(loss)")),
     Fault("different peers", loop(shift_by(2), normal=shift_by(1)),
           replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
     Fault("different peers of large tensors", loop(shift_by(2, 10**5), normal=shift_by(1, 10**5)),

@@ -48,18 +48,21 @@ def check(adapter: Adapter, name: str) -> None:
         assert torch.equal(operation.call(ring, x), y)
 
 
-@pytest.mark.parametrize("tags", [True, False], ids=["tags", "order"])
+@pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_values_and_gradients_match_single_process(name: str, size: int, tags: bool) -> None:
-    Simulation(size, seed=size, tags=tags).run(check, name)
+def test_values_and_gradients_match_single_process(name: str, size: int) -> None:
+    Simulation(size, seed=size).run(check, name)
 
 
+@pytest.mark.parametrize("inline", [True, False], ids=["inline", "separate"])
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.ranks(*SIZES, timeout=60)
 def test_values_and_gradients_on_real_ranks(
-    same_host: str, monkeypatch: pytest.MonkeyPatch
+    same_host: str, inline: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if not inline:
+        monkeypatch.setattr("collectives.transport.MAX_EAGER_BYTES", 0)
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
     for name in OPERATIONS:
         check(RawDDPAdapter(), name)

@@ -18,7 +18,6 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.engine import request
-from collectives.engine.plan import check_plans
 from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
 from collectives.operations.ring import Route
@@ -59,14 +58,6 @@ class Block(NamedTuple):
 def route(mesh: Ring | Mesh, axis: str, rank: int) -> Route:
     ranks = mesh.along(axis, rank)
     return Route(ranks, ranks.index(rank), mesh.periodic_axes[mesh.axis_index(axis)])
-
-
-@pytest.mark.parametrize(("mesh", "axis"), CASES, ids=repr)
-def test_plans_of_all_ranks_match(mesh: Ring | Mesh, axis: str) -> None:
-    routes = [route(mesh, axis, rank) for rank in range(mesh.size)]
-    for hop in range(1, len(routes[0].ranks)):
-        check_plans([x.plan("hop", hop) for x in routes])
-        check_plans([x.reverse().plan("hop", hop) for x in routes])
 
 
 def term(source: int, block: Block, weight: Tensor) -> Tensor:

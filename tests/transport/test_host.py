@@ -93,30 +93,17 @@ def test_exchanges_across_hosts_start_no_threads(
     monkeypatch.setattr(rendezvous, "host_identity", lambda: f"host {rank // 2}")
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(1))
-    assert len(list(same_host._instances.values())) == 1
+    assert len(same_host._instances) == 1
     started: list[threading.Thread] = []
     start = threading.Thread.start
     monkeypatch.setattr(threading.Thread, "start", lambda self: [started.append(self), start(self)])
     for length in [1, 100_000] * 10:
         x = torch.ones(length, requires_grad=True)
+        pending = exchange.start_shift(x)
         from_left, from_right = exchange.exchange(to_left=x, to_right=x)
+        pending.wait()
         exchange.join(exchange.all_gather(from_left + from_right).sum()).backward()
     assert started == []
-
-
-@pytest.mark.ranks(2)
-def test_gloo_wait_advances_same_host_messages(rank: int) -> None:
-    sockets, gloo = open_transport(2), open_transport(1)
-    x, y = torch.full((100_000,), rank), torch.tensor(rank)
-    if rank == 0:
-        (earlier,) = sockets.post([Message(x, 1, receive=True)], "")
-        gloo.post([Message(y, 1, receive=True)], "")[0].wait(after())
-        earlier.wait(after())
-        assert x[-1] == y == 1
-    else:
-        sockets.post([Message(x, 0, receive=False)], "")[0].wait(after())
-        gloo.post([Message(y, 0, receive=False)], "")[0].wait(after())
-    dist.barrier()
 
 
 @pytest.mark.parametrize("ranks_per_host", [1, 2])

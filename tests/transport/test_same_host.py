@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import signal
@@ -17,7 +18,6 @@ import torch
 from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     FileStore,
     HashStore,
-    PrefixStore,
 )
 
 from collectives.transport import (
@@ -40,15 +40,14 @@ pytestmark = [
 LARGE = 1 << 20
 
 
-def run(size: int, program: Callable[..., None], groups: int = 1) -> None:
-    """Call ``program(rank, *connections)`` on every rank, with one ``SameHost`` per group."""
+def run(size: int, program: Callable[[int, SameHost], None]) -> None:
+    """Call ``program(rank, connections)`` on every rank."""
     store = HashStore()
 
     def rank(number: int) -> None:
-        hosts = [
-            connect(PrefixStore(str(i), store), number, range(size), 20) for i in range(groups)
-        ]
-        program(number, *hosts)
+        host = connect(store, number, range(size), 20)
+        assert host is not None
+        program(number, host)
 
     with ThreadPoolExecutor(size) as pool:
         list(pool.map(rank, range(size)))
@@ -115,21 +114,6 @@ def test_frames_that_do_not_fit_into_the_socket_are_sent_later() -> None:
     run(2, program)
 
 
-def test_wait_advances_other_groups() -> None:
-    def program(rank: int, first: SameHost, second: SameHost) -> None:
-        x, y = data(LARGE, rank), data(4, rank)
-        if rank == 0:  # This rank waits in the second group while rank 1 waits in the first.
-            earlier = receive(first, 1, x)
-            wait(receive(second, 1, y))
-            wait(earlier)
-            assert x[-1] == y[-1] == 1
-        else:
-            wait(send(first, 0, x))
-            wait(send(second, 0, y))
-
-    run(2, program, groups=2)
-
-
 def test_size_mismatch_raises() -> None:
     def program(rank: int, host: SameHost) -> None:
         if rank == 0:
@@ -137,6 +121,21 @@ def test_size_mismatch_raises() -> None:
         else:
             with pytest.raises(RuntimeError, match="expected 8 bytes from rank 0, got 4"):
                 wait(receive(host, 0, data(8)))
+
+    run(2, program)
+
+
+def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    def deny(*_: int) -> None:
+        raise PermissionError(errno.EPERM, "denied")
+
+    def program(rank: int, host: SameHost) -> None:
+        if rank == 0:
+            send(host, 1, data(4))
+        else:
+            monkeypatch.setattr(same_host, "_read_remote", deny)
+            with pytest.raises(PermissionError):
+                wait(receive(host, 0, data(4)))
 
     run(2, program)
 
