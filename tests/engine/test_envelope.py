@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 import torch
@@ -167,9 +168,13 @@ def test_request_that_an_exception_abandons_does_not_disturb_the_next(
     exchange, x = Exchange(Ring, RawDDPAdapter(), timeout=20), torch.zeros(10**6)
     exchange.shift(x)
     (call,) = exchange._calls.values()
-    if rank == 1:  # Rank 0 drops its handles before any data has moved.
-        post = HostTransport.post
-        monkeypatch.setattr(HostTransport, "post", lambda *args: (time.sleep(0.3), post(*args))[1])
+    post = HostTransport.post
+
+    def post_late(*args: Any) -> object:
+        time.sleep(0.3 * rank)  # Rank 0 drops its handles before any data has moved.
+        return post(*args)
+
+    monkeypatch.setattr(HostTransport, "post", post_late)
     request.start(call, [x], request.Options())
     assert (exchange.shift(x + 1 + rank) == 2 - rank).all()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
+from typing import Any
 
 import pytest
 import torch
@@ -135,7 +136,11 @@ def test_late_rank_in_real_processes(rank: int, monkeypatch: pytest.MonkeyPatch)
     """Each process counts the traffic that its watchdog causes while rank 0 is late."""
     monkeypatch.setenv("COLLECTIVES_STALL", "0.2")
     store = CountingStore()
-    monkeypatch.setattr(communicator, "Watchdog", lambda *args: Watchdog(*args[:3], store, args[4]))
+
+    def counted(rank: int, size: int, progress: Progress, _: object, on_failure: Any) -> Watchdog:
+        return Watchdog(rank, size, progress, store, on_failure)
+
+    monkeypatch.setattr(communicator, "Watchdog", counted)
     exchange = Exchange(Ring, RawDDPAdapter())
     for step in range(70):
         time.sleep(1.0 if step == 69 and rank == 0 else 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -94,16 +95,15 @@ def test_exchanges_across_hosts_start_no_threads(
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(1))
     assert len(same_host._instances) == 1
-    started: list[threading.Thread] = []
-    start = threading.Thread.start
-    monkeypatch.setattr(threading.Thread, "start", lambda self: [started.append(self), start(self)])
+    start = mock.create_autospec(threading.Thread.start, side_effect=threading.Thread.start)
+    monkeypatch.setattr(threading.Thread, "start", start)
     for length in [1, 100_000] * 10:
         x = torch.ones(length, requires_grad=True)
         pending = exchange.start_shift(x)
         from_left, from_right = exchange.exchange(to_left=x, to_right=x)
         pending.wait()
         exchange.join(exchange.all_gather(from_left + from_right).sum()).backward()
-    assert started == []
+    start.assert_not_called()
 
 
 @pytest.mark.parametrize("ranks_per_host", [1, 2])
