@@ -74,7 +74,6 @@ class Communicator:
         self.here = f"(rank {self.rank} of {self.size})"
         self.state = State.OPEN
         self.failure: Cause | None = None
-        self.progress = Progress()
         self.order = BackwardOrder()
         self.step: tuple[int, ...] = ()
         self.iteration: int | None = None
@@ -90,6 +89,7 @@ class Communicator:
             and device.type != "cpu"
             and backend_name(self._host.group, device.type) not in (None, "gloo")
         )
+        self.progress = Progress(has_streams=self.has_device_backend)
         self._device_transport: PayloadTransport | None = None
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None

@@ -109,6 +109,7 @@ class Request:
         )
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
         self._matched: set[int] = set()
+        self._has_posted = False
         self._unpack: list[tuple[Bucket, Tensor]] = []
         self._absent: list[int] = []  # The indices of the results that are absent gradients.
         try:
@@ -259,7 +260,9 @@ class Request:
             self._begin_wait(peer, self._started)
             if absent := self._receive_envelope(peer, self._started + self._timeout):
                 absences[peer] = absent
-        self._communicator.progress.wait = None
+        progress = self._communicator.progress
+        progress.wait = None
+        progress.payloads.update(self.label.sequence_numbers)
         if not self._call.is_backward:
             self._exchange._sequence_numbers.update(self.label.sequence_numbers)
         return absences
@@ -277,7 +280,7 @@ class Request:
     def _post(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
         """Call ``post``, which can block until NCCL has connected if this call is new."""
         call, communicator = self._call, self._communicator
-        communicator.progress.payloads.update(self.label.sequence_numbers)
+        self._has_posted = True
         if call.is_connected:
             self._works += post()
             return
@@ -349,7 +352,7 @@ class Request:
         communicator = self._communicator
         failure = communicator.explain(error, self.label, self._started, self._timeout)
         transport = communicator.payload_transport(self._call.device)
-        if isinstance(transport, DeviceTransport) and len(self._matched) < len(self._call.peers):
+        if isinstance(transport, DeviceTransport) and not self._has_posted:
             self._honor_matched_envelopes(transport)
         if failure is error:
             raise error

@@ -8,6 +8,7 @@ asks it, through these keys of the store:
 ``status/<rank>``  What a rank is doing. It is written after a second without progress.
 ``left/<rank>``    A rank that waits for this one, which has left or has closed an Exchange.
 ``cycle/<rank>``   A rank that waits for this one, in what looks like a cycle.
+``stream/<rank>``  A rank that holds back a payload for which this rank's stream waits.
 ``cause``          Why the group has failed. The first rank to write it wins.
 
 A store whose host is suspended blocks its clients indefinitely, so other threads access it only
@@ -44,6 +45,7 @@ T = TypeVar("T")
 WATCHDOG_THREAD = "collectives-watchdog"
 _READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
 _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
+_MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
 _MAX_TEXT_LENGTH = 300
 
 # All durations are in seconds.
@@ -109,18 +111,22 @@ class Wait(NamedTuple):
 class Progress:
     """How far a rank has come. The exchanging thread writes this, and the watchdog reads it.
 
+    Args:
+        has_streams: Whether streams wait for payloads, and can block the host outside an exchange.
+
     Attributes:
         count: The number of exchanges so far, without those that return their gradients.
         latest: The exchange that was started last.
         wait: What the rank is blocked on.
         envelopes: For each peer, the sequence number of the last envelope sent to it.
-        payloads: For each peer, the sequence number of the last payload posted.
+        payloads: For each peer, that of the last exchange that has received all its envelopes.
         closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
             counterpart of an Exchange is the one that has the same number.
         signal: The name of the last signal that the process has received, and ``count`` then.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_streams: bool = False) -> None:
+        self.has_streams = has_streams
         self.count = 0
         self.latest: Label | None = None
         self.wait: Wait | None = None
@@ -137,6 +143,7 @@ class Status(NamedTuple):
         exchange: The exchange that the rank is blocked in or, if it is not, its latest one.
         description: The description of that exchange.
         peer: The rank that it waits for, if any. The next three fields are those of ``Wait``.
+        in_stream: Whether it is only the rank's stream that waits for the peer.
         blocks: The :meth:`edge` of a rank whose wait cannot end before this rank's does.
         exit_reason: Why the rank has left the group, or "".
         has_closed: Whether the rank has closed an Exchange.
@@ -149,6 +156,7 @@ class Status(NamedTuple):
     sequence_number: int = 0
     payload: bool = False
     previous: int = 0
+    in_stream: bool = False
     blocks: str = ""
     exit_reason: str = ""
     has_closed: bool = False
@@ -281,13 +289,15 @@ class Watchdog:
             return
         self._next_poll = now + min(_MAX_POLL_INTERVAL, (quiet - stall_seconds()) / 8)
         status = self._status(wait)
+        if self._progress.has_streams:
+            status = self._track_streams(status, wait)
         if status.peer is not None and (blocked := self._blocked_rank("cycle")):
             status = status._replace(blocks=blocked[1].edge(blocked[0]))
         self._publish(status)
         cause = self._find_abandoned_rank(status)
         if wait is not None:
-            cause = cause or self._get_cause()
-            cause = cause or self._check_peer(status, now) or self._find_cycle(status)
+            cause = cause or self._get_cause() or self._check_peer(status, now)
+        cause = cause or self._find_cycle(status)
         if cause is not None:
             if self._progress.wait is wait:
                 self._on_failure(self._set_cause(cause))
@@ -317,6 +327,25 @@ class Watchdog:
             payload=wait.payload,
             previous=wait.previous,
         )
+
+    def _track_streams(self, status: Status, wait: Wait | None) -> Status:
+        """Account for the waits of streams, which the host does not see.
+
+        A rank that waits for an envelope holds back its payloads, and tells the peers concerned. A
+        rank that is told so counts as waiting, because it may be blocked in a device sync.
+        """
+        key = f"stream/{self._rank}"
+        if wait is not None and wait.peer is not None:
+            held_back = [] if wait.payload else list(wait.label.sequence_numbers.items())
+            for peer, number in held_back[:_MAX_HELD_BACK]:
+                self._store.set(f"stream/{peer}", json.dumps([self._rank, number]))
+        elif self._store.check([key]):
+            peer, number = json.loads(self._store.get(key))
+            if self._progress.payloads.get(peer, 0) >= number:
+                return status._replace(
+                    peer=peer, sequence_number=number, payload=True, in_stream=True
+                )
+        return status
 
     def _blocked_rank(self, question: str) -> tuple[int, Status] | None:
         """Return the rank that has asked, if it waits for something that has not been sent."""
@@ -363,7 +392,8 @@ class Watchdog:
         """Return the cause if this rank is in a cycle of waits that all its ranks have confirmed.
 
         A status may be out of date, so a cycle of statuses alone proves nothing. But if none of
-        these waits can end before the next one does, then none of them has ended.
+        these waits can end before the next one does, then none of them has ended. The wait of a
+        stream need not block its host, but the cycle still proves that the calls are out of order.
         """
         cycle = {self._rank: status}
         for rank, found in self._follow(status):
@@ -407,7 +437,11 @@ class Watchdog:
 
     def _find_straggler(self, status: Status) -> str:
         """Describe the rank at the end of the chain of waits."""
-        chain = list(self._follow(status))
+        chain = []
+        for rank, found in self._follow(status):
+            chain.append((rank, found))
+            if found.in_stream:  # Unless it is part of a cycle, that wait may be long over.
+                break
         if not chain:
             return "the ranks are connecting"
         rank, last = next((link for link in chain if link[1].signal), chain[-1])
@@ -415,7 +449,7 @@ class Watchdog:
             return f"rank {rank} {last.exit_reason}"
         if last.signal:
             return f"rank {rank} has received {last.signal}, and its handler may be blocked"
-        if last.peer is not None:
+        if last.peer is not None and not last.in_stream:
             return f"rank {rank} is waiting too, for rank {last.peer} in {last.exchange}"
         if not last.exchange:
             return f"rank {rank} has not published its status"

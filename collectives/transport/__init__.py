@@ -76,7 +76,7 @@ class Work(Protocol):
         ...
 
     def wait(self, deadline: float) -> None:
-        """Wait for the messages to complete. This may be called only once.
+        """Wait for the messages to complete.
 
         Raises:
             TransportTimeoutError: The ``time.monotonic()`` value ``deadline`` passed.

@@ -263,11 +263,11 @@ class _Mailbox:
 class _GlooWork:
     """A message over gloo, with gloo's errors translated to those of ``Work``."""
 
-    __slots__ = ("_work", "peer")
+    __slots__ = ("_done", "_work", "peer")
     in_background = True
 
     def __init__(self, backend: Any, message: Message, tag: int) -> None:
-        self.peer = message.peer
+        self.peer, self._done = message.peer, False
         post = backend.recv if message.receive else backend.send
         try:
             self._work = post([message.tensor], message.peer, tag)
@@ -275,6 +275,8 @@ class _GlooWork:
             self._work = None
 
     def wait(self, deadline: float) -> None:
+        if self._done:  # gloo would block in a second wait.
+            return
         if self._work is None:
             raise ConnectionLostError(self.peer)
         seconds = max(0.001, deadline - time.monotonic())  # gloo treats 0 as no timeout.
@@ -284,6 +286,10 @@ class _GlooWork:
             if "Timed out waiting" in str(error):  # gloo uses one exception type for all failures
                 raise TransportTimeoutError from error
             raise ConnectionLostError(self.peer) from error
+        except BaseException:  # A signal handler has raised, which it can only once gloo returns.
+            self._done = True
+            raise
+        self._done = True
 
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:

@@ -23,10 +23,10 @@ START = 1000.0  # The simulated time at which the ranks stall.
 class Job:
     """The watchdogs of ``size`` ranks, which take turns on a simulated clock."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, has_streams: bool = False) -> None:
         self.store, self.now = CountingStore(), START
         self.causes: dict[int, Cause] = {}
-        self.progress = [Progress() for _ in range(size)]
+        self.progress = [Progress(has_streams=has_streams) for _ in range(size)]
         self.watchdogs = [
             Watchdog(rank, size, progress, self.store, partial(self.causes.__setitem__, rank))
             for rank, progress in enumerate(self.progress)
@@ -110,6 +110,25 @@ def test_outdated_status_does_not_complete_a_cycle(frozen: int) -> None:
     job.run(20, frozen=frozen)
     job.run(20)  # Its watchdog may even run before its main thread does.
     assert job.causes == {}
+
+
+@pytest.mark.parametrize("posted", [False, True])
+def test_cycle_through_a_stream(posted: bool) -> None:
+    """Rank 0 is outside any exchange, and rank 2 waits for it. Rank 1 waits for rank 2."""
+    job = Job(3, has_streams=True)
+    first, second = job.progress[:2]
+    first.envelopes[1] = first.payloads[1] = second.envelopes[0] = 1
+    job.block(1, 2)
+    assert second.latest is not None
+    second.latest.sequence_numbers[0] = 1  # The exchange of rank 1 also involves rank 0.
+    job.run(2)
+    if posted:  # Rank 0 is merely late, and what rank 1 has told it is out of date.
+        second.payloads[0] = second.payloads[2] = job.progress[2].envelopes[1] = 1
+        job.block(1, 2, number=2)
+    job.block(2, 0)
+    job.run(5)
+    errors = {cause.error_type for cause in job.causes.values()}
+    assert errors == (set() if posted else {"ExchangeMismatch"})
 
 
 @pytest.mark.parametrize("sent", [False, True])
