@@ -46,9 +46,10 @@ def documented_architectures() -> list[Any]:
 
 @pytest.mark.parametrize(("model_type", "result"), documented_architectures())
 def test_architecture_behaves_as_documented(model_type: str, result: str) -> None:
-    # Gemma 4 does not scale its attention scores, so large random weights amplify rounding errors.
-    overrides = {"initializer_range": 0.02} if "gemma4" in model_type else {}
-    model = small_model(model_type, **overrides)
+    model = small_model(model_type)
+    if "gemma4" in model_type:
+        # It does not scale its attention scores, which amplifies rounding errors in float32.
+        model = small_model(model_type, initializer_range=0.02).double()
     model.train(model_type != "phimoe")  # In training mode, its router is random.
     if result == "exact":
         assert sharding_error(model, BATCHES) < 1e-5
