@@ -33,7 +33,7 @@ def _measure() -> tuple[float, float, float]:
     exchange = Exchange(Ring, RawDDPAdapter())
     image = torch.randn(1, 3, IMAGE_SIZE, IMAGE_SIZE)
     if exchange.size > 1:
-        domain_parallel(model, exchange, dims={2: "ring"}, example=image[..., :64, :64])
+        domain_parallel(model, exchange, dims={2: "ring"})
     trained = torch.nn.parallel.DistributedDataParallel(model) if exchange.size > 1 else model
 
     def step(x: torch.Tensor) -> None:

@@ -58,3 +58,7 @@ class PendingDropped(ExchangeError):  # noqa: N818
 
 class ExchangeClosed(ExchangeError):  # noqa: N818
     """An ``Exchange`` was used after ``close()``."""
+
+
+class GatherWarning(UserWarning):
+    """An operation gathered a large sharded tensor, which is exact but costs memory."""

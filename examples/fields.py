@@ -39,7 +39,7 @@ class Classifier(LightningModule):
         self.data = data
         self.exchange = Exchange(mesh, LightningAdapter(self))  # 1
         x = torch.randn(1, 3, 64, 64)  # 2
-        self.model = domain_parallel(model, self.exchange, dims={2: "y", 3: "x"}, example=x)  # 3
+        self.model = domain_parallel(model, self.exchange, dims={2: "y", 3: "x"})  # 3
 
     def train_dataloader(self) -> DataLoader[Any]:
         sampler = distributed_sampler(self.data, self.exchange, replicate=("y", "x"))  # 4

@@ -27,7 +27,7 @@ PUBLIC_NAMES = {
     """,
     "collectives.errors": """
         ArgumentError CollectivesError ContextError ExchangeClosed ExchangeError
-        ExchangeMismatch ExchangeTimeout PeerLost PendingDropped TopologyError
+        ExchangeMismatch ExchangeTimeout GatherWarning PeerLost PendingDropped TopologyError
     """,
     "collectives.integration": "Tracker destroy_default_group leave_all_groups rendezvous",
     "collectives.nn": """
@@ -35,7 +35,8 @@ PUBLIC_NAMES = {
         zigzag
     """,
     "collectives.parallel": """
-        ShardedField context_parallel distributed_sampler domain_parallel gather shard to_local
+        ShardedTensor context_parallel distributed_sampler domain_parallel gather
+        set_gather_debug_mode shard to_local
     """,
     "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",
     "collectives.topology": "Cartesian Graph Mesh Ring Schedule Shift Topology",

@@ -2,15 +2,16 @@
 
 from .context import context_parallel
 from .data import distributed_sampler
-from .domain import domain_parallel, gather, shard
-from .sharded import ShardedField, to_local
+from .domain import domain_parallel, shard
+from .sharded import ShardedTensor, gather, set_gather_debug_mode, to_local
 
 __all__ = [
-    "ShardedField",
+    "ShardedTensor",
     "context_parallel",
     "distributed_sampler",
     "domain_parallel",
     "gather",
+    "set_gather_debug_mode",
     "shard",
     "to_local",
 ]

@@ -112,6 +112,25 @@ def check_same_sample(
         )
 
 
+def share_random_state(
+    exchange: Exchange, axes: Axis | Sequence[Axis], device: torch.device
+) -> None:
+    """Copy the state of the default generators from the first rank along ``axes``.
+
+    Ranks that split a sample must draw the same numbers, as for stochastic depth or a noise vector.
+    """
+    states = [torch.get_rng_state()]
+    if device.type != "cpu":
+        states.append(torch.get_device_module(device).get_rng_state(device))
+    with torch.no_grad():
+        for axis in _as_axes(axes):
+            states = exchange.broadcast(states, 0, axis=axis)
+    # Received tensors can be views of one buffer, whose offset set_rng_state would ignore.
+    torch.set_rng_state(states[0].clone())
+    if device.type != "cpu":
+        torch.get_device_module(device).set_rng_state(states[1].clone(), device)
+
+
 def check_fsdp_mesh(model: nn.Module, exchange: Exchange, axis: Axis, operation: str) -> None:
     """Refuse parameters whose device mesh, and so their gradient reduction, omits ``axis``."""
     sharded = [p for p in model.parameters() if hasattr(p, "device_mesh")]

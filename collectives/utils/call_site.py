@@ -13,11 +13,21 @@ class CallSite(NamedTuple):
     code: CodeType | None
     offset: int
 
-    def __str__(self) -> str:
+    @property
+    def filename(self) -> str:
+        """The path of the source file."""
+        return "?" if self.code is None else self.code.co_filename
+
+    @property
+    def line(self) -> int:
+        """The line number, or 0 if the location is unknown."""
         if self.code is None:
-            return "?"
+            return 0
         lines = (n for start, end, n in self.code.co_lines() if start <= self.offset < end)
-        return f"{self.code.co_filename}:{next(lines, None) or self.code.co_firstlineno}"
+        return next(lines, None) or self.code.co_firstlineno
+
+    def __str__(self) -> str:
+        return "?" if self.code is None else f"{self.filename}:{self.line}"
 
 
 _LIBRARY_PREFIXES = ("collectives.", "torch.")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import contextmanager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -12,12 +15,14 @@ from torch.distributed._composable_state import _module_state_mapping
 from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
     from datetime import timedelta
 
     from torch import Tensor
     from torch.autograd.graph import Node
+
+T = TypeVar("T", bound=torch.Tensor)
 
 # ---- autograd ------------------------------------------------------------------------------------
 
@@ -28,6 +33,15 @@ def inside_backward() -> bool:
     The autograd engine has no public query for its current graph task.
     """
     return torch._C._current_graph_task_id() != -1
+
+
+def is_plain_backward() -> bool:
+    """Return whether the running backward pass does nothing but accumulate into every ``grad``.
+
+    That excludes ``torch.autograd.grad``, ``inputs=`` and ``create_graph=True``. Only the check
+    that reentrant checkpoints use can tell the first two.
+    """
+    return torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()  # type: ignore[no-untyped-call]
 
 
 def will_run_backward(node: Node | None) -> bool:
@@ -105,6 +119,15 @@ def tensor_version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def watch_version(tensor: Tensor) -> Callable[[], bool]:
+    """Return a function that tells whether a tensor has been modified, without keeping it alive."""
+    if tensor.is_inference():
+        return lambda: False
+    alias, version = tensor.detach(), tensor._version
+    alias.data = tensor.new_empty(0)  # The alias still shares the version counter.
+    return lambda: alias._version != version
+
+
 def preserve_version_counter(tensor: Tensor) -> AbstractContextManager[None]:
     """Return a context in which in-place operations leave the tensor's version unchanged.
 
@@ -137,6 +160,128 @@ transforms_active: Callable[[], bool] = torch._C._are_functorch_transforms_activ
 
 # PyTorch has no public pytree module. Libraries register their container classes with this one.
 pytree = _pytree
+
+
+# ---- tensor subclasses ---------------------------------------------------------------------------
+
+# PyTorch documents wrapper subclasses and __torch_dispatch__, but all of their tools are private.
+
+disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
+_DispatchKey = torch._C.DispatchKey
+
+
+# plain.data = wrapper would give a plain tensor a null pointer, and calls no hook of the wrapper.
+# It does call one operator. Our wrappers get an otherwise unused dispatch key to intercept that.
+_WRAPPER_KEY = "TESTING_ONLY_GenericWrapper"
+_WRAPPER_KEYS = torch._C.DispatchKeySet(torch._C._dispatch_key_parse(_WRAPPER_KEY))
+
+
+def _check_data_assignment(target: Tensor, data: Tensor) -> bool:
+    if type(target) is not type(data):
+        raise RuntimeError(
+            f"cannot assign a {type(data).__name__} to the data of a {type(target).__name__};"
+            " use copy_ instead"
+        )
+    return True
+
+
+_LIBRARIES = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+_LIBRARIES[0].fallback(torch.library.fallthrough_kernel, _WRAPPER_KEY)
+_LIBRARIES[1].impl("_has_compatible_shallow_copy_type", _check_data_assignment, _WRAPPER_KEY)
+
+
+def make_wrapper_subclass(
+    cls: type[T],
+    shape: Sequence[int],
+    stride: Sequence[int],
+    offset: int,
+    dtype: torch.dtype,
+    device: torch.device,
+) -> T:
+    """Return a tensor without memory. Code that asks for its address raises an error."""
+    x = torch.Tensor._make_wrapper_subclass(
+        cls, shape, stride, offset, dtype=dtype, device=device, _extra_dispatch_keys=_WRAPPER_KEYS
+    )
+    torch._C._set_throw_on_mutable_data_ptr(x)
+    return x
+
+
+def set_lazy_flags(x: Tensor, *, is_conj: bool, is_neg: bool) -> None:
+    """Mark a new wrapper as a view that conjugates or negates what it reads."""
+    torch._C._set_conj(x, is_conj)
+    torch._C._set_neg(x, is_neg)
+
+
+@contextmanager
+def inside_torch_dispatch() -> Iterator[None]:
+    """Disable autograd and ``__torch_function__``, and restore the support for conjugate views."""
+    with (
+        disable_subclass_functions(),
+        torch.no_grad(),
+        torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.Conjugate, False),  # noqa: FBT003
+        torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.Negative, False),  # noqa: FBT003
+    ):
+        yield
+
+
+def track_views() -> AbstractContextManager[object]:
+    """Let views share the version counter of their base inside ``__torch_dispatch__``."""
+    return torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.ADInplaceOrView, False)  # noqa: FBT003
+
+
+def is_composite(operator: Any) -> bool:
+    """Return whether an operator is defined by other operators, rather than by kernels."""
+    has_kernel = operator.has_kernel_for_dispatch_key
+    return has_kernel(_DispatchKey.CompositeImplicitAutograd) and not has_kernel(_DispatchKey.CPU)
+
+
+def decomposition(operator: Any) -> Callable[..., Any]:
+    """Return the definition of an operator by simpler ones that ``torch.compile`` uses."""
+    return torch._decomp.decomposition_table[operator]
+
+
+def has_out_argument(operator: Any) -> bool:
+    """Return whether an operator is the ``out=`` variant of another."""
+    return any(argument.is_out for argument in operator._schema.arguments)
+
+
+@lru_cache(maxsize=4096)
+def _arguments(operator: Any) -> dict[str, bool]:
+    """Map the names of an operator's arguments to whether it writes to them."""
+    return {argument.name: argument.is_write for argument in operator._schema.arguments}
+
+
+def named_arguments(
+    operator: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of a call by name. Those that have their default value may be absent."""
+    return dict(zip(_arguments(operator), args, strict=False), **kwargs)
+
+
+def written_arguments(operator: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """Return the arguments that a call modifies."""
+    is_written = _arguments(operator)
+    return [x for name, x in named_arguments(operator, args, kwargs).items() if is_written[name]]
+
+
+@lru_cache
+def without_torch_function_check(function: Any) -> Callable[..., Any]:
+    """Return a copy of a Python function of torch that does not call ``__torch_function__``.
+
+    The functions that it calls still do. ``torch.overrides.redispatch_function`` has this effect,
+    but torch 2.9 lacks it.
+    """
+    checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
+    namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
+    return FunctionType(function.__code__, namespace, argdefs=function.__defaults__)
+
+
+def dropped_argument(function: Any, name: str) -> Any:
+    """Read an argument that a running function has failed to pass to ``__torch_function__``."""
+    frame = sys._getframe(1)
+    while frame.f_code.co_name != function.__name__ and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_locals[name]
 
 
 # ---- attention kernels ---------------------------------------------------------------------------

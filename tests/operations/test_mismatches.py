@@ -67,7 +67,7 @@ def test_parameter_order(size: int, operation: str) -> None:
 
 def test_sharded_dimensions(size: int) -> None:
     def pool(exchange: Exchange, dim: int) -> None:
-        domain_parallel(nn.AdaptiveAvgPool2d(1), exchange, dims={dim: "ring"}, example=X)(X)
+        domain_parallel(nn.AdaptiveAvgPool2d(1), exchange, dims={dim: "ring"})(X)
 
     assert_compared(size, pool, 2, 3)
     assert_compared(size, lambda exchange, dim: shard(X, exchange, {dim: "ring"}), 2, 3)

@@ -22,7 +22,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import distributed_sampler, domain_parallel, gather, shard, to_local
+from collectives.parallel import distributed_sampler, domain_parallel, gather, shard
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error
@@ -32,7 +32,7 @@ EXAMPLE = torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))
 
 
 def convert(model: nn.Module, exchange: Exchange) -> nn.Module:
-    return domain_parallel(model, exchange, dims={2: 0}, example=EXAMPLE)
+    return domain_parallel(model, exchange, dims={2: 0})
 
 
 def make_job(dense: bool = False) -> tuple[nn.Module, Tensor, Tensor]:
@@ -50,65 +50,44 @@ def expected_gradients(dense: bool = False, training: bool = True) -> Tensor:
 
 @pytest.mark.parametrize("shape", [(1,), (2,), (3,), (5,), (2, 2)], ids=str)
 def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
-    check_model(*make_job()[:2], shape, EXAMPLE)
+    check_model(*make_job()[:2], shape)
 
 
 @pytest.mark.parametrize(("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2))], ids=str)
 def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
     torch.manual_seed(0)
-    x, example = torch.randn(2, 3, *(23, 13, 8)[:ndim]), torch.randn(1, 3, *[8] * ndim)
-    check_model(UNet(ndim).double(), x.double(), shape, example)
+    x = torch.randn(2, 3, *(23, 13, 8)[:ndim])
+    check_model(UNet(ndim).double(), x.double(), shape)
 
 
-# docs/howto/fields.md lists these results. The value is the refused module, or None if exact.
-TIMM_MODELS = {
-    "resnet18": None,
-    "resnet26d": None,
-    "seresnext26d_32x4d": None,
-    "resnetv2_50d_gn": None,
-    "resnest14d": None,
-    "regnety_002": None,
-    "densenet121": None,
-    "mobilenetv3_small_050": None,
-    "tf_efficientnet_b0": None,
-    "convnext_atto": None,
-    "hrnet_w18_small": None,
-    "nf_resnet26": None,
-    "convnextv2_atto": "GlobalResponseNorm",
-    "mobilevit_xxs": "MobileVitBlock",
-}
+# docs/howto/fields.md lists these architectures.
+TIMM_MODELS = [
+    "resnet18",
+    "resnet26d",
+    "seresnext26d_32x4d",
+    "resnetv2_50d_gn",
+    "resnest14d",
+    "regnety_002",
+    "densenet121",
+    "mobilenetv3_small_050",
+    "tf_efficientnet_b0",
+    "convnext_atto",
+    "hrnet_w18_small",
+    "nf_resnet26",
+    "convnextv2_atto",
+    "mobilevit_xxs",
+]
 
 
 @pytest.mark.parametrize("name", TIMM_MODELS)
-def test_timm_model_is_exact_or_refused(name: str) -> None:
+def test_timm_model_matches_single_process(name: str) -> None:
     timm = pytest.importorskip("timm", reason="timm needs torchvision; run `make test-newest`")
     torch.manual_seed(0)
     model = timm.create_model(name, num_classes=5).double()
     for parameter in model.parameters():
         if parameter.abs().max() < 1e-3:  # Zero-initialized scales would hide residual branches.
             nn.init.uniform_(parameter, 0.1, 0.5)
-    x, example = torch.randn(3, 3, 160, 32).double(), torch.randn(1, 3, 32, 32)
-    if TIMM_MODELS[name] is None:
-        check_model(model, x, (2,), example)
-    else:
-        with pytest.raises(ArgumentError, match=rf"\({TIMM_MODELS[name]}\) cannot be split"):
-            check_model(model, x, (2,), example)
-
-
-class LocalMean(nn.Module):
-    """Reads the raw shard, as a C++ extension would."""
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x - to_local(x).mean((2, 3), keepdim=True)
-
-
-@pytest.mark.parametrize("layer", [nn.Flatten, LocalMean])
-def test_unsupported_module_error_suggests_a_working_fix(layer: type[nn.Module]) -> None:
-    model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.Sequential(nn.Tanh(), layer())).double()
-    with pytest.raises(ArgumentError, match=rf"module '1.1' \({layer.__name__}\) cannot be split"):
-        convert(model, Exchange(Ring, RawDDPAdapter()))
-    model.get_submodule("1.1").register_forward_pre_hook(lambda _, args: gather(args))
-    check_model(model, EXAMPLE.double(), (3,), EXAMPLE)
+    check_model(model, torch.randn(3, 3, 160, 32).double(), (2,))
 
 
 def test_conversion_preserves_state_and_can_be_pickled() -> None:
@@ -129,12 +108,12 @@ def test_invalid_inputs_raise() -> None:
             model(EXAMPLE + exchange.rank)
         with pytest.raises(ExchangeMismatch, match="different samples"):
             model(EXAMPLE, timestep=torch.tensor(exchange.rank))
-        with pytest.raises(ArgumentError, match="expected a 4-D input"):
-            model(EXAMPLE[0])
-        with pytest.raises(ArgumentError, match="at least one row per rank"):
-            model(EXAMPLE[:, :, :2])
+        with pytest.raises(ArgumentError, match="expected a tensor"):
+            model([1.0])
+        with pytest.raises(ArgumentError, match="method names of ReLU"):
+            domain_parallel(nn.ReLU(), exchange, dims={2: 0}, methods=["encode"])
         with pytest.raises(ArgumentError, match="dims must map"):
-            domain_parallel(nn.ReLU(), exchange, dims={4: 0}, example=EXAMPLE)
+            domain_parallel(nn.ReLU(), exchange, dims={4: 0})(EXAMPLE)
         assert torch.equal(gather(model(shard(EXAMPLE, exchange, {2: 0}))), EXAMPLE.relu())
 
     simulate(3, program)
@@ -152,9 +131,7 @@ def test_input_gradient_and_gradient_penalty(shape: tuple[int, ...]) -> None:
 
     def program(adapter: Adapter) -> tuple[Tensor, Tensor]:
         exchange, model = Exchange(Mesh(shape), adapter), copy.deepcopy(original)
-        domain_parallel(
-            model, exchange, dims=dict(enumerate(range(len(shape)), 2)), example=EXAMPLE
-        )
+        domain_parallel(model, exchange, dims=dict(enumerate(range(len(shape)), 2)))
         input_grad, weight_grad = penalize(model)
         return input_grad, exchange.all_reduce(weight_grad, "mean")
 
@@ -249,9 +226,6 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
         assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
 
 
-IGNORES_AUTOCAST = pytest.mark.xfail(reason="returns float16, but CUDA autocast gives float32")
-
-
 @pytest.mark.parametrize(
     "layer",
     [
@@ -259,8 +233,11 @@ IGNORES_AUTOCAST = pytest.mark.xfail(reason="returns float16, but CUDA autocast 
         nn.BatchNorm2d(4),
         nn.InstanceNorm2d(4),
         nn.MaxPool2d(3, 2, 1),
-        pytest.param(nn.GroupNorm(2, 4), marks=IGNORES_AUTOCAST),
-        pytest.param(nn.Upsample(scale_factor=2), marks=IGNORES_AUTOCAST),
+        nn.GroupNorm(2, 4),
+        nn.LayerNorm((16, 16)),
+        nn.Softmax(2),
+        nn.AdaptiveAvgPool2d(1),
+        nn.Upsample(scale_factor=2),
     ],
     ids=lambda layer: type(layer).__name__,
 )
@@ -293,10 +270,12 @@ def test_model_wrappers(wrapper: str) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.ranks(2, timeout=250)
-def test_compile_is_refused() -> None:
-    model = torch.compile(convert(ResNet(), Exchange(Ring, RawDDPAdapter())), backend="eager")
-    with pytest.raises(Exception, match=r"does not support torch\.compile"):
-        model(EXAMPLE)
+def test_compiled_model() -> None:
+    exchange, (model, images, labels) = Exchange(Ring, RawDDPAdapter()), make_job(dense=True)
+    compiled = torch.compile(convert(model, exchange), backend="aot_eager")
+    cross_entropy(compiled(images), labels).backward()
+    actual = exchange.all_reduce(flat_gradients(model), "mean")
+    assert relative_error(actual, expected_gradients(dense=True)) < 1e-10
 
 
 @pytest.mark.ranks(2)
@@ -333,7 +312,7 @@ torch.manual_seed(0)
 original, x = ResNet().double(), torch.randn(2, 3, 29, 18).double()
 with RawDDPAdapter(device="cpu") as adapter:
     exchange = Exchange(Ring, adapter)
-    model = domain_parallel(copy.deepcopy(original), exchange, dims={2: "ring"}, example=x)
+    model = domain_parallel(copy.deepcopy(original), exchange, dims={2: "ring"})
     ddp = torch.nn.parallel.DistributedDataParallel(model)
     exchange.join(ddp(x).square().sum()).backward()
 original(x).square().sum().backward()

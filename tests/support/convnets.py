@@ -69,7 +69,7 @@ def relative_error(actual: Tensor, expected: Tensor) -> float:
     return float((actual - expected).norm() / expected.norm())
 
 
-def check_model(model: nn.Module, x: Tensor, shape: tuple[int, ...], example: Tensor) -> None:
+def check_model(model: nn.Module, x: Tensor, shape: tuple[int, ...]) -> None:
     """Compare outputs, gradients and buffers on a simulated mesh with a single process."""
 
     def step(module: nn.Module) -> tuple[Tensor, Tensor, list[Tensor]]:
@@ -79,7 +79,7 @@ def check_model(model: nn.Module, x: Tensor, shape: tuple[int, ...], example: Te
 
     def program(adapter: Adapter) -> tuple[Tensor, Tensor, list[Tensor]]:
         exchange, dims = Exchange(Mesh(shape), adapter), {2 + i: i for i in range(len(shape))}
-        return step(domain_parallel(copy.deepcopy(model), exchange, dims=dims, example=example))
+        return step(domain_parallel(copy.deepcopy(model), exchange, dims=dims))
 
     outputs, gradients, buffers = zip(*simulate(Mesh(shape).size, program), strict=True)
     expected_output, expected_gradients, expected_buffers = step(model)

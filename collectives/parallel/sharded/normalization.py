@@ -1,4 +1,4 @@
-"""Normalization with statistics that are combined across ranks.
+"""Rules for normalization, with statistics that are combined across ranks.
 
 Batch, group and instance norm all compute local moments, combine them with a differentiable
 all-reduce, and apply an affine map. The two autograd functions here use the fused batch norm
@@ -11,15 +11,87 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
+from ...utils.precision import upcast
+from .local import assemble, localize, replicate
+from .reductions import sum_or_mean
+from .tensor import Function, function_rule, layout_of, require
+
 if TYPE_CHECKING:
-    from .partition import Partition
+    from collections.abc import Sequence
+
+    from .layout import Layout
 
 
-def normalize(
+@function_rule(F.batch_norm)
+def _batch_norm(
+    func: Function, x: Tensor, running_mean: Any, running_var: Any, **options: Any
+) -> Tensor:
+    layout = layout_of(x)
+    require(x.dim() > 1 and 1 - x.dim() not in layout.splits and not layout.has_empty_shards())
+    local, weight, bias = localize(x, layout), options.pop("weight"), options.pop("bias")
+    if not options["training"]:
+        constants = [replicate(y, layout) for y in (running_mean, running_var, weight, bias)]
+        return assemble(func(local, *constants, **options), layout, x)
+    y, mean, var = _normalize(local, layout, weight, bias, options["eps"])
+    count = x.numel() // x.shape[1]
+    for running, value in ((running_mean, mean), (running_var, var * count / (count - 1))):
+        if running is not None:
+            # Like the native kernel, update the buffers without incrementing their version.
+            running.data.copy_(running.double().lerp(value, options["momentum"]))
+    return assemble(y, layout, x)
+
+
+@function_rule(F.group_norm)
+def _group_norm(func: Function, x: Tensor, num_groups: int, **options: Any) -> Tensor:
+    layout = layout_of(x)
+    require(min(layout.splits) >= 2 - x.dim() and not layout.has_empty_shards() and x.numel())
+    local = localize(x, layout)
+    if func is F.group_norm:
+        # A tiny input validates the arguments, and gives the dtype that follows from autocast.
+        with torch.no_grad():
+            dtype = func(local.new_zeros(1, x.shape[1], 2), num_groups, **options).dtype
+        local = local.to(dtype)
+    # Folding the batch dimension into the channels gives per-sample statistics.
+    folded = local.reshape(1, -1, *local.shape[2:])
+    parameters = options["weight"], options["bias"]
+    weight, bias = (None if p is None else p.repeat(len(x)) for p in parameters)
+    y = _normalize(folded, layout, weight, bias, options["eps"], x.shape[1] // num_groups)[0]
+    return assemble(y.view(local.shape), layout, x if func is F.group_norm else None)
+
+
+@function_rule(F.instance_norm)
+def _instance_norm(func: Function, x: Tensor, **options: Any) -> Tensor:
+    require(options["running_mean"] is None and options["use_input_stats"] and x.dim() > 2)
+    return _group_norm(func, x, x.shape[1], **options)
+
+
+@function_rule(F.layer_norm, F.rms_norm)
+def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any) -> Tensor:
+    layout, dims = layout_of(x), range(-len(shape), 0)
+    if not any(dim in layout.splits for dim in dims):
+        options = {name: replicate(option, layout) for name, option in options.items()}
+        return assemble(func(localize(x, layout), shape, **options), layout)
+    require(x.shape[-len(shape) :] == tuple(shape) and options["eps"] is not None)
+    require(x.is_floating_point())
+    dtype = func(torch.ones(1, dtype=x.dtype, device=x.device), [1]).dtype  # It follows autocast.
+    y = upcast(x)
+    if func is F.layer_norm:
+        y = y - sum_or_mean(torch.mean, y, dims, keepdim=True)
+    y = y * (sum_or_mean(torch.mean, y * y, dims, keepdim=True) + options["eps"]).rsqrt()
+    local = localize(y, layout)
+    if options["weight"] is not None:
+        local = local * localize(options["weight"], layout)
+    if options.get("bias") is not None:
+        local = local + localize(options["bias"], layout)
+    return assemble(local.to(dtype), layout)
+
+
+def _normalize(
     x: Tensor,
-    partition: Partition,
+    layout: Layout,
     weight: Tensor | None,
     bias: Tensor | None,
     eps: float,
@@ -31,16 +103,18 @@ def normalize(
         The normalized shard, and the global mean and biased variance of shape ``(C,)``.
     """
     local_mean, local_var, proxy = _Moments.apply(x)  # type: ignore[no-untyped-call]
-    share = math.prod(x.shape[dim] / split.size for dim, split in partition.splits.items())
+    share = math.prod(split.count / split.size for split in layout.splits.values())
     # Use float64 because the variance is recovered as E[x^2] - E[x]^2, which cancels digits.
     moments = torch.stack([local_mean.double(), local_var + local_mean.double().square()])
-    moments = partition.sum(share * moments.view(2, -1, group_size).mean(2, keepdim=True))
+    moments = share * moments.view(2, -1, group_size).mean(2, keepdim=True)
+    moments = assemble(moments, layout.only(()), total=layout.axes)
     mean, mean_square = moments.expand(2, -1, group_size).flatten(1)
     var = (mean_square - mean.square()).clamp(min=0)
     center = mean.detach().to(proxy.dtype)
     scale = (var + eps).rsqrt() * (1 if weight is None else weight)
     shift = (center - mean) * scale + (0 if bias is None else bias)
-    y = _Affine.apply(x, proxy, center, scale.to(proxy.dtype), shift.to(proxy.dtype))  # type: ignore[no-untyped-call]
+    scale, shift = replicate(torch.stack([scale, shift]), layout).to(proxy.dtype)
+    y = _Affine.apply(x, proxy, center, scale, shift)  # type: ignore[no-untyped-call]
     return y, mean.detach(), var.detach()
 
 

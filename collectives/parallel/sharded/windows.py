@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 
-class Geometry(Protocol):
+class Stencil(Protocol):
     """Relates the output rows of an operation to its input rows."""
 
     def output_size(self, size: int) -> int:

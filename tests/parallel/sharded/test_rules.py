@@ -1,9 +1,8 @@
-"""Every operation on a ShardedField either matches the full tensor or raises."""
+"""Operations on a ShardedTensor match one process, and gather only where they have to."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,39 +17,9 @@ from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError
 from collectives.parallel import gather, shard, to_local
 from collectives.testing import simulate
+from tests.support.sharded import MESHES, Function, check, gather_debug_mode, noise, run
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using padding='same' with even kernel")
-Function = Callable[[Any], Any]
-
-
-def noise(*shape: int) -> Tensor:
-    generator = torch.Generator().manual_seed(len(shape) + sum(shape))
-    return torch.randn(shape, generator=generator, dtype=torch.float64)
-
-
-def run(function: Function, full: Tensor, shape: tuple[int, ...], order: int = 1) -> list[Tensor]:
-    """Return the output and the input gradient. On one rank, this runs plain torch."""
-
-    def program(adapter: Adapter) -> tuple[Tensor, Tensor]:
-        exchange, x = Exchange(Mesh(shape), adapter), full.clone().requires_grad_()
-        dims = {2 + axis: axis for axis in range(len(shape))}
-        y = gather(function(shard(x, exchange, dims, check=False)))
-        # Only rank 0 has a loss. Its weights are exactly representable in fp16 and bf16.
-        weights = (16 * noise(*y.shape, 1)[..., 0] + 16).round() / 16 * (exchange.rank == 0)
-        loss = (y * weights).sum()
-        if order == 2:
-            loss = torch.autograd.grad(exchange.join(loss), x, create_graph=True)[0].square().sum()
-        exchange.join(loss).backward()
-        return y.detach(), torch.zeros_like(x) if x.grad is None else x.grad
-
-    outputs, gradients = zip(*simulate(Mesh(shape).size, program), strict=True)
-    return [outputs[-1], sum(gradients)]
-
-
-def check(function: Function, full: Tensor, shape: tuple[int, ...], order: int = 1) -> None:
-    actual, expected = run(function, full, shape, order), run(function, full, (1,), order)
-    context = f"{function} on {tuple(full.shape)} over {shape}"
-    torch.testing.assert_close(actual, expected, rtol=1e-10, atol=1e-10, msg=context.__add__)
 
 
 def random_window_function(rng: random.Random, ndim: int) -> Function:
@@ -94,13 +63,24 @@ def test_random_window_operations(count: int) -> None:
 
 FIELD, KERNEL, CHANNELS = noise(2, 4, 7, 5), noise(4, 4, 3, 3), noise(4)
 LABELS = FIELD.sin().argmax(1).index_fill(1, torch.arange(3), -100)  # Some shards have no label.
+ROWS = FIELD[:, :, :1].mul(9).long() % 7
 
 
 def block(x: Tensor) -> Tensor:
     return F.group_norm(F.conv2d(x.tanh(), KERNEL.to(x), padding=1), 2)
 
 
-SUPPORTED: dict[str, Function] = {
+def assign(x: Tensor) -> Tensor:
+    y = x.clone()
+    channel = y[:, 1]
+    y[..., 0, :] = 0
+    y[..., 2:, -1] = FIELD[..., 2:, 0]
+    y[..., 1:3, :] += x[..., 5:, :]
+    y[y > 1] = 0.5
+    return y * channel[:, None]
+
+
+SHARDED: dict[str, Function] = {
     "arithmetic": lambda x: (1 - x) / (2 + x**2) + FIELD * torch.where(x > 0, -x, 1 / x),
     "activations": lambda x: F.hardswish(F.silu(F.gelu(F.prelu(x, CHANNELS)), inplace=True)),
     "global shape": lambda x: x * x.shape[2] / x.numel() + torch.arange(x.size(-1)),
@@ -113,60 +93,84 @@ SUPPORTED: dict[str, Function] = {
     "spatial means": lambda x: x.mean(2, keepdim=True) * x.sum(-1)[..., None] + x.mean(),
     "global max with ties": lambda x: F.adaptive_max_pool2d(x - x.detach() + FIELD.sign(), 1),
     "pixel shuffle": lambda x: F.pixel_shuffle(x, 2),
-    "fewer rows than ranks": lambda x: x + F.interpolate(F.avg_pool2d(x, 5), (7, 5)),
     "regression losses": lambda x: F.mse_loss(x, -FIELD) + F.huber_loss(x, -x, reduction="sum"),
     "hard labels": lambda x: F.cross_entropy(x, LABELS, CHANNELS.abs(), label_smoothing=0.1),
     "soft labels": lambda x: F.cross_entropy(x, FIELD.cos().softmax(1)),
     "checkpoint": partial(checkpoint, block, use_reentrant=False),
     "reentrant checkpoint": partial(checkpoint, block, use_reentrant=True),
+    "l1 loss": lambda x: torch.nn.L1Loss()(x, -FIELD),
+    "weighted l1 loss": lambda x: F.l1_loss(x, -FIELD, weight=FIELD.abs()),  # type: ignore[call-arg]
+    "weighted binary loss": lambda x: F.binary_cross_entropy_with_logits(x, x.sigmoid(), FIELD[0]),
+    "flattened labels": lambda x: F.cross_entropy(x.movedim(1, 3).reshape(-1, 4), LABELS.flatten()),
+    "flatten": lambda x: x.flatten(2).sin().view(2, 4, 7, 5) + x.view(-1).exp().view_as(x),
+    "differences": lambda x: (x[..., 1:, :] - x[..., :-1, :])[..., 1:] * x.diff()[..., 1:, :],
+    "steps": lambda x: x[..., ::2, 1::3] * x[..., 3:, :2],
+    "row and column": lambda x: x * x[..., -2, :].unsqueeze(2) + x[..., 1, None],
+    "stack": lambda x: torch.stack([x, FIELD, x.sin()], -1),
+    "cat": lambda x: torch.cat([x, FIELD[:, :, :1], x.cos()], 2) * torch.arange(15)[:, None],
+    "split": lambda x: torch.mul(*x.split([3, 1, 3], 2)[::2]),
+    "roll and flip": lambda x: x.roll((2, -1), (2, 3)) * x.flip(2, 3) * x,
+    "repeat": lambda x: x.repeat(2, 1, 1, 2, 1),
+    "boolean mask": lambda x: torch.cat([x[FIELD > 0], x[x < 0], x.masked_select(x > 1)]).exp(),
+    "mask of pixels": lambda x: x.permute(0, 2, 3, 1)[LABELS >= 0].softmax(1),
+    "integer indices": lambda x: x[[0, 1], :, torch.tensor([6, -5])] * x[:, [3, 0]].sum(),
+    "points": lambda x: x[:, :, torch.tensor([[0], [6]]), torch.tensor([4, 0, 4])],
+    "gather": lambda x: x.gather(1, LABELS[:, None].clamp(min=0)) * x.gather(2, ROWS),
+    "assignment": assign,
+    "maxima": lambda x: x.max() * x.amin((0, 2), keepdim=True) + x.max(3, keepdim=True).values,
+    "ties": lambda x: (y := x - x.detach() + FIELD.sign()).amax((2, 3)) + y.min(2)[0].sum(-1),
+    "positions": lambda x: x * (x.round().argmax() + x.round().argmin(2, keepdim=True)),
+    "any and all": lambda x: x * (x > 1).any(2, keepdim=True) + (x < 9).all() + x.count_nonzero(),
+    "norms": lambda x: x.norm() * F.normalize(x, 1, (2, 3)) + x.logsumexp(2, keepdim=True),
+    "variances": lambda x: (x - x.var((2, 3), keepdim=True)) / x.std() + torch.var_mean(x)[1],
+    "softmax": lambda x: x.softmax(2) + x.flatten(2).log_softmax(2).view_as(x),
+    "spatial layer norm": lambda x: F.layer_norm(x, (7, 5), FIELD[0, 0], FIELD[0, 1]),
+    "one hot": lambda x: x.movedim(1, 3) * F.one_hot(x.argmax(1)),
+    "histogram": lambda x: x.sum() * (y := x.argmax(1)).flatten().bincount() * y.unique(),
+    "gram matrix": lambda x: x.flatten(2) @ x.flatten(2).mT,
+    "einsum": lambda x: torch.einsum("nchw,cd->ndhw", x, KERNEL[:, :, 0, 0]),
+    "pixel unshuffle": lambda x: F.pixel_unshuffle(F.pad(x, (1, 0, 0, 5)), 2),
+    "adaptive pooling": lambda x: F.adaptive_avg_pool2d(F.pad(x, (1, 0, 0, 5)), (4, 3)),
+    "complex": lambda x: (torch.complex(x, x.sin()) * (2 + 1j) * FIELD).conj().exp().imag,
+    "empty shards": lambda x: x[:, :, :2].exp().softmax(1).amax(2),
 }
 
 
-@pytest.mark.parametrize("name", SUPPORTED)
-@pytest.mark.parametrize("shape", [(3,), (2, 2)], ids=str)
-def test_supported_operations(name: str, shape: tuple[int, ...]) -> None:
-    if name == "reentrant checkpoint" and torch.__version__ < "2.13":
-        pytest.skip("older versions of torch.autograd.backward do not call __torch_function__")
-    check(SUPPORTED[name], FIELD, shape)
+@pytest.mark.parametrize("name", SHARDED)
+@pytest.mark.parametrize("shape", MESHES, ids=str)
+def test_operations_that_stay_sharded(name: str, shape: tuple[int, ...]) -> None:
+    with gather_debug_mode("error"):
+        check(SHARDED[name], FIELD, shape)
+
+
+@pytest.mark.parametrize("name", SHARDED)
+def test_zigzag_layout(name: str) -> None:
+    check(SHARDED[name], FIELD, (3,), zigzag=True)
 
 
 def test_double_backward() -> None:
     check(block, FIELD, (3,), order=2)
 
 
-UNSUPPORTED: dict[str, Function] = {
-    "flatten": lambda x: x.flatten(2),
-    "view": lambda x: x.view(2, 4, 5, 7),
-    "__getitem__": lambda x: x[:, :, 1:],
-    "softmax": lambda x: x.softmax(2),
-    "std": lambda x: x.std(),
-    "max": lambda x: x.max(FIELD),
-    "roll": lambda x: x.roll(1, 2),
-    "fft_rfft2": torch.fft.rfft2,
-    "cat": lambda x: torch.cat([x, x], 2),
-    "layer_norm": lambda x: F.layer_norm(x, (7, 5)),
-    "adaptive_avg_pool2d": lambda x: F.adaptive_avg_pool2d(x, 2),
-    "interpolate": lambda x: F.interpolate(x, scale_factor=2, mode="bicubic"),
-    "add": lambda x: x + to_local(x),
-    "add_": lambda x: FIELD.clone().add_(x),
-    "mul": lambda x: x * x.transpose(2, 3),
-    "rrelu": lambda x: F.rrelu(x, training=True),
-    "l1_loss": lambda x: F.l1_loss(x, FIELD, weight=FIELD.abs()),  # type: ignore[call-arg]
+GATHERED: dict[str, Function] = {
+    "fewer rows than ranks": lambda x: x + F.interpolate(F.avg_pool2d(x, 5), (7, 5)),
+    "view": lambda x: x.view(2, 4, 5, 7)[:, :, :, :5].diagonal(0, 2, 3).exp(),
+    "fft": lambda x: torch.fft.rfft2(x).abs(),
+    "cumsum": lambda x: x.cumsum(2),
+    "adaptive pooling": lambda x: F.adaptive_avg_pool2d(x, 2),
+    "bicubic": lambda x: F.interpolate(x, scale_factor=2, mode="bicubic"),
+    "scale on which torch's kernels disagree": lambda x: F.interpolate(x, scale_factor=1.1),
+    "write to a plain tensor": lambda x: FIELD.clone().add_(x),
+    "transposed operand": lambda x: x[:, :, :5] * x[:, :, :5].mT,
 }
 
 
-@pytest.mark.parametrize("name", UNSUPPORTED)
-def test_unsupported_operations_raise(name: str) -> None:
-    with pytest.raises(ArgumentError, match=rf"cannot apply {name} to .*rank . of 2.*gather"):
-        run(UNSUPPORTED[name], FIELD, (2,))
-
-
-@pytest.mark.parametrize("scale", [1.1, 2.1])
-def test_scale_factors_on_which_the_kernels_of_torch_disagree(scale: float) -> None:
-    resize = partial(F.interpolate, scale_factor=scale)
-    with pytest.raises(ArgumentError, match="recompute_scale_factor=True"):
-        run(resize, FIELD, (2,))
-    check(partial(resize, recompute_scale_factor=True), FIELD, (2,))
+@pytest.mark.parametrize("name", GATHERED)
+@pytest.mark.parametrize("shape", MESHES, ids=str)
+def test_other_operations_gather(name: str, shape: tuple[int, ...]) -> None:
+    check(GATHERED[name], FIELD, shape)
+    with gather_debug_mode("error"), pytest.raises(ArgumentError, match=r"gathers [\d,]+ bytes"):
+        run(GATHERED[name], FIELD, shape)
 
 
 def test_ranks_that_hold_the_same_rows_share_a_dropout_mask() -> None:
@@ -207,12 +211,12 @@ def test_backward_saves_no_copy_of_the_input(name: str) -> None:
 
         def pack(tensor: Tensor) -> Tensor:
             if tensor.numel() > 1000:
-                saved.add(tensor.untyped_storage().data_ptr())
+                saved.add(to_local(tensor).untyped_storage().data_ptr())
             return tensor
 
         with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
             SUMS[name](x)
-        assert saved == {x.data_ptr()}
+        assert saved == {to_local(x).data_ptr()}
 
     simulate(4, program)
 

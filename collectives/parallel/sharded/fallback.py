@@ -1,0 +1,138 @@
+"""What happens to an operation without a rule: it runs on the gathered tensors, or raises."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...utils import torch_internals as internals
+from ...utils.torch_internals import pytree
+from .gather_debug import report_gather
+from .local import gather, order_of, replicate, shard_of, track_copy, whole, wrap
+from .tensor import (
+    Function,
+    ShardedTensor,
+    function_rule,
+    is_split,
+    operator_rule,
+    unsupported,
+)
+from .transfer import redistribute
+
+
+@function_rule("<any>")
+def _call(func: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Pass a function on to the operator rules, and keep the gradients of plain tensors plain."""
+    if not args[1:] and not (args and isinstance(args[0], list | tuple)):
+        return func(*args, **kwargs)
+    aliases = [_with_plain_gradient(arg) for arg in args] if torch.is_grad_enabled() else args
+    result = func(*aliases, **kwargs)
+    return args[0] if result is aliases[0] else result
+
+
+def _with_plain_gradient(x: Any) -> Any:
+    if type(x) in (list, tuple):
+        return type(x)(map(_with_plain_gradient, x))
+    if not isinstance(x, Tensor) or isinstance(x, ShardedTensor) or not x.requires_grad:
+        return x
+    if x.layout != torch.strided or x.dim() == 0:
+        return x
+    alias = x.view_as(x)
+    alias.register_hook(gather)
+    return alias
+
+
+@operator_rule("<any>")
+def _run_gathered(func: Any, /, *args: Any, **kwargs: Any) -> Any:
+    leaves = pytree.tree_leaves((args, kwargs))
+    sharded = {id(x): x for x in leaves if isinstance(x, ShardedTensor)}
+    first = next(iter(sharded.values()))
+    if "c10d" in func.namespace or func is torch.ops.aten.is_set_to.default:
+        # These depend on the memory of their arguments, which their schemas do not declare.
+        raise unsupported(first, f"{func.overloadpacket} needs a plain tensor")
+    for x in sharded.values():
+        report_gather(x._shard.local, x._shard.layout)
+    gathered = {key: whole(x) for key, x in sharded.items()}
+    args_and_kwargs = pytree.tree_map_only(
+        ShardedTensor, lambda x: gathered[id(x)][1], (args, kwargs)
+    )
+    result = func(*args_and_kwargs[0], **args_and_kwargs[1])
+
+    written = pytree.tree_leaves(internals.written_arguments(func, args, kwargs))
+    for x in (x for x in written if isinstance(x, ShardedTensor)):
+        base, view = gathered[id(x)]
+        if view.shape != x.shape:
+            raise unsupported(x, f"{func.overloadpacket} cannot resize its output")
+        local, layout, *_ = shard_of(x, write=True)
+        local.copy_(redistribute(base, layout.only(()), layout))
+
+    originals = {id(view): sharded[key] for key, (_, view) in gathered.items()}
+
+    def restore(y: Tensor) -> Tensor:
+        if any(y is x for x in written):
+            return y
+        return originals[id(y)] if written and id(y) in originals else _shard_like(y, first)
+
+    return pytree.tree_map_only(Tensor, restore, result)
+
+
+def _shard_like(y: Tensor, x: ShardedTensor) -> Tensor:
+    """Shard a result that resembles an input. Any layout is correct, so a guess is safe."""
+    if not is_split(x) or y.dim() != x.dim() or y.layout != torch.strided or y.is_quantized:
+        return y
+    layout = x._shard.layout.matching(y.shape)
+    if not layout.splits:
+        return y
+    return wrap(redistribute(y, layout.only(()), layout).clone(), layout, order_of(y))
+
+
+@operator_rule("is_same_size")
+def _is_same_size(_: Function, x: Tensor, other: Tensor) -> bool:
+    return x.shape == other.shape
+
+
+@operator_rule("is_pinned record_stream")
+def _local_memory(func: Function, x: Tensor, *args: Any, **kwargs: Any) -> Any:
+    return func(shard_of(x).local, *args, **kwargs)
+
+
+# ---- methods that read memory without calling an operator ----------------------------------------
+
+
+@function_rule(Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage, Tensor.__dlpack__)
+def _refuse_memory_access(func: Function, x: ShardedTensor, /, *args: Any, **kwargs: Any) -> None:
+    remedy = "call collectives.parallel.gather for the whole tensor, or to_local for the shard"
+    raise unsupported(x, f"{func.__name__} needs a tensor that has memory of its own", remedy)
+
+
+def _gathered_copy(x: ShardedTensor) -> Tensor:
+    return replicate(x, x._shard.layout.only(()))
+
+
+@function_rule(Tensor.tolist, Tensor.__reduce_ex__)
+def _convert(func: Function, x: ShardedTensor, *args: Any) -> Any:
+    return func(_gathered_copy(x.detach()).requires_grad_(x.requires_grad), *args)  # type: ignore[arg-type]
+
+
+@function_rule(Tensor.numpy, Tensor.__array__)
+def _to_numpy(func: Function, x: ShardedTensor, *args: Any, **kwargs: Any) -> Any:
+    copy = _gathered_copy(x)
+    array = func(copy, *args, **kwargs)
+    if array.ctypes.data == copy.data_ptr():  # In one process, it would share the memory of x.
+        array.flags.writeable = False
+        track_copy(x, copy)
+    return array
+
+
+@function_rule(Tensor.as_subclass)
+def _as_subclass(func: Function, x: ShardedTensor, cls: type) -> Any:
+    if cls in (Tensor, ShardedTensor):
+        return x.view_as(x)
+    # The copy needs a version counter, which it would not get in inference mode.
+    is_grad_enabled = torch.is_grad_enabled()
+    with torch.inference_mode(mode=False), torch.set_grad_enabled(is_grad_enabled):
+        copy = _gathered_copy(x)
+    track_copy(x, copy)
+    return func(copy, cls)

@@ -1,0 +1,75 @@
+"""Rules for loss functions: each rank computes the losses of its rows, and these are reduced."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+from torch import Tensor
+
+from ...utils.precision import upcast
+from .local import assemble, localize, replicate
+from .pointwise import elementwise
+from .reductions import sum_or_mean
+from .tensor import Function, common_layout, function_rule, is_split, layout_of, require
+
+
+def _check_reduction(reduction: str, options: dict[str, Any]) -> None:
+    require(reduction in ("none", "sum", "mean"))
+    require(options.get("size_average") is None and options.get("reduce") is None)
+
+
+def _reduce(losses: Tensor, reduction: str) -> Tensor:
+    return losses if reduction == "none" else sum_or_mean(getattr(torch, reduction), losses)
+
+
+@function_rule(
+    F.l1_loss,
+    F.mse_loss,
+    F.smooth_l1_loss,
+    F.huber_loss,
+    F.soft_margin_loss,
+    F.binary_cross_entropy,
+    F.binary_cross_entropy_with_logits,
+)
+def _elementwise_loss(
+    func: Function, x: Tensor, target: Tensor, *, reduction: str, **options: Any
+) -> Tensor:
+    _check_reduction(reduction, options)
+    require(x.shape == target.shape)
+    # The other losses divide by the sum of the weights. They compute this with sharded tensors.
+    require(options.get("weight") is None or "binary" in func.__name__)
+    return _reduce(elementwise(func, x, target, reduction="none", **options), reduction)
+
+
+@function_rule(F.cross_entropy, F.nll_loss)
+def _classification_loss(
+    func: Function, x: Tensor, target: Tensor, *, weight: Any, reduction: str, **options: Any
+) -> Tensor:
+    _check_reduction(reduction, options)
+    require(x.dim() > 1)
+    classes, has_labels = 1 - x.dim(), target.shape != x.shape
+    require(not has_labels or target.shape == (len(x), *x.shape[2:]))
+    if is_split(x):
+        layout = layout_of(x)
+    elif has_labels:
+        layout = layout_of(target)
+        layout = layout.moved({dim: dim - (dim == classes) for dim in layout.splits})
+    else:
+        layout = common_layout([target], x.shape)
+    require(classes not in layout.splits and not layout.has_empty_shards())
+    rows = layout.squeezed([classes])
+    local_target = localize(target, rows if has_labels else layout)
+    weight = replicate(weight, layout)
+    losses = func(localize(x, layout), local_target, weight=weight, reduction="none", **options)
+    if reduction != "mean" or not has_labels:
+        return _reduce(assemble(losses, rows), reduction)
+    # The mean is weighted by the classes of the labels that are not ignored.
+    valid = local_target != options["ignore_index"]
+    weights = valid if weight is None else weight[local_target.long() * valid] * valid
+    total = upcast(losses).sum()
+    sums = torch.stack([total, weights.sum(dtype=total.dtype)])
+    total, count = assemble(sums, layout.only(()), total=layout.axes)
+    # If all labels are ignored, torch's loss is NaN too, and its gradient is zero.
+    return (total / count).to(losses.dtype)

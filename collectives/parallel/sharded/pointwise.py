@@ -1,0 +1,114 @@
+"""Rules for operations that treat every element, or every row, independently."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+from torch import Tensor
+
+from ...utils import torch_internals as internals
+from ...utils.torch_internals import pytree
+from .local import assemble, localize, replicate, shard_of
+from .tensor import (
+    Function,
+    common_layout,
+    function_rule,
+    geometry_of,
+    is_split,
+    layout_of,
+    negative_dims,
+    operator_rule,
+    require,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+# ATen does not tag these activations, or their in-place and backward operators, in every version.
+_ACTIVATIONS = (
+    "celu elu gelu hardshrink hardsigmoid hardswish hardtanh leaky_relu mish silu softplus"
+    " softshrink threshold"
+)
+
+
+def broadcast_shape(tensors: Sequence[Tensor]) -> Sequence[int]:
+    """Return the shape of an elementwise function of strided tensors."""
+    require(all(x.layout == torch.strided for x in tensors))
+    shapes = {x.shape for x in tensors if x.dim()}
+    return shapes.pop() if len(shapes) == 1 else torch.broadcast_shapes(*shapes)
+
+
+def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Apply an elementwise function, whose tensor arguments broadcast, to this rank's rows."""
+    tensors = [x for x in (*args, *kwargs.values()) if isinstance(x, Tensor)]
+    shape = broadcast_shape(tensors)
+    layout = common_layout(tensors, shape)
+    local_args = [localize(x, layout) if isinstance(x, Tensor) else x for x in args]
+    options = {k: localize(x, layout) if isinstance(x, Tensor) else x for k, x in kwargs.items()}
+    result = func(*local_args, **options)
+    # As in torch, the first operand that is not broadcast determines the memory format.
+    like = next((x for x in tensors if x.shape == shape and 0 not in x.stride()), None)
+    if kwargs.get("memory_format") not in (None, torch.preserve_format):
+        like = torch.empty_like(geometry_of(args[0]).meta(), memory_format=kwargs["memory_format"])
+    if isinstance(result, Tensor):
+        return assemble(result, layout, like)
+    return tuple(assemble(y, layout, like) for y in result)
+
+
+@operator_rule(
+    "<pointwise> _to_copy _pin_memory copy_ fill fill_ zero_ masked_fill masked_fill_ empty_like",
+    "zeros_like ones_like full_like floor_divide floor_divide_ complex polar _conj_physical",
+    "_prelu_kernel _prelu_kernel_backward",
+    *(f"{name} {name}_ {name}_backward" for name in _ACTIVATIONS.split()),
+)
+def _pointwise(func: Any, /, *args: Any, **kwargs: Any) -> Any:
+    require(func is not torch.ops.aten.equal.default)
+    require(kwargs.get("layout") in (None, torch.strided))
+    if not internals.written_arguments(func, args, kwargs):
+        return elementwise(func, *args, **kwargs)
+    x, *others = args
+    layout = layout_of(x)
+    require(not any(isinstance(option, Tensor) for option in kwargs.values()))
+    require(broadcast_shape([y for y in args if isinstance(y, Tensor)]) == x.shape)
+    operands = [localize(y, layout) if isinstance(y, Tensor) else y for y in others]
+    func(shard_of(x, write=True).local, *operands, **kwargs)
+    return x
+
+
+# The operator of logsigmoid returns a buffer that is not elementwise on every device.
+function_rule(F.logsigmoid)(elementwise)
+
+
+@operator_rule(
+    "_softmax _log_softmax _softmax_backward_data _log_softmax_backward_data glu glu_backward",
+    "amax amin max min argmax argmin any all prod logsumexp linalg_vector_norm count_nonzero",
+    "var std var_mean std_mean median nansum cumsum cumprod logcumsumexp sort topk gather scatter",
+    "scatter_ scatter_add scatter_add_ index_select index_add index_add_ index_fill index_fill_",
+)
+def _along_other_dims(func: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run an operator along dimensions that are not sharded."""
+    x = next(filter(is_split, args), None)
+    layout, named = layout_of(x), internals.named_arguments(func, args, kwargs)
+    assert x is not None
+    require("dim" in named and named["dim"] != [] and x.dim() == args[0].dim())
+    dims = negative_dims(x, named["dim"])
+    require(not any(dim in layout.splits for dim in dims))
+
+    def to_operand(y: Tensor) -> Tensor:
+        if y.dim() != x.dim():  # This is a vector of indices, or a scalar.
+            return replicate(y, layout)
+        require(layout.matching(y.shape) is layout)
+        return localize(y, layout)
+
+    operands = [to_operand(y) if isinstance(y, Tensor) else y for y in args]
+    if internals.written_arguments(func, args, kwargs):
+        require(args[0] is x)
+        func(shard_of(x, write=True).local, *operands[1:], **kwargs)
+        return x
+
+    def to_result(y: Tensor) -> Tensor:
+        return assemble(y, layout if y.dim() == x.dim() else layout.squeezed(dims))
+
+    return pytree.tree_map_only(Tensor, to_result, func(*operands, **kwargs))

@@ -1,0 +1,257 @@
+"""Moves rows between ranks. All functions here take and return plain local tensors.
+
+The exchanges stay off the token chain. All ranks build the same autograd graph around them, which
+already orders the backward pass, so a sharded tensor needs no ``join``.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ...autograd.arguments import zeros_for_absent
+from ...autograd.communicate import communicate
+from ...engine.messages import Spec
+from ...engine.plan import Plan, Transfer
+from ...errors import ExchangeError
+from ...operations.halo import recompute_padding
+from ...utils.precision import upcast
+from .layout import Integers, Layout, Split, overlay
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from ...exchange import Exchange
+
+# Up to this many runs are copied by cat. More are copied by index_select, which needs an index.
+_MAX_CONCATENATED_RUNS = 16
+
+
+@contextmanager
+def communicating() -> Iterator[None]:
+    """Keep exchanges out of the autograd graph, and add the usual cause to their errors."""
+    try:
+        with torch.no_grad():
+            yield
+    except ExchangeError as error:
+        error.args = (
+            f"{error}\nThis exchange was part of an operation on a ShardedTensor, which all ranks"
+            " that share the tensor must run. For code that runs on one rank, such as logging or"
+            " saving, first call collectives.parallel.gather on all ranks.",
+        )
+        raise
+
+
+def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
+    """Return this rank's rows under ``target``. The result may alias ``local``."""
+    if source is target:
+        return local
+    kept = source.only(dims_that_stay_sharded(source, target))
+    for dim, split in sorted(source.splits.items()):
+        if dim not in kept.splits:
+            local = _gather_rows(source.exchange, local, dim, split)
+        elif split != target.splits[dim]:
+            local = _move_rows(source.exchange, local, dim, split, target.splits[dim])
+    for dim, split in target.splits.items():
+        if dim not in kept.splits:
+            local = _take(
+                local, dim, split.bounds[:-1][split.is_local], split.lengths[split.is_local]
+            )
+    return local
+
+
+def dims_that_stay_sharded(source: Layout, target: Layout) -> list[int]:
+    """Return the dimensions that :func:`redistribute` does not gather."""
+    if source.exchange._communicator is not target.exchange._communicator:
+        return []
+    common = [dim for dim in source.splits if dim in target.splits]
+    return [dim for dim in common if source.splits[dim].group == target.splits[dim].group]
+
+
+def sum_over(exchange: Exchange, local: Tensor, axes: Sequence[int]) -> Tensor:
+    """Sum a tensor over mesh axes, rounding fp16 and bf16 only once."""
+    total = upcast(local)
+    with communicating():
+        for axis in axes:
+            total = exchange.all_reduce(total, axis=axis)
+    return total.to(local.dtype)
+
+
+def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> Tensor:
+    group = split.group
+    counts = np.reshape(split.counts, group.shape)
+    coordinates = np.unravel_index(group.position, group.shape)
+    with communicating():
+        for index, axis in reversed(list(enumerate(group.axes))):
+            sizes = counts[coordinates[:index]].reshape(group.shape[index], -1).sum(1).tolist()
+            local = exchange.all_gather(local, dim, axis=axis, sizes=sizes)
+    return _interleave(local, dim, split.owners, split.lengths)
+
+
+def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Split) -> Tensor:
+    """Send only the rows whose owner changes."""
+    lengths, (senders, receivers) = overlay([old, new])
+    own = old.group.position
+    outgoing, incoming = senders == own, receivers == own
+    starts = (lengths * outgoing).cumsum() - lengths
+
+    def rows_for(position: int) -> Tensor:
+        runs = outgoing & (receivers == position)
+        return _take(local, dim, starts[runs], lengths[runs])
+
+    sends, receives = {}, {}
+    for position, peer in enumerate(old.group.ranks):
+        if position != own and (receivers[outgoing] == position).any():
+            sends[Transfer(peer)] = rows_for(position)
+        if position != own and (count := lengths[incoming & (senders == position)].sum()):
+            receives[Transfer(peer)] = _spec(local, dim, int(count))
+    plan = Plan("redistribute", tuple(sends), tuple(receives), f"dim={dim}, size={old.size}")
+    parts = list(_run(exchange, plan, [*sends.values()], [*receives.values()], local.device))
+    parts.insert(len(set(senders[incoming & (senders < own)])), rows_for(own))
+    by_sender = torch.cat(parts, dim) if len(parts) > 1 else parts[0]
+    return _interleave(by_sender, dim, senders[incoming], lengths[incoming])
+
+
+def _run(
+    exchange: Exchange,
+    plan: Plan,
+    tensors: Sequence[Tensor],
+    expected: Sequence[Spec],
+    device: torch.device,
+) -> Sequence[Tensor]:
+    if not plan.sends and not plan.receives:
+        return []
+    with communicating():
+        return communicate(exchange, plan, tensors, expected, device=device)
+
+
+def _spec(x: Tensor, dim: int, rows: int) -> Spec:
+    shape = list(x.shape)
+    shape[dim] = rows
+    return Spec(tuple(shape), x.dtype)
+
+
+def _interleave(by_owner: Tensor, dim: int, owners: Integers, lengths: Integers) -> Tensor:
+    """Restore the global order of runs that are sorted by their owner."""
+    order, starts = np.argsort(owners, kind="stable"), np.empty_like(lengths)
+    starts[order] = lengths[order].cumsum() - lengths[order]
+    return _take(by_owner, dim, starts, lengths)
+
+
+def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
+    """Concatenate runs of ``x``. If they are adjacent, the result is a view."""
+    if np.array_equal(starts[1:], (starts + lengths)[:-1]):
+        return x.narrow(dim, int(starts[0]) if len(starts) else 0, int(lengths.sum()))
+    if len(starts) <= _MAX_CONCATENATED_RUNS:
+        runs = zip(starts.tolist(), lengths.tolist(), strict=True)
+        return torch.cat([x.narrow(dim, start, length) for start, length in runs], dim)
+    index = np.repeat(starts - lengths.cumsum() + lengths, lengths) + np.arange(lengths.sum())
+    return x.index_select(dim, torch.from_numpy(index).to(x.device, non_blocking=True))
+
+
+# ---- halos ---------------------------------------------------------------------------------------
+
+
+def apply_to_rows(
+    function: Callable[[Tensor], Tensor],
+    local: Tensor,
+    layout: Layout,
+    needed: Mapping[int, Sequence[range]],
+) -> Tensor:
+    """Fetch the rows that this rank needs from their owners, and apply ``function`` to them.
+
+    ``needed[dim]`` lists the global rows that each rank along that dimension needs. They may span
+    any number of shards, and rows outside of the tensor wrap around. The result is differentiable.
+    """
+    fetched: dict[int, list[Tensor | range]] = {}
+
+    def add_halos(x: Tensor) -> Tensor:
+        for dim, pieces in fetched.items():
+            parts = [take_rows(x, dim, p) if isinstance(p, range) else p for p in pieces]
+            x = torch.cat(parts, dim) if len(parts) > 1 else parts[0]
+        return x
+
+    for dim in sorted(needed):
+        local, fetched[dim] = _fetch(local, add_halos(local), layout, dim, needed[dim])
+    if all(len(pieces) == 1 for pieces in fetched.values()):  # Nothing is copied.
+        return function(add_halos(local))
+    return recompute_padding(lambda x: function(add_halos(x)), local)
+
+
+def take_rows(x: Tensor, dim: int, rows: range) -> Tensor:
+    """Narrow ``x`` to ``rows``. Selecting all rows returns ``x``, which is free in backward."""
+    return x if len(rows) == x.shape[dim] else x.narrow(dim, rows.start, len(rows))
+
+
+def _fetch(
+    anchor: Tensor, x: Tensor, layout: Layout, dim: int, needed: Sequence[range]
+) -> tuple[Tensor, list[Tensor | range]]:
+    """Return the anchor, and this rank's needed rows as received tensors and ranges of ``x``."""
+    split = layout.splits[dim]
+    ranks, own = split.group.ranks, split.group.position
+    owned = [(split.ranges(position) or [range(0)])[0] for position in range(len(ranks))]
+    sends, receives = {}, {}
+    pieces: list[Transfer | range] = []
+    for channel, shift in enumerate((-split.size, 0, split.size)):
+        for position, peer in enumerate(ranks):
+            transfer = Transfer(peer, channel)
+            if position != own and (rows := _overlap(owned[own], shift, needed[position])):
+                sends[transfer] = take_rows(x, dim, rows)
+            if rows := _overlap(owned[position], shift, needed[own]):
+                pieces.append(rows if position == own else transfer)
+                if position != own:
+                    receives[transfer] = _spec(x, dim, len(rows))
+    plan = Plan("halo_exchange", tuple(sends), tuple(receives), f"dim={dim}, size={split.size}")
+    anchor, *halos = _Halos.apply(  # type: ignore[no-untyped-call]
+        layout.exchange, plan, [*receives.values()], anchor, *sends.values()
+    )
+    received = dict(zip(receives, halos, strict=True))
+    return anchor, [p if isinstance(p, range) else _match_format(received[p], x) for p in pieces]
+
+
+class _Halos(torch.autograd.Function):
+    """Runs a plan. The anchor passes through, so that a rank that only sends has a backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        exchange: Exchange,
+        plan: Plan,
+        expected: list[Spec],
+        anchor: Tensor,
+        *sent: Tensor,
+    ) -> tuple[Tensor, ...]:
+        ctx.reverse = exchange, plan.reverse(), [Spec(tuple(x.shape), x.dtype) for x in sent]
+        ctx.outputs, ctx.device = (
+            [Spec(tuple(anchor.shape), anchor.dtype), *expected],
+            anchor.device,
+        )
+        ctx.set_materialize_grads(False)
+        # Saving a tensor makes an activation checkpoint replay the same exchanges on all ranks.
+        ctx.save_for_backward(anchor.new_empty(0))
+        return anchor, *_run(exchange, plan, sent, expected, anchor.device)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        _ = ctx.saved_tensors
+        if all(grad is None for grad in grads):  # No rank's loss depends on the result.
+            return (None,) * len(ctx.needs_input_grad)
+        filled = zeros_for_absent(ctx.device, ctx.outputs, grads)
+        return None, None, None, *_Halos.apply(*ctx.reverse, *filled)  # type: ignore[no-untyped-call]
+
+
+def _overlap(owned: range, shift: int, needed: range) -> range:
+    """Return the local indices of the ``owned`` rows that are needed after adding ``shift``."""
+    offset = owned.start + shift
+    return range(max(needed.start - offset, 0), min(needed.stop - offset, len(owned)))
+
+
+def _match_format(halo: Tensor, x: Tensor) -> Tensor:
+    """Convert a halo to the memory format of ``x``, so that ``cat`` preserves channels-last."""
+    if x.dim() not in (4, 5) or x.stride(1) != 1:
+        return halo
+    return halo.to(memory_format=torch.channels_last if x.dim() == 4 else torch.channels_last_3d)
