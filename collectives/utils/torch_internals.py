@@ -41,7 +41,7 @@ def is_plain_backward() -> bool:
     That excludes ``torch.autograd.grad``, ``inputs=`` and ``create_graph=True``. Only the check
     that reentrant checkpoints use can tell the first two.
     """
-    return torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()  # type: ignore[no-untyped-call]
+    return torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()
 
 
 def will_run_backward(node: Node | None) -> bool:

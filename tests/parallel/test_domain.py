@@ -22,11 +22,12 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import distributed_sampler, domain_parallel, gather, shard
+from collectives.parallel import distributed_sampler, domain_parallel, gather, shard, to_local
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error
 from tests.support.lightnings import GroupEnvironment
+from tests.support.sharded import MESHES
 
 EXAMPLE = torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))
 
@@ -139,6 +140,46 @@ def test_input_gradient_and_gradient_penalty(shape: tuple[int, ...]) -> None:
     torch.testing.assert_close(results, [penalize(original)] * len(results))
 
 
+class Autoencoder(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.encoder, self.decoder = nn.Conv2d(3, 2, 2, 2), nn.ConvTranspose2d(2, 3, 2, 2)
+
+    def encode(self, x: Tensor) -> Any:
+        return self.encoder(x)
+
+    def decode(self, _timestep: Tensor, *, latent: Tensor) -> Any:
+        return self.decoder(latent)
+
+
+@pytest.mark.parametrize("shape", MESHES, ids=str)
+def test_methods_other_than_forward(shape: tuple[int, ...]) -> None:
+    original, timestep = Autoencoder(), torch.ones(2)
+    latent = original.encode(EXAMPLE)
+
+    def program(adapter: Adapter) -> None:
+        exchange, dims = Exchange(Mesh(shape), adapter), {2 + i: i for i in range(len(shape))}
+        model = copy.deepcopy(original)
+        domain_parallel(model, exchange, dims=dims, methods=("encode", "decode"))
+        outputs = model.encode(EXAMPLE), model.decode(timestep, latent=latent)
+        assert all(to_local(y).numel() <= y.numel() / 2 for y in outputs)
+        expected = latent, original.decode(timestep, latent=latent)
+        torch.testing.assert_close(gather(outputs), expected)
+
+    simulate(Mesh(shape).size, program)
+
+
+def test_independent_losses_can_be_backpropagated_in_any_order() -> None:
+    def train(model: nn.Module) -> Tensor:
+        for loss in reversed([model(EXAMPLE.double() * k).sin().mean() for k in (1, 2)]):
+            loss.backward()
+        return flat_gradients(model)
+
+    original = make_job(dense=True)[0]
+    gradients = simulate(3, lambda a: train(convert(copy.deepcopy(original), Exchange(Ring, a))))
+    assert relative_error(torch.stack(gradients).mean(0), train(original)) < 1e-10
+
+
 def test_unused_output_leaves_gradients_none() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
@@ -150,14 +191,25 @@ def test_unused_output_leaves_gradients_none() -> None:
     simulate(2, program)
 
 
-@pytest.mark.ranks(2)
-def test_dropout_masks_are_consistent_without_a_common_seed(rank: int) -> None:
+@pytest.mark.ranks(2, 3, 4)
+@pytest.mark.parametrize("entry", ["training", "ensemble forecast", "shard"])
+def test_dropout_masks_are_consistent_without_a_common_seed(
+    entry: str, rank: int, world_size: int
+) -> None:
     torch.manual_seed(rank)
-    model = convert(nn.Sequential(nn.Dropout(), nn.Dropout2d()), Exchange(Ring, RawDDPAdapter()))
-    y = gather(model(torch.ones(4, 16, 17, 16)))
+    mesh = Mesh((2, 2) if world_size == 4 else (world_size, 1))
+    exchange, dims = Exchange(mesh, RawDDPAdapter()), {2: 0, 3: 1}
+    model, x = nn.Sequential(nn.Dropout(), nn.Dropout2d()), torch.ones(4, 16, 17, 16)
+    if entry == "shard":
+        x = shard(x, exchange, dims)
+    else:
+        domain_parallel(model, exchange, dims=dims).training = entry == "training"
+    with torch.set_grad_enabled(entry == "training"):
+        y = gather(model(x))
     top, bottom = y[:, :, :8], y[:, :, 8:16]
     kept = top.any((2, 3))
     assert torch.equal(kept, bottom.any((2, 3)))
+    assert torch.equal(y[..., :8].any((2, 3)), y[..., 8:].any((2, 3)))
     assert y.unique().tolist() == [0, 4]
     assert 0.4 < (top == bottom)[kept].float().mean() < 0.6
 
@@ -224,6 +276,35 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
                 exchange.join(cross_entropy(ddp(images), labels)).backward()
             assert step < 11 or syncs == []
         assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
+
+
+@accelerator.ranks(2, 3, 4)
+def test_user_code_on_accelerator_matches_without_host_syncs(world_size: int) -> None:
+    mesh = Mesh((2, 2) if world_size == 4 else (world_size, 1))
+    exchange, device = Exchange(mesh, RawDDPAdapter()), accelerator.device()
+    full = EXAMPLE.double().to(device).requires_grad_()
+    rows = torch.tensor([3, 15], device=device)
+
+    def differentiate(x: Tensor) -> tuple[Tensor, Tensor]:
+        y = x.roll(3, 2).tanh() * x
+        y[..., 0, :] = 0
+        y[y > 1] = 1
+        terms = [
+            nn.L1Loss()(y, full.detach()),
+            (y[..., 1:, :] - y[..., :-1, :]).std(),
+            y.max() * y.min(2).values.sum(),
+            y[:, :, rows].sum() * y[:, :, -2].sum(),
+            (y.flatten(2).softmax(2).view_as(x) * x).norm(),
+            y.cumsum(2).mean(),
+        ]
+        loss = torch.stack(terms).sum()
+        return loss, torch.autograd.grad(loss, full)[0]
+
+    for step in range(2):
+        with accelerator.host_syncs() as syncs:
+            actual = differentiate(shard(full, exchange, {2: 0, 3: 1}, check=False))
+        assert step == 0 or syncs == []
+    torch.testing.assert_close(actual, differentiate(full))
 
 
 @pytest.mark.parametrize(
@@ -305,7 +386,7 @@ TORCHRUN_SCRIPT = """
 import copy, torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.parallel import domain_parallel, gather, shard
+from collectives.parallel import domain_parallel, gather, shard, to_local
 from tests.support.convnets import ResNet, flat_gradients, relative_error
 
 torch.manual_seed(0)

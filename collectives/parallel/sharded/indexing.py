@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 @function_rule(Tensor.__getitem__)
 def _getitem(func: Function, x: Tensor, index: Any) -> Any:
-    layout, items = layout_of(x), _one_item_per_dim(x, index)
+    items = _one_item_per_dim(x, index)
     tensors = {dim: item for dim, item in items.items() if isinstance(item, Tensor)}
     integers = [dim for dim, item in items.items() if type(item) is int]
     if not tensors:
-        require(any(dim in layout.splits for dim in integers))
+        require(any(dim in layout_of(x).splits for dim in integers))
         require(all(-x.shape[dim] <= items[dim] < x.shape[dim] for dim in integers))
         slices = [slice(i, i + 1 or None) if type(i) is int else i for i in items.values()]
         return _with_sharded_gradient(func(x, tuple(slices))).squeeze(integers)
@@ -67,6 +67,10 @@ def _one_item_per_dim(x: Tensor, index: Any) -> dict[int, Any]:
     return dict(enumerate(items, -x.dim()))
 
 
+def _append_dims(x: Tensor, count: int) -> Tensor:
+    return x.reshape(x.shape + (1,) * count)
+
+
 def _with_sharded_gradient(rows: Tensor) -> Tensor:
     """Keep the gradient of selected rows from being expanded to the size of the whole tensor."""
     if rows.requires_grad and is_split(rows):
@@ -84,9 +88,9 @@ def _masked_select(_: Function, x: Tensor, mask: Tensor) -> Tensor:
 
 def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
     """Keep the rows where a vector is true. They stay with their owners."""
-    layout = layout_of(x)
+    layout = layout_of(x) if is_split(x) else layout_of(mask).moved({-1: dim})
     own = localize(mask, layout.moved({dim: -1}))
-    rows = localize(x, layout)[(..., own, *[slice(None)] * (-1 - dim))]
+    rows = localize(x, layout)[(slice(None),) * (x.dim() + dim) + (own,)]
     if split := layout.splits.get(dim):
         # Like torch, this reads the mask on the host, because it determines the shape.
         before = np.concatenate([[0], own.cpu().numpy().cumsum()])
@@ -137,16 +141,19 @@ def _look_up(
     """Let the owner of each indexed element contribute it to a sum, and all other ranks zero."""
     layout = layout_of(x)
     indexed, rows = layout.only(indices), dict(indices)
-    require(not indexed.has_empty_shards() and (x.dtype != torch.bool or not indexed.splits))
+    require(x.dtype != torch.bool or not indexed.splits)
+    local = localize(x, layout)
     is_owner = torch.ones((), dtype=torch.bool, device=x.device)
     for dim, split in indexed.splits.items():
         is_local = np.repeat(split.is_local, split.lengths)
         table = torch.from_numpy(np.where(is_local, is_local.cumsum() - 1, -1))
         local_rows = table.to(x.device, non_blocking=True)[indices[dim]]
         rows[dim], is_owner = local_rows.clamp(min=0), is_owner & (local_rows >= 0)
-    values = select(localize(x, layout), rows)
+        if not split.count:  # The lookup needs a row, whose values are then discarded.
+            local = local.sum(dim, keepdim=True, dtype=local.dtype)
+    values = select(local, rows)
     if indexed.splits:
-        values = values.where(is_owner[(..., *[None] * trailing_dims)], 0)
+        values = values.where(_append_dims(is_owner, trailing_dims), 0)
     return assemble(values, result, total=indexed.axes)
 
 
@@ -173,7 +180,7 @@ def _fill_by_mask(
     require(mask is not None and mask.dtype == torch.bool and value.dim() == 0)
     require(value.dtype == x.dtype and x.shape[len(leading) :][: mask.dim()] == mask.shape)
     mask = mask.to(x.device, non_blocking=True)
-    mask = mask[(..., *[None] * (x.dim() - len(leading) - mask.dim()))]
+    mask = _append_dims(mask, x.dim() - len(leading) - mask.dim())
     result = torch.where(mask, value, x)
     return (
         torch.empty_like(x).copy_(result)

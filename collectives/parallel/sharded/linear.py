@@ -68,7 +68,7 @@ def _add_matmul(
     _: Function, bias: Tensor, a: Tensor, b: Tensor, *, beta: Any = 1, alpha: Any = 1
 ) -> Tensor:
     require(bias.dtype == a.dtype == b.dtype and a.is_floating_point())
-    product = torch.matmul(a, b) * alpha
+    product: Tensor = torch.matmul(a, b) * alpha
     return product if beta == 0 else product.add_(bias, alpha=beta)
 
 

@@ -224,7 +224,8 @@ def order_of(x: Tensor) -> Order:
 @lru_cache(maxsize=1024)
 def _order(geometry: Geometry) -> Order:
     dense = torch.empty_like(geometry.meta())
-    dims = sorted(range(dense.dim()), key=lambda dim: (-dense.stride(dim), dense.size(dim) == 1))
+    strides, shape = dense.stride(), dense.shape
+    dims = sorted(range(len(shape)), key=lambda dim: (-strides[dim], shape[dim] == 1))
     return None if dense.is_contiguous() else tuple(dims)
 
 

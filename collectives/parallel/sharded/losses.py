@@ -58,7 +58,7 @@ def _classification_loss(
         layout = layout.moved({dim: dim - (dim == classes) for dim in layout.splits})
     else:
         layout = common_layout([target], x.shape)
-    require(classes not in layout.splits and not layout.has_empty_shards())
+    require(classes not in layout.splits)
     rows = layout.squeezed([classes])
     local_target = localize(target, rows if has_labels else layout)
     weight = replicate(weight, layout)
@@ -70,6 +70,6 @@ def _classification_loss(
     weights = valid if weight is None else weight[local_target.long() * valid] * valid
     total = upcast(losses).sum()
     sums = torch.stack([total, weights.sum(dtype=total.dtype)])
-    total, count = assemble(sums, layout.only(()), total=layout.axes)
+    total, count = assemble(sums, layout.only(()), total=layout.axes).unbind()
     # If all labels are ignored, torch's loss is NaN too, and its gradient is zero.
     return (total / count).to(losses.dtype)

@@ -12,7 +12,15 @@ from ...utils import torch_internals as internals
 from ...utils.precision import upcast
 from .layout import Split
 from .local import assemble, localize, relayout
-from .tensor import Function, function_rule, layout_of, negative_dims, operator_rule, require
+from .tensor import (
+    Function,
+    function_rule,
+    is_split,
+    layout_of,
+    negative_dims,
+    operator_rule,
+    require,
+)
 from .transfer import communicating
 
 aten = torch.ops.aten
@@ -103,7 +111,7 @@ def _variance(
 ) -> Any:
     dims, wide = negative_dims(x, dim), upcast(x)
     degrees = math.prod(x.shape[d] for d in dims) - (1 if correction is None else correction)
-    require(layout_of(x) and x.is_floating_point() and degrees > 0)
+    require(is_split(x) and x.is_floating_point() and degrees > 0)
     mean = wide.mean(dims, keepdim=True)
     result = (wide - mean).square_().sum(dims, keepdim) / degrees
     result = (result.sqrt() if "std" in func.__name__ else result).to(x.dtype)
@@ -115,7 +123,7 @@ def _variance(
 @operator_rule("argmax argmin")
 def _position_of_extremum(func: Any, x: Tensor, dim: Any = None, keepdim: bool = False) -> Tensor:
     """Return the first position, as torch does, even if a later one has an earlier owner."""
-    require(layout_of(x) and x.numel() and x.dtype != torch.bool)
+    require(is_split(x) and x.numel() and x.dtype != torch.bool)
     if dim is None:
         position: Tensor = func(x.flatten(), 0)
         return position.reshape([1] * x.dim() * keepdim).clone()

@@ -71,7 +71,9 @@ def _slide(x: Tensor, function: Function, windows: Mapping[int, Stencil], *weigh
     """
     layout = layout_of(x)
     require(all(dim in windows for dim in layout.splits))
-    dims = [dim for dim in layout.splits if windows[dim] not in (Window(1, 1, 0, 0), Padding(0, 0))]
+    # Along the other dimensions, rows are independent and can keep their owners.
+    independent = () if layout.has_empty_shards() else (Window(1, 1, 0, 0), Padding(0, 0))
+    dims = [dim for dim in layout.splits if windows[dim] not in independent]
     output = _output_layout(layout, {dim: windows[dim].output_size(x.shape[dim]) for dim in dims})
     rows = {dim: _rows_by_rank(output.splits[dim]) for dim in dims}
     tiles = {dim: [windows[dim].tile(own, x.shape[dim]) for own in rows[dim]] for dim in dims}

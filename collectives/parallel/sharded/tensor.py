@@ -173,7 +173,7 @@ class ShardedTensor(Tensor):
         finally:
             current_operation.reset(token)
 
-    def __repr__(self, *, tensor_contents: object = None) -> str:
+    def __repr__(self) -> str:  # type: ignore[override]
         # Printing must work on one rank, so it cannot show values.
         splits = sorted(self._shard.layout.splits.items())
         rows = {self.dim() + dim: split.counts for dim, split in splits}

@@ -90,7 +90,8 @@ def _local_view(func: Any, x: ShardedTensor, view: Geometry, args: tuple[Any, ..
         require(layout.matching(view.shape) is layout)
         args = (layout.local_shape(view.shape),)
     elif name == "slice":
-        dim, start, stop, step = (*args, *(0, None, None, 1)[len(args) :])
+        defaults: tuple[Any, ...] = (0, None, None, 1)
+        dim, start, stop, step = args + defaults[len(args) :]
         if dims[dim] in layout.splits:
             return _slice_rows(shard, dims[dim], range(x.shape[dim])[start:stop:step])
     elif name == "select":

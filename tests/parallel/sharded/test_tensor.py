@@ -1,0 +1,323 @@
+"""No way of reading a ShardedTensor, or its gradient, shows a shard in place of the whole."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import io
+import warnings
+import weakref
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+from torch import Tensor, nn
+from torch.autograd import forward_ad, grad
+from torch.utils.checkpoint import checkpoint
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.errors import ArgumentError, ExchangeError, GatherWarning
+from collectives.parallel import ShardedTensor, gather, set_gather_debug_mode, shard, to_local
+from collectives.testing import simulate
+from tests.support.sharded import MESHES, Function, gather_debug_mode, noise, on_mesh
+
+FIELD, KERNEL = noise(2, 3, 7, 6), noise(3, 3, 3, 3)
+JOBS: dict[str, Function] = {}
+
+
+def job(function: Function) -> Function:
+    """Register a function of ``split``, whose results must be those of one process on all ranks."""
+    JOBS[function.__name__] = function
+    return function
+
+
+def convolve(x: Tensor, weight: Tensor = KERNEL) -> Tensor:
+    return F.conv2d(x, weight, padding=1).tanh()
+
+
+class Subclass(Tensor):
+    pass
+
+
+@job
+def gradient_penalty(split: Function) -> Any:
+    x, weight = FIELD.clone().requires_grad_(), nn.Parameter(KERNEL.clone())
+    y = convolve(split(x), weight)
+    (slope,) = grad(y, x, torch.ones_like(y), create_graph=True)
+    return slope, grad((slope.flatten(1).norm(dim=1) - 1).square().mean(), weight)
+
+
+@job
+def gradients_of_sharded_tensors(split: Function) -> Any:
+    x, seen = split().requires_grad_(), []
+    y = convolve(x)
+    y.retain_grad()
+    y.register_hook(lambda gradient: seen.append(gradient.mean((2, 3))))  # as in Grad-CAM
+    loss = y.amax((2, 3)).sum() + y.square().mean()
+    first = grad(loss, y, retain_graph=True)
+    loss.backward()
+    return first, x.grad, y.grad, seen
+
+
+@job
+def gradients_of_plain_tensors(split: Function) -> Any:
+    table, weight = nn.Parameter(FIELD[0].clone()), KERNEL.clone().requires_grad_()
+    convolve(torch.cat([split() - table, table[None]]), weight).sum().backward()
+    assert type(table.grad) is type(weight.grad) is Tensor
+    return table.grad, weight.grad
+
+
+@job
+def checkpoint_under_autograd_grad(split: Function) -> Any:
+    x = split().requires_grad_()
+    y = checkpoint(lambda x: F.pad(convolve(x - x.mean()), (0, 0, 1, 0)), x, use_reentrant=False)
+    return grad(y, x, torch.ones_like(y))
+
+
+@job
+def custom_function(split: Function) -> Any:
+    class Center(torch.autograd.Function):
+        @staticmethod
+        def forward(_: Any, x: Tensor) -> Tensor:
+            return x.cumsum(2)
+
+        @staticmethod
+        def backward(_: Any, gradient: Tensor) -> Tensor:
+            return gradient - gradient.mean()
+
+    x = split().requires_grad_()
+    return grad(Center.apply(x).square().sum(), x)  # type: ignore[no-untyped-call]
+
+
+@job
+def conversions(split: Function) -> Any:
+    y, file = split(), io.BytesIO()
+    torch.save(y, file)
+    return [
+        torch.as_tensor(y, dtype=torch.float32),
+        torch.tensor(y.tolist()),
+        torch.tensor(np.asarray(y)),
+        torch.from_numpy(gather(y.detach()).numpy()),
+        torch.load(io.BytesIO(file.getvalue())),
+        torch.tensor(float(f"{y[0, 0, -1, -1]:.3f}")),
+        copy.deepcopy(y),
+        y.as_subclass(Subclass).as_subclass(Tensor),
+        (FIELD.as_subclass(Subclass) * y).as_subclass(Tensor),
+    ]
+
+
+def scripted_loss(y: Tensor) -> Tensor:
+    return (y[:, :, 1:] - y[:, :, :-1]).abs().mean() + y.size(2)
+
+
+@job
+def torchscript(split: Function) -> Any:
+    x = split().requires_grad_()
+    losses = [torch.jit.script(scripted_loss)(x) for _ in range(3)]  # The third run is optimized.
+    return losses, grad(losses[-1], x)
+
+
+@job
+def views_see_writes(split: Function) -> Any:
+    y = convolve(split().requires_grad_())
+    views = y[:, 1], y.flatten(2), y.diagonal(0, 2, 3), y.as_subclass(Tensor), y.detach()
+    y.mul_(2)
+    views[2].zero_()
+    return y, views
+
+
+@job
+def complex_weights(split: Function) -> Any:
+    weight = nn.Parameter(torch.complex(KERNEL, KERNEL.sin()))
+    loss = convolve(split().to(weight.dtype), weight).abs().mean()
+    return loss, grad(loss, weight)
+
+
+@job
+def attention_in_a_unet(split: Function) -> Any:
+    x = split().requires_grad_()
+    tokens = x.flatten(2).mT
+    y = ((tokens @ tokens.mT).softmax(-1) @ tokens).mT.reshape(x.shape)
+    return y, grad(convolve(y).sum(), x)
+
+
+@job
+def inference_mode(split: Function) -> Any:
+    outside = split()
+    with torch.inference_mode():
+        y = convolve(split()) + outside[:, :1]
+        y[:, :, -1] = 0
+        return (
+            y.flatten(2).cumsum(2),
+            outside.diagonal(0, 2, 3),
+            y.as_subclass(Subclass).sum().item(),
+        )
+
+
+@job
+def random_numbers(split: Function) -> Any:
+    x = split()
+    torch.manual_seed(0)  # Simulated ranks share the generator, but nothing below communicates.
+    return torch.randn_like(x), x.clone().uniform_(), F.dropout2d(x), torch.rand(3)
+
+
+@job
+def local_losses_add_up(split: Function) -> Any:
+    x = split().requires_grad_()
+    return grad(to_local(convolve(x)).square().sum(), x)
+
+
+@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("shape", MESHES, ids=str)
+def test_results_are_those_of_one_process(name: str, shape: tuple[int, ...]) -> None:
+    def program(split: Function) -> Any:
+        return gather(JOBS[name](split))
+
+    (expected,) = on_mesh(program, FIELD, (1,))
+    for actual in on_mesh(program, FIELD, shape):
+        torch.testing.assert_close(actual, expected)
+
+
+def write_to_copy(y: Tensor) -> None:
+    y.as_subclass(Subclass).zero_()
+    y.sum()
+
+
+def write_to_original(y: Tensor) -> Any:
+    array = y.numpy()
+    y[:, 0].zero_()
+    return array
+
+
+def write_to_saved_tensor(y: Tensor) -> None:
+    z = convolve(y, KERNEL.clone().requires_grad_())
+    y[:, :, 1:].add_(1)
+    z.sum().backward()
+
+
+def differentiate_forward(y: Tensor) -> None:
+    with forward_ad.dual_level():
+        convolve(y, forward_ad.make_dual(KERNEL, KERNEL))
+
+
+REFUSED: dict[str, tuple[Function, str]] = {
+    "write to a copy": (write_to_copy, r"convert x.clone\(\)"),
+    "write to the original": (write_to_original, r"convert x.clone\(\)"),
+    "write to an array": (lambda y: y.numpy().fill(0), "read-only"),
+    "write to a saved tensor": (write_to_saved_tensor, "modified by an inplace operation"),
+    "write to the shard": (lambda y: to_local(y.requires_grad_() * 2).zero_(), "is a view"),
+    "data of a plain tensor": (lambda y: setattr(FIELD.clone(), "data", y), "use copy_"),
+    "data of a sharded tensor": (lambda y: setattr(y, "data", FIELD), "use copy_"),
+    "set_": (lambda y: FIELD.clone().set_(y), "cannot share memory"),
+    "storage": (lambda y: FIELD.clone().set_(y.untyped_storage()), "to_local"),
+    "pointer": (lambda y: y.data_ptr(), "to_local"),
+    "DLPack": (np.from_dlpack, "to_local"),
+    "as_strided": (lambda y: y[:, 1:].as_strided((2,), (1,), 0), "outside of a view"),
+    "resize": (lambda y: y.resize_(3), "cannot resize"),
+    "torch.func": (lambda y: torch.func.grad(lambda w: convolve(y, w).sum())(KERNEL), "autograd"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_what_cannot_be_exact_raises_on_every_rank(name: str) -> None:
+    function, message = REFUSED[name]
+
+    def program(split: Function) -> None:
+        with pytest.raises((RuntimeError, ValueError), match=message):
+            function(split())
+
+    on_mesh(program, FIELD, (3,))
+
+
+@pytest.mark.ranks(2)
+def test_what_needs_real_processes_to_raise() -> None:
+    y = shard(FIELD, Exchange(Ring, RawDDPAdapter()), {2: 0})
+    with pytest.raises(ArgumentError, match="allreduce_ needs a plain tensor"):
+        dist.all_reduce(y)
+    with pytest.raises(ArgumentError, match="forward-mode AD"):
+        differentiate_forward(y)
+
+
+def test_a_copy_of_a_clone_may_be_written_to() -> None:
+    def program(split: Function) -> None:
+        y = split()
+        y.clone().as_subclass(Subclass).zero_()
+        y.numpy().sum()  # This copy is gone before the write.
+        assert y.add_(1).equal(FIELD + 1)
+
+    on_mesh(program, FIELD, (2,))
+
+
+def test_code_on_one_rank_is_told_to_gather() -> None:
+    def program(adapter: Adapter, is_gathered: bool) -> None:
+        exchange = Exchange(Ring, adapter)
+        y = shard(FIELD, exchange, {2: 0})
+        logged = gather(y) if is_gathered else y
+        if exchange.rank == 0:
+            assert "(2, 3, 7, 6)" in repr(y)
+            assert logged.max() == FIELD.max()
+        y.sum()
+
+    with pytest.raises(ExchangeError, match=r"runs on one rank.*first call .*gather on all ranks"):
+        simulate(2, program, False)
+    simulate(2, program, True)
+
+
+def test_a_large_gather_warns_once_per_line() -> None:
+    def program(split: Function) -> None:
+        for _ in range(2):
+            split().cumsum(2)
+            split()[:1].cumsum(2)
+            split().cumsum(3)
+            gather(split())
+        split().cumsum(2)
+
+    with gather_debug_mode("warn", FIELD.nbytes), warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        on_mesh(program, FIELD, (2,))
+    line = program.__code__.co_firstlineno
+    assert [(w.category, w.filename, w.lineno - line) for w in caught] == [
+        (GatherWarning, __file__, offset) for offset in (2, 6)
+    ]
+    assert "aten.cumsum gathers 2,016 bytes" in str(caught[0].message)
+    with gather_debug_mode("ignore"):
+        on_mesh(program, FIELD, (2,))
+    with pytest.raises(ArgumentError, match="mode must be"):
+        set_gather_debug_mode("strict")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    "reduce",
+    [
+        lambda y: y[:, :, -1],
+        lambda y: y[:, :, 1:].mean(),
+        lambda y: y.max(2).values,
+        lambda y: y[[0, 1], :, [6, 2]],
+        lambda y: F.adaptive_max_pool2d(y, 1),
+    ],
+)
+def test_gradients_stay_sharded(reduce: Function) -> None:
+    def program(split: Function) -> None:
+        x = split().requires_grad_()
+        (gradient,) = grad(reduce(x).square().sum(), x)
+        assert isinstance(gradient, ShardedTensor)
+        assert to_local(gradient).shape == to_local(x).shape
+
+    on_mesh(program, FIELD, (3,), zigzag=True)
+
+
+def test_caches_keep_neither_the_exchange_nor_a_layout_alive() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        y = convolve(shard(FIELD, exchange, {3: 0})).flatten()[5:]
+        assert isinstance(y, ShardedTensor)
+        references = weakref.ref(exchange), weakref.ref(y._shard.layout.splits[-1])
+        del exchange, y
+        gc.collect()
+        assert [reference() for reference in references] == [None, None]
+
+    simulate(2, program)
