@@ -181,7 +181,7 @@ def _fill_by_mask(
     require(value.dtype == x.dtype and x.shape[len(leading) :][: mask.dim()] == mask.shape)
     mask = mask.to(x.device, non_blocking=True)
     mask = _append_dims(mask, x.dim() - len(leading) - mask.dim())
-    result = torch.where(mask, value, x)
+    result = torch.where(mask, value.to(x.device, non_blocking=True), x)
     return (
         torch.empty_like(x).copy_(result)
         if func is torch.ops.aten.index_put.default
