@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_SUBGROUP_REMEDY = (
+    "give distributed_sampler an Exchange over all ranks, such as Exchange.from_device_mesh(mesh)"
+    " for the whole mesh, and name in replicate= the axes whose ranks share a sample; or use"
+    " torch's DistributedSampler(dataset, num_replicas, rank) with the data-parallel size and rank"
+)
+
 
 def distributed_sampler(
     dataset: Dataset[T] | Sequence[T],
@@ -39,8 +45,9 @@ def distributed_sampler(
 
     Args:
         dataset: A map-style dataset.
-        exchange: An Exchange over all ranks that load the dataset. Its process group must exist,
-            so in Lightning call this function in ``train_dataloader``, not in ``__init__``.
+        exchange: An Exchange over all ranks of the job, even if the model uses one over a subgroup.
+            Its process group must exist, so in Lightning call this function in
+            ``train_dataloader``, not in ``__init__``.
         replicate: The mesh axis or axes along which samples are replicated. It may be omitted if
             the topology has only one axis.
         shuffle: Whether to shuffle the samples.
@@ -49,7 +56,7 @@ def distributed_sampler(
             remainder. By default, some samples are repeated instead.
 
     Raises:
-        ArgumentError: The dataset is not map-style.
+        ArgumentError: The dataset is not map-style, or ``exchange`` spans only a subgroup.
         TopologyError: The topology has no such axis.
 
     Example:
@@ -59,6 +66,13 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
+    if _spans_subgroup(exchange):
+        # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
+        raise ArgumentError(
+            f"distributed_sampler: expected an Exchange over all {dist.get_world_size()} ranks, got"
+            f" one over {exchange.size} {exchange._communicator.here}, which does not tell whether"
+            f" the others need the same samples or different ones; {_SUBGROUP_REMEDY}"
+        )
     if not hasattr(dataset, "__len__"):
         raise ArgumentError(
             f"distributed_sampler: expected a map-style dataset, got {type(dataset).__name__}"
@@ -73,6 +87,12 @@ def distributed_sampler(
             replica = replica * mesh.shape[axis] + coordinate
             num_replicas *= mesh.shape[axis]
     return DistributedSampler(dataset, num_replicas, replica, shuffle, seed, drop_last)  # type: ignore[arg-type]
+
+
+def _spans_subgroup(exchange: Exchange) -> bool:
+    """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
+    context = exchange._adapter.context()
+    return context.group is not None and context.size < dist.get_world_size()
 
 
 def is_replicated(

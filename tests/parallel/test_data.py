@@ -6,12 +6,19 @@ from typing import Any
 
 import pytest
 import torch
+from lightning import LightningModule, Trainer
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.device_mesh import init_device_mesh
+from torch.utils.data import DataLoader, DistributedSampler
 
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
 from collectives.parallel import distributed_sampler
 from collectives.parallel.data import check_same_sample
 from collectives.testing import simulate
+from tests.support.lightnings import GroupEnvironment
 
 
 @pytest.mark.parametrize(
@@ -43,6 +50,62 @@ def test_sampler_rejects_invalid_arguments() -> None:
             distributed_sampler([1], Exchange(Mesh((1, 1)), adapter))
 
     simulate(1, program)
+
+
+def make_trainer(world_size: int, **options: Any) -> Trainer:
+    plugins = GroupEnvironment()
+    return Trainer(
+        accelerator="cpu", devices=world_size, plugins=plugins, barebones=True, **options
+    )
+
+
+@pytest.mark.ranks(2, 3, 4)
+def test_sampler_rejects_a_subgroup_and_its_remedies_work(rank: int, world_size: int) -> None:
+    replicas = 3 if world_size == 3 else 2
+    mesh = init_device_mesh("cpu", (replicas, world_size // replicas), mesh_dim_names=("dp", "cp"))
+    for exchange in (
+        Exchange.from_device_mesh(mesh["cp"]),
+        Exchange(Ring, RawDDPAdapter(mesh.get_group("cp"))),
+    ):
+        with pytest.raises(ArgumentError, match=r"over all \d ranks.*from_device_mesh"):
+            distributed_sampler(range(6), exchange)
+
+    data: Any = range(6)
+    expected = list(data[rank // mesh["cp"].size() :: replicas])
+    whole = Exchange.from_device_mesh(mesh)
+    assert list(distributed_sampler(data, whole, replicate="cp", shuffle=False)) == expected
+    replica = mesh["dp"].get_local_rank()
+    assert list(DistributedSampler(data, replicas, replica, shuffle=False)) == expected
+
+    alone = Exchange(Ring, RawDDPAdapter(alone=True))
+    assert len(distributed_sampler(data, alone)) == 6
+    assert simulate(1, lambda adapter: len(distributed_sampler(data, Exchange(Ring, adapter)))) == [
+        6
+    ]
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
+@pytest.mark.ranks(4)
+def test_sampler_rejects_one_axis_of_the_mesh_of_a_trainer(rank: int) -> None:
+    class Module(LightningModule):
+        def configure_model(self) -> None:
+            pass
+
+        def predict_dataloader(self) -> Any:
+            data: Any = range(4)
+            axis = "tensor_parallel"
+            with pytest.raises(ArgumentError, match="over all 4 ranks, got one over 2"):
+                distributed_sampler(data, Exchange(Ring, LightningAdapter(self, mesh_axis=axis)))
+            assert self.device_mesh is not None
+            whole = Exchange.from_device_mesh(self.device_mesh)
+            sampler = distributed_sampler(data, whole, replicate=axis, shuffle=False)
+            return DataLoader(data, sampler=sampler)
+
+        def predict_step(self, batch: torch.Tensor) -> int:
+            return int(batch)
+
+    strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=2)
+    assert make_trainer(4, strategy=strategy).predict(Module()) == [rank // 2, rank // 2 + 2]
 
 
 def test_one_different_sample_raises_on_every_rank() -> None:
