@@ -43,6 +43,10 @@ def distributed_sampler(
     remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
     sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
 
+    These ranks must also draw the same random augmentations. To seed the workers of a
+    ``DataLoader`` by replica, pass it ``generator=torch.Generator().manual_seed(sampler.rank)``. Do
+    not use Lightning's ``seed_everything(workers=True)``, which seeds them by global rank.
+
     Args:
         dataset: A map-style dataset.
         exchange: An Exchange over all ranks of the job, even if the model uses one over a subgroup.
@@ -124,11 +128,16 @@ def check_same_sample(
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
     if not is_replicated(tensors, exchange, axes, options):
+        sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={axes!r})"
+        if _spans_subgroup(exchange):
+            sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"
         raise ExchangeMismatch(
             f"{operation}: the ranks that split a sample hold different samples"
-            f" {exchange._communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"
-            f" replicate={axes!r}) to every DataLoader, and seed random augmentations identically"
-            " on these ranks"
+            f" {exchange._communicator.here}; {sampler} to every DataLoader. For random"
+            " augmentations in its workers, also pass"
+            " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
+            " Lightning's seed_everything(), which seeds the workers of each rank differently."
+            " Without workers, seed torch, NumPy and random identically on these ranks"
         )
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
-from lightning import LightningModule, Trainer
+from lightning import LightningModule, Trainer, seed_everything
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.device_mesh import init_device_mesh
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
@@ -69,6 +71,9 @@ def test_sampler_rejects_a_subgroup_and_its_remedies_work(rank: int, world_size:
     ):
         with pytest.raises(ArgumentError, match=r"over all \d ranks.*from_device_mesh"):
             distributed_sampler(range(6), exchange)
+        if exchange.size > 1:
+            with pytest.raises(ExchangeMismatch, match="an Exchange over all ranks"):
+                check_same_sample([torch.tensor(rank)], exchange, 0, "shard")
 
     data: Any = range(6)
     expected = list(data[rank // mesh["cp"].size() :: replicas])
@@ -119,3 +124,63 @@ def test_one_different_sample_raises_on_every_rank() -> None:
                 check_same_sample([sample if exchange.rank else other], exchange, (0, 1), "shard")
 
     simulate(4, program)
+
+
+class RandomCrops(Dataset[torch.Tensor]):
+    """Each sample consists of one crop per source of random numbers."""
+
+    def __len__(self) -> int:
+        return 4
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        high = 2**30
+        starts = int(torch.randint(high, ())), np.random.randint(high), random.randrange(high)
+        return torch.tensor(starts)[:, None] + torch.arange(4)
+
+
+class Augmented(LightningModule):
+    def __init__(self, mesh: Mesh, num_workers: int, *, generator: bool) -> None:
+        super().__init__()
+        self.exchange = Exchange(mesh, LightningAdapter(self))
+        self.num_workers, self.has_generator = num_workers, generator
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.crops: list[torch.Tensor] = []
+
+    def train_dataloader(self) -> Any:
+        data = RandomCrops()
+        sampler = distributed_sampler(data, self.exchange, replicate=1)
+        generator = torch.Generator().manual_seed(sampler.rank) if self.has_generator else None
+        return DataLoader(data, sampler=sampler, num_workers=self.num_workers, generator=generator)
+
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        check_same_sample([batch], self.exchange, 1, "shard")
+        self.crops.append(batch[:, :, 0])
+        if self.num_workers:
+            torch.rand(self.global_rank)  # The default generators may drift apart during training.
+        return self.weight.square()
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters())
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
+@pytest.mark.ranks(2, 3, 4, timeout=60)
+def test_remedies_for_different_random_crops_work(world_size: int) -> None:
+    mesh = Mesh((2, 2) if world_size == 4 else (1, world_size))
+    seed_everything(0)
+    make_trainer(world_size, max_epochs=2).fit(Augmented(mesh, 0, generator=False))
+
+    module = Augmented(mesh, 2, generator=True)
+    make_trainer(world_size, max_epochs=2).fit(module)
+    # No crop is repeated in another worker, epoch or replica.
+    crops = module.exchange.all_gather(torch.cat(module.crops), axis=0)
+    assert [len(column.unique()) for column in crops.T] == [8] * 3
+
+    class Refused(Augmented):
+        def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+            with pytest.raises(ExchangeMismatch, match=r"\(sampler.rank\).*remove workers=True"):
+                super().training_step(batch)
+            return self.weight.square()
+
+    seed_everything(0, workers=True)
+    make_trainer(world_size, max_steps=1).fit(Refused(mesh, 1, generator=True))
