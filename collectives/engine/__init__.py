@@ -4,6 +4,7 @@ Each module imports only those above it:
 
 ``plan``          which tensors each rank sends and receives in an operation
 ``description``   what the ranks must agree on, in readable form
+``loops``         whether a rank has broken out of an ``even_steps`` loop
 ``envelope``      the message with which two ranks begin every exchange
 ``messages``      groups the tensors of a plan by peer, and small ones into buckets
 ``order``         the order of exchanges in the backward pass

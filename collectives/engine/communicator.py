@@ -22,6 +22,7 @@ from ..utils.call_site import find_call_site
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import inside_backward
 from .description import Description, Label, describe, format_ranks
+from .loops import Loop
 from .order import BackwardOrder
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
 from .watchdog import Cause, Progress, Wait, Watchdog
@@ -62,7 +63,7 @@ class Communicator:
     Attributes:
         failure: The first reason why the communicator is no longer open.
         step: The numbers that were last passed to ``mark_step``.
-        iteration: The iteration of the latest ``even_steps`` loop, unless it has run to its end.
+        loops: The latest ``even_steps`` loops that have not run to their end, innermost last.
         backward_of: During a hand-written backward, the sequence numbers after its forward.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
@@ -76,7 +77,7 @@ class Communicator:
         self.failure: Cause | None = None
         self.order = BackwardOrder()
         self.step: tuple[int, ...] = ()
-        self.iteration: int | None = None
+        self.loops: tuple[Loop, ...] = ()
         self.backward_of: dict[int, int] = {}
         self.forgotten = 0  # A Pending up to this number may be discarded.
         self.profiler: Profiler | None = None

@@ -20,7 +20,7 @@ SKIPPED_BACKWARD = (
     " With inputs= or torch.autograd.grad, the tensor that each rank sends must depend on the"
     " inputs; add 0 * w.sum() to a placeholder, or omit inputs=."
 )
-_LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
+LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
 _LOOP = "even_steps iteration"
 
 
@@ -67,7 +67,7 @@ class Description(NamedTuple):
         if self.is_backward != other.is_backward:
             return SKIPPED_BACKWARD
         if self.step.partition(_LOOP)[2] != other.step.partition(_LOOP)[2]:
-            return f"{_LEFT_LOOP} {_SAME_CALLS}"
+            return f"{LEFT_LOOP} {_SAME_CALLS}"
         return _SAME_CALLS
 
 

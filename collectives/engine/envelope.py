@@ -2,7 +2,7 @@
 
 ::
 
-    key | number and lengths | description | absent gradients | payload, if it is small
+    key | number, loops and lengths | description | absent gradients | payload, if it is small
 
 The k-th envelope to a peer meets the k-th envelope from that peer, whichever calls they belong to.
 Both ranks therefore compare the same two keys, and reach the same verdict.
@@ -16,12 +16,14 @@ from functools import lru_cache
 
 from ..errors import ExchangeMismatch
 from ..transport import MAX_HEADER_BYTES
-from .description import SKIPPED_BACKWARD, Description, Label, digest
+from .description import LEFT_LOOP, SKIPPED_BACKWARD, Description, Label, digest
+from .loops import NO_LOOPS, LoopStates
 
 # The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
-# The sender's number for the exchange, and the lengths of the description and the absence bits.
-_LENGTHS = struct.Struct("<QHH")
+# The sender's number for the exchange, the states of its loops, and the lengths of the description
+# and the absence bits.
+_LENGTHS = struct.Struct("<QBBHH")
 _TEXT_START = _KEY.size + _LENGTHS.size
 _MAX_TEXT_BYTES = 640
 _MAX_FIELD_BYTES = 80
@@ -36,17 +38,25 @@ class Envelopes:
         rank: The rank of this process.
         label: The exchange.
         forward: In a backward pass, the sequence numbers that identify the forward exchange.
+        loops: The states of this rank's ``even_steps`` loops.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
-    __slots__ = ("_forward", "_label", "_rank", "_step", "_text")
+    __slots__ = ("_forward", "_label", "_loops", "_rank", "_step", "_text")
 
     def __init__(
-        self, rank: int, label: Label, forward: Mapping[int, int], *, compares_step: bool = True
+        self,
+        rank: int,
+        label: Label,
+        forward: Mapping[int, int],
+        loops: LoopStates = NO_LOOPS,
+        *,
+        compares_step: bool = True,
     ) -> None:
         self._rank, self._label, self._forward = rank, label, forward
         self._text, step = _encode(label.description)
         self._step = step if compares_step else 0
+        self._loops = loops if compares_step else NO_LOOPS
 
     def header(self, peer: int, sends: int, receives: int, absent: int) -> bytes:
         """Return everything in the envelope for ``peer`` that precedes the payload.
@@ -58,7 +68,7 @@ class Envelopes:
             absent: Bit i is set if the i-th gradient that is sent to it is ``None``.
         """
         bits = absent.to_bytes((absent.bit_length() + 7) // 8, "little")
-        lengths = _LENGTHS.pack(self._label.number, len(self._text), len(bits))
+        lengths = _LENGTHS.pack(self._label.number, *self._loops, len(self._text), len(bits))
         return _KEY.pack(*self._key(peer, sends, receives)) + lengths + self._text + bits
 
     def verify(self, peer: int, sends: int, receives: int, envelope: bytes) -> int:
@@ -67,7 +77,7 @@ class Envelopes:
         Raises:
             ExchangeMismatch: The peer is in a different exchange.
         """
-        number, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
+        number, running, left, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
         text_end = _TEXT_START + text_bytes
         forward, *others = _KEY.unpack_from(envelope)
         own_forward, *expected = self._key(peer, receives, sends)
@@ -75,11 +85,21 @@ class Envelopes:
         if others != expected or not same_forward:
             remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
             raise self._mismatch(peer, remote, same_forward=same_forward)
+        if running & self._loops.left:
+            raise self._left_loop(self._rank, peer)
+        if left & self._loops.running:
+            raise self._left_loop(peer, self._rank)
         return int.from_bytes(envelope[text_end : text_end + bit_bytes], "little")
 
     def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
         return self._forward.get(peer, 0), sequence_number, self._step, sends, receives
+
+    def _left_loop(self, outside: int, inside: int) -> ExchangeMismatch:
+        return ExchangeMismatch(
+            f"the ranks are in different exchanges; rank {outside} has left a loop that rank"
+            f" {inside} is still in\n    rank {self._rank} is in {self._label}\n{LEFT_LOOP}"
+        )
 
     def _mismatch(self, peer: int, remote: Label, *, same_forward: bool) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.

@@ -31,6 +31,7 @@ from ..utils.torch_internals import (
 from .communicator import State
 from .description import Label, at_step, describe
 from .envelope import Envelopes
+from .loops import NO_LOOPS, LoopStates
 from .messages import dissemination
 from .watchdog import Wait
 
@@ -104,8 +105,9 @@ class Request:
         self._stream = current_stream(call.device)
         forward = options.forward
         numbers = communicator.backward_of if forward is None else forward.sequence_numbers
+        loops = LoopStates.of(communicator.loops) if communicator.loops else NO_LOOPS
         self._envelopes = Envelopes(
-            communicator.rank, self.label, numbers, compares_step=forward is None
+            communicator.rank, self.label, numbers, loops, compares_step=forward is None
         )
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
         self._matched: set[int] = set()
@@ -139,7 +141,8 @@ class Request:
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
         read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step
-        description = at_step(call.description, step_numbers, communicator.iteration)
+        iteration = communicator.loops[-1].iteration if communicator.loops else None
+        description = at_step(call.description, step_numbers, iteration)
         communicator.progress.count += 1
         return Label(communicator.progress.count, description, find_call_site(), {})
 

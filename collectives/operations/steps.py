@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ..autograd.communicate import communicate
+from ..engine.loops import MAX_LOOPS, Loop
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ExchangeError
 from ..utils.compiler import disable_compile
@@ -190,11 +191,15 @@ class _EvenSteps:
         garbage collector gets to it, which differs between ranks.
         """
         communicator = self._exchange._communicator
-        outer = communicator.iteration
-        for index, batch in enumerate(batches):
-            communicator.iteration = index
-            yield batch
-        communicator.iteration = outer
+        outer, loop = communicator.loops, Loop()
+        try:
+            for batch in batches:
+                loop.advance()
+                communicator.loops = (*outer, loop)[-MAX_LOOPS:]
+                yield batch
+        finally:
+            loop.finalized = True
+        communicator.loops = outer
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)

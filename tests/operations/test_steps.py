@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import pickle
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from operator import length_hint
 from typing import Any, Literal
 
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Ring, even_steps
+from collectives.engine.loops import MAX_LOOPS
 from collectives.errors import (
     ArgumentError,
     ContextError,
@@ -123,18 +125,146 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
         simulate(3, program)
 
 
+def progress_bar(items: Iterable[Any]) -> Iterator[Any]:
+    for item in items:  # noqa: UP028 - This is how tqdm iterates.
+        yield item
+
+
+def leave_by_break(steps: Iterable[int], stop: int, call: Callable[[], object]) -> None:
+    for step in steps:
+        if step == stop:
+            break
+        call()
+    call()
+    call()
+
+
+def leave_wrappers(steps: Iterable[int], stop: int, call: Callable[[], object]) -> None:
+    for step, _ in enumerate(progress_bar(steps)):
+        if step == stop:
+            return
+        call()
+
+
+def leave_by_exception(steps: Iterable[int], stop: int, call: Callable[[], object]) -> None:
+    with suppress(ZeroDivisionError):
+        for step in steps:
+            _ = 1 / (step - stop)
+            call()
+
+
+def leave_in_generator(steps: Iterable[int], stop: int, call: Callable[[], object]) -> None:
+    def results() -> Iterator[object]:
+        for step in steps:
+            if step == stop:
+                break
+            yield call()
+        yield call()
+
+    for _ in results():
+        pass
+
+
+def leave_by_next(steps: Iterable[int], stop: int, call: Callable[[], object]) -> None:
+    iterator = iter(steps)
+    while next(iterator) != stop:
+        call()
+    call()
+    call()
+
+
 @pytest.mark.parametrize("sized", [True, False])
-def test_breaking_out_before_the_exchange_of_a_step_raises_in_the_next_step(sized: bool) -> None:
-    def program(adapter: Adapter) -> None:
+@pytest.mark.parametrize(
+    "leave", [leave_by_break, leave_wrappers, leave_by_exception, leave_in_generator]
+)
+@pytest.mark.parametrize("size", [2, 3])
+def test_leaving_before_the_exchange_of_a_step_raises_at_once(
+    size: int, leave: Callable[..., None], sized: bool
+) -> None:
+    completed = [0] * size
+
+    def program(adapter: Adapter, stops: list[int]) -> None:
         exchange = Exchange(Ring, adapter)
-        for step in even_steps(range(5) if sized else iter(range(5)), exchange):
-            if exchange.rank == 1 and step == 2:
+
+        def call() -> None:
+            exchange.shift(torch.ones(1))
+            completed[exchange.rank] += 1
+
+        steps = even_steps(range(5) if sized else iter(range(5)), exchange)
+        leave(steps, stops[exchange.rank], call)
+        call()
+
+    with pytest.raises(ExchangeMismatch, match=r"(?s)rank 1 has left a loop.*iteration 2.*Break"):
+        simulate(size, program, [4, 2, 4])
+    assert max(completed) == 2
+    simulate(size, program, [2, 2, 2])
+
+
+@pytest.mark.ranks(2, 3)
+def test_leaving_an_outer_loop_raises_after_all_ranks_left_an_inner_one(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+
+    def train() -> None:
+        for _ in even_steps(range(1), exchange):
+            for _ in even_steps(range(3), exchange):
+                break
+            if rank == 1:
                 break
             exchange.shift(torch.ones(1))
-        exchange.shift(torch.ones(1))  # This is indistinguishable from the exchange of step 2.
+        if rank == 1:
+            exchange.shift(torch.ones(1))
 
-    with pytest.raises(ExchangeMismatch, match=r"rank 1 has finished.*even_steps iteration 2"):
-        simulate(3, program)
+    with pytest.raises(ExchangeError, match="rank 1 has left a loop"):
+        train()
+
+
+def test_ranks_may_write_and_free_the_same_loop_differently() -> None:
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        received: list[int] = []
+
+        def call() -> None:
+            received.append(int(exchange.shift(torch.tensor(len(received)))))
+
+        for _ in range(2 * MAX_LOOPS + 1):
+            steps: Iterable[int] = even_steps(range(5), exchange)
+            if exchange.rank % 2:
+                steps = iter(steps)  # This outlives the loop.
+            if exchange.rank == 4:
+                steps = progress_bar(steps)
+            (leave_by_next if exchange.rank in (2, 3) else leave_by_break)(steps, 1, call)
+            leave_by_break([0], 1, call)  # The same statement runs with another iterator.
+        return received
+
+    assert simulate(5, program) == [list(range(6 * (2 * MAX_LOOPS + 1)))] * 5
+
+
+def test_statement_of_an_abandoned_loop_may_run_again_at_once() -> None:
+    def program(adapter: Adapter) -> list[int]:
+        exchange, received = Exchange(Ring, adapter), []
+        kept = [iter(even_steps(range(5), exchange))]
+        for repeated in (False, True):
+            for step in [7] if repeated else kept.pop() if exchange.rank else kept[0]:
+                received.append(int(exchange.shift(torch.tensor(step))))
+                break
+        return received
+
+    assert simulate(2, program) == [[0, 7]] * 2
+
+
+def test_a_rank_may_exchange_in_an_exception_handler_of_the_loop() -> None:
+    """Python 3.12 moves the bytecode of a handler out of the loop."""
+
+    def program(adapter: Adapter) -> list[float]:
+        exchange, received = Exchange(Ring, adapter), []
+        for step in even_steps(range(2), exchange):
+            try:
+                received.append(exchange.shift(torch.tensor(1 / (step - exchange.rank))).item())
+            except ZeroDivisionError:  # noqa: PERF203
+                received.append(exchange.shift(torch.tensor(0.0)).item())
+        return received
+
+    assert simulate(2, program) == [[-1, 0], [0, 1]]
 
 
 class WrongLength(list[int]):
