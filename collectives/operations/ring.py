@@ -27,6 +27,7 @@ from ..engine.messages import Spec, differentiable
 from ..engine.plan import Axis, Plan, Transfer, find_axis
 from ..errors import ArgumentError
 from ..utils.call_site import find_call_site
+from ..utils.closure import CapturedVariables
 from ..utils.compiler import disable_compile
 from ..utils.memory import storage_address
 from ..utils.precision import HALF_DTYPES, no_autocast_cache, upcast
@@ -121,9 +122,10 @@ def ring_fold(
     ``fn``, so memory does not grow with the number of ranks. The backward pass receives the blocks
     again and recomputes ``fn`` with the same RNG and autocast state, like
     ``torch.utils.checkpoint``. Variables that ``fn`` captures must not be rebound before then, so
-    pass a loop variable such as the current layer in ``args``. The recomputed results are compared
-    with the original ones. On an accelerator, that synchronizes the host, so only the first step
-    is checked.
+    pass a loop variable such as the current layer in ``args``. Rebinding one raises an error in the
+    backward pass. To detect other changes, such as to an attribute, the recomputed results are
+    compared with the original ones. On an accelerator, that comparison synchronizes the host, so
+    it is made only in the first step.
 
     Gradients flow to ``tree``, ``args`` and any tensor that ``fn`` captures. For fp16 and bf16, the
     result and the gradients of ``tree`` and of tensor ``args`` are accumulated in float32 and
@@ -416,6 +418,8 @@ class _Body:
         self._blocks: dict[int, list[Tensor]] = {}
         self._requires_grad: dict[int, list[bool]] = {}
         self._sketches: dict[int, list[Sketch]] = {}
+        self._captured = CapturedVariables(fn if self.checkpointed else None)
+        self._called: set[int] = set()
         self._key = (find_call_site(), getattr(fn, "__code__", type(fn)))
         verified = self._communicator.order.is_recomputation_verified(self._key)
         self._verify = self._communicator.device.type == "cpu" or not verified
@@ -461,7 +465,14 @@ class _Body:
         return outputs
 
     def _call_and_verify(self, hop: int, _: Tensor, *inputs: Any) -> list[Tensor] | None:
-        """Call the function. If this is a recomputation, compare the result with the original."""
+        """Call the function. If this is a recomputation, compare it with the original call."""
+        if hop in self._called and (name := self._captured.find_rebound()):
+            raise ArgumentError(
+                f"{self._loop.operation}: fn captures the variable {name!r}, which had been rebound"
+                f" when fn was recomputed in backward {self._communicator.here}, so its gradients"
+                " could be wrong; pass it as an argument instead, after the block"
+            )
+        self._called.add(hop)
         with torch.inference_mode(mode=False):  # backward() may be called in inference mode.
             outputs = self._call(hop, *inputs)
         if not self._verify:
@@ -475,7 +486,7 @@ class _Body:
             raise ArgumentError(
                 f"{self._loop.operation}: fn returned a different result when it was recomputed in"
                 f" backward {self._communicator.here}, so its gradients would be wrong. If fn"
-                " captures a variable that has changed since, such as the layer of a loop, pass it"
+                " reads a value that has changed since, such as an attribute of an object, pass it"
                 " as an argument instead. Only the state of PyTorch's default generators is"
                 " restored, so do the same with other random numbers"
             )

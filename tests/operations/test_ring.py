@@ -6,7 +6,8 @@ import contextlib
 import gc
 import weakref
 from collections.abc import Callable
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import pytest
 import torch
@@ -242,16 +243,17 @@ DISGUISES: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 @pytest.mark.parametrize("name", DISGUISES)
-def test_rebinding_a_captured_variable_raises(name: str) -> None:
+def test_changing_a_captured_object_raises(name: str) -> None:
     def program(adapter: Adapter, operation: str) -> None:
         exchange, x = Exchange(Ring, adapter), random(0, 8, 256)
+        weights: list[Tensor] = []
 
         def fn(_: int, *inputs: Tensor) -> Tensor:
-            return DISGUISES[name](inputs[-1] @ weight)
+            return DISGUISES[name](inputs[-1] @ weights[-1])
 
         losses = []
         for seed in (1, 2):
-            weight = random(seed, 256, 256) / 16
+            weights.append(random(seed, 256, 256) / 16)
             y = exchange.ring_fold(fn, x) if operation == "fold" else exchange.ring_scan(fn, x, x)
             losses.append(y.sigmoid().sum())
         with pytest.raises(
@@ -261,6 +263,62 @@ def test_rebinding_a_captured_variable_raises(name: str) -> None:
 
     simulate(1, program, "fold")
     simulate(1, program, "scan")
+
+
+SCALE = 1.0
+
+
+@pytest.mark.parametrize("form", ["closure", "helper", "partial", "decorated", "global"])
+@pytest.mark.parametrize("size", [1, 3])
+def test_rebinding_a_variable_raises_even_if_the_result_is_unchanged(
+    size: int, form: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def program(adapter: Adapter, operation: str) -> None:
+        # The result is zero for every weight, but its gradient is not.
+        exchange, x = Exchange(Ring, adapter), torch.zeros(3, requires_grad=True)
+        weight = torch.ones(3)
+
+        def multiply(_: int, *inputs: Tensor) -> Tensor:
+            return inputs[-1] * weight * sum(SCALE for _ in range(1))
+
+        forms: dict[str, Any] = {
+            "helper": lambda _, *inputs: multiply(0, *inputs).sin(),
+            "partial": partial(multiply, 0),
+            "decorated": torch.enable_grad()(multiply),
+        }
+        fn = forms.get(form, multiply)
+        y = exchange.ring_fold(fn, x) if operation == "fold" else exchange.ring_scan(fn, x, x)
+        if form == "global":
+            exchange.all_reduce(torch.ones(1))  # Simulated ranks share their global variables.
+            monkeypatch.setitem(globals(), "SCALE", SCALE + 1)
+        else:
+            weight = 2 * weight
+        name = "SCALE" if form == "global" else "weight"
+        with pytest.raises(ArgumentError, match=f"variable '{name}'.* pass it as an argument"):
+            y.sum().backward()
+
+    simulate(size, program, "fold")
+    simulate(size, program, "scan")
+
+
+def test_fn_may_count_its_calls_and_capture_equal_constants() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange, calls = Exchange(Ring, adapter), 0
+
+        def fn(_: int, block: Tensor) -> Tensor:
+            nonlocal calls
+            calls += 1
+            return block.view(shape).to(device).mul(scale).square()
+
+        x = y = random(0, 4)
+        for _ in range(2):
+            shape, device, scale = y.shape, y.device, len(y) ** -0.5
+            y = exchange.ring_fold(fn, y)
+        y.sum().backward()
+        assert calls == 8
+        assert_equal(gradients(x), [x.detach() ** 3 / 2])
+
+    simulate(2, program)
 
 
 def test_layers_of_a_loop_can_be_passed_as_arguments() -> None:
@@ -379,6 +437,16 @@ def test_accelerator_verifies_recomputation_only_in_the_first_step() -> None:
             exchange.ring_fold(lambda _, block: block.exp().sum(), x).backward()
             exchange.ring_scan(lambda _, carry, block: carry * block, x, x).sum().backward()
         assert step == 0 or syncs == []
+    weight = torch.ones_like(x)
+
+    def forward() -> Tensor:
+        return exchange.ring_fold(lambda _, block: (block * weight).sum(), x)
+
+    forward().backward()
+    loss = forward()
+    weight = 2 * weight
+    with pytest.raises(ArgumentError, match="captures the variable 'weight'"):
+        loss.backward()
     factors = iter(range(1, 9))
     loss = exchange.ring_fold(lambda _, block: (block * next(factors)).exp().sum(), x)
     with pytest.raises(ArgumentError, match="different result when it was recomputed"):
