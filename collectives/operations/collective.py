@@ -430,6 +430,17 @@ def _resized(x: Tensor, sizes: dict[int, int]) -> Spec:
     return Spec(tuple(shape), x.dtype)
 
 
+def _format(arguments: dict[str, object]) -> str:
+    return ", ".join([f"{key}={to_builtin(value)!r}" for key, value in arguments.items()])
+
+
+def _canonical_dim(dim: object, leaves: Leaves) -> object:
+    """Return ``dim`` as a non-negative index if that selects the same dimension of every leaf."""
+    if isinstance(dim, int) and dim < 0 and len({x.dim() for x in leaves}) == 1:
+        return dim + leaves[0].dim()
+    return dim
+
+
 class _Collective:
     """One call of a collective: its participants, its inputs, and its communication steps.
 
@@ -458,9 +469,7 @@ class _Collective:
         if axis is not None:
             mesh, index = find_axis(exchange.topology, axis, name)
             self._ranks, arguments["axis"] = mesh.along(index, exchange.rank), mesh.axes[index]
-        formatted = ", ".join([f"{key}={to_builtin(value)!r}" for key, value in arguments.items()])
-        self._name, self._arguments = name, formatted
-        self._operation = f"{name}({formatted})"
+        self._name, self._operation = name, f"{name}({_format(arguments)})"
         self.size, self.index = len(self._ranks), self._ranks.index(exchange.rank)
         if tree is None:  # The usual cause is broadcast(x if rank == 0 else None, 0).
             raise self._error(
@@ -469,8 +478,12 @@ class _Collective:
         self.leaves: list[Tensor] = []
         self._tree_spec = flatten(tree, self.leaves, self._operation)
         self._tree = self._tree_spec.signature
+        for key in ("dim", "cat_dim"):
+            if key in arguments:
+                arguments[key] = _canonical_dim(arguments[key], self.leaves)
+        self._arguments = _format(arguments)
         if "op" in arguments:
-            self._arguments = with_dtypes(formatted, self.leaves)
+            self._arguments = with_dtypes(self._arguments, self.leaves)
         eager = not torch.compiler.is_compiling()
         if eager:
             self.leaves = [checked(communicator, self._operation, x) for x in self.leaves]

@@ -322,3 +322,16 @@ def test_uncommon_dtypes(dtype: torch.dtype) -> None:
         return exchange.broadcast(exchange.all_gather(x), 0).view(torch.uint8).tolist()
 
     assert simulate(2, program) == [[0, 1, 1, 1]] * 2
+
+
+@pytest.mark.parametrize("name", ["all_gather", "reduce_scatter", "all_to_all"])
+def test_ranks_may_count_a_dimension_from_either_end(name: str) -> None:
+    def program(adapter: Adapter, tree: object, dims: tuple[int, int]) -> object:
+        exchange = Exchange(Ring, adapter)
+        return getattr(exchange, name)(tree, dims[exchange.rank])
+
+    x = torch.arange(4.0)
+    expected = simulate(2, program, x, (0, 0))
+    torch.testing.assert_close(simulate(2, program, x, (0, -1)), expected)
+    with pytest.raises(ExchangeMismatch, match="dim=-1"):
+        simulate(2, program, [x, x.view(2, 2)], (0, -1))
