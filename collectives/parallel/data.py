@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_SUBGROUP_REMEDY = (
+    "give distributed_sampler an Exchange over all ranks, such as Exchange.from_device_mesh(mesh)"
+    " for the whole mesh, and name in replicate= the axes whose ranks share a sample; or use"
+    " torch's DistributedSampler(dataset, num_replicas, rank) with the data-parallel size and rank"
+)
+
 
 def distributed_sampler(
     dataset: Dataset[T] | Sequence[T],
@@ -37,10 +43,15 @@ def distributed_sampler(
     remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
     sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
 
+    These ranks must also draw the same random augmentations. To seed the workers of a
+    ``DataLoader`` by replica, pass it ``generator=torch.Generator().manual_seed(sampler.rank)``. Do
+    not use Lightning's ``seed_everything(workers=True)``, which seeds them by global rank.
+
     Args:
         dataset: A map-style dataset.
-        exchange: An Exchange over all ranks that load the dataset. Its process group must exist,
-            so in Lightning call this function in ``train_dataloader``, not in ``__init__``.
+        exchange: An Exchange over all ranks of the job, even if the model uses one over a subgroup.
+            Its process group must exist, so in Lightning call this function in
+            ``train_dataloader``, not in ``__init__``.
         replicate: The mesh axis or axes along which samples are replicated. It may be omitted if
             the topology has only one axis.
         shuffle: Whether to shuffle the samples.
@@ -49,7 +60,7 @@ def distributed_sampler(
             remainder. By default, some samples are repeated instead.
 
     Raises:
-        ArgumentError: The dataset is not map-style.
+        ArgumentError: The dataset is not map-style, or ``exchange`` spans only a subgroup.
         TopologyError: The topology has no such axis.
 
     Example:
@@ -59,6 +70,13 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
+    if _spans_subgroup(exchange):
+        # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
+        raise ArgumentError(
+            f"distributed_sampler: expected an Exchange over all {dist.get_world_size()} ranks, got"
+            f" one over {exchange.size} {exchange._communicator.here}, which does not tell whether"
+            f" the others need the same samples or different ones; {_SUBGROUP_REMEDY}"
+        )
     if not hasattr(dataset, "__len__"):
         raise ArgumentError(
             f"distributed_sampler: expected a map-style dataset, got {type(dataset).__name__}"
@@ -73,6 +91,12 @@ def distributed_sampler(
             replica = replica * mesh.shape[axis] + coordinate
             num_replicas *= mesh.shape[axis]
     return DistributedSampler(dataset, num_replicas, replica, shuffle, seed, drop_last)  # type: ignore[arg-type]
+
+
+def _spans_subgroup(exchange: Exchange) -> bool:
+    """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
+    context = exchange._adapter.context()
+    return context.group is not None and context.size < dist.get_world_size()
 
 
 def is_replicated(
@@ -104,11 +128,16 @@ def check_same_sample(
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
     if not is_replicated(tensors, exchange, axes, options):
+        sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={axes!r})"
+        if _spans_subgroup(exchange):
+            sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"
         raise ExchangeMismatch(
             f"{operation}: the ranks that split a sample hold different samples"
-            f" {exchange._communicator.here}; pass sampler=distributed_sampler(dataset, exchange,"
-            f" replicate={axes!r}) to every DataLoader, and seed random augmentations identically"
-            " on these ranks"
+            f" {exchange._communicator.here}; {sampler} to every DataLoader. For random"
+            " augmentations in its workers, also pass"
+            " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
+            " Lightning's seed_everything(), which seeds the workers of each rank differently."
+            " Without workers, seed torch, NumPy and random identically on these ranks"
         )
 
 
