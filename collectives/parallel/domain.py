@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -147,8 +148,9 @@ class _ShardedMethod:
 
     def __init__(self, model: nn.Module, name: str, exchange: Exchange, dims: Dims) -> None:
         self.model, self.exchange, self.dims = model, exchange, dims
-        # A bound method would be pickled by name, and so be restored as this object.
-        self.__wrapped__ = vars(model).get(name) or partial(getattr(type(model), name), model)
+        self.__wrapped__ = method = getattr(model, name)
+        if inspect.ismethod(method):  # It would be pickled by name, and restored as this object.
+            self.__wrapped__ = partial(method.__func__, method.__self__)
         self.training_batches = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

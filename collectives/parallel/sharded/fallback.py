@@ -9,8 +9,9 @@ from torch import Tensor
 
 from ...utils import torch_internals as internals
 from ...utils.torch_internals import pytree
+from .copies import track_array, track_tensor
 from .gather_debug import report_gather
-from .local import gather, order_of, replicate, shard_of, track_copy, whole, wrap
+from .local import gather, order_of, replicate, shard_of, whole, wrap
 from .tensor import (
     Function,
     ShardedTensor,
@@ -121,8 +122,7 @@ def _to_numpy(func: Function, x: ShardedTensor, *args: Any, **kwargs: Any) -> An
     copy = _gathered_copy(x)
     array = func(copy, *args, **kwargs)
     if array.ctypes.data == copy.data_ptr():  # In one process, it would share the memory of x.
-        array.flags.writeable = False
-        track_copy(x, copy)
+        track_array(x, array, copy)
     return array
 
 
@@ -134,5 +134,5 @@ def _as_subclass(func: Function, x: ShardedTensor, cls: type) -> Any:
     is_grad_enabled = torch.is_grad_enabled()
     with torch.inference_mode(mode=False), torch.set_grad_enabled(is_grad_enabled):
         copy = _gathered_copy(x)
-    track_copy(x, copy)
+    track_tensor(x, copy)
     return func(copy, cls)

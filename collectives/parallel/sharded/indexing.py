@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from torch import Tensor
 
 from .layout import Layout, Split
 from .local import assemble, localize, relayout, replicate
+from .pointwise import broadcast_shape
 from .tensor import (
     Function,
     function_rule,
@@ -105,6 +107,9 @@ def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
 def _select_by_integers(x: Tensor, indices: Mapping[int, Tensor]) -> Tensor:
     require(all(index.dtype != torch.bool for index in indices.values()))
     layout, kept = layout_of(x), [dim for dim in range(-x.dim(), 0) if dim not in indices]
+    count = broadcast_shape(list(indices.values())).numel()
+    is_local = not layout.only(indices).splits
+    require(is_local or _is_small_part(count, math.prod(x.shape[dim] for dim in indices)))
     # The indexed dimensions are replaced in place if they are adjacent, and otherwise come first.
     are_adjacent = max(indices) - min(indices) + 1 == len(indices)
     trailing = [dim for dim in kept if dim > max(indices) or not are_adjacent]
@@ -126,9 +131,15 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     layout, (dim,) = layout_of(x), negative_dims(x, dim)
     others = layout.without([dim])
     require(dim in layout.splits and others.matching(index.shape) is others)
-    require(index.dim() == x.dim() and index.shape[dim] < x.shape[dim])
+    require(index.dim() == x.dim())
+    require(_is_small_part(index.shape[dim], x.shape[dim]))
     indices = {dim: localize(index, others)}
     return _look_up(x, indices, lambda local, rows: local.gather(dim, rows[dim]), others, 0)
+
+
+def _is_small_part(selected: int, available: int) -> bool:
+    """Every rank gets all of the selected elements. If they are many, that is a gather."""
+    return 2 * selected <= available
 
 
 def _look_up(

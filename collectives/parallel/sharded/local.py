@@ -8,9 +8,8 @@ of one process. Inside, ranks compute with different plain tensors. :func:`local
 from __future__ import annotations
 
 import math
-import weakref
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -19,9 +18,10 @@ from ...autograd.sparse import to_dense
 from ...errors import ArgumentError
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
+from .copies import check_copies
 from .gather_debug import report_gather
 from .layout import Layout
-from .tensor import Geometry, Shard, ShardedTensor, geometry_of, is_split, require, unsupported
+from .tensor import Geometry, Shard, ShardedTensor, geometry_of, is_split, require
 from .transfer import dims_that_stay_sharded, redistribute, sum_over
 
 if TYPE_CHECKING:
@@ -237,35 +237,11 @@ def _with_order(x: Tensor, order: Order) -> Tensor:
     return torch.empty_permuted(x.shape, order, dtype=x.dtype, device=x.device).copy_(x)
 
 
-class _Copy(NamedTuple):
-    """A gathered tensor that would share the memory of the original in one process."""
-
-    storage: weakref.ref[torch.UntypedStorage]
-    is_modified: Callable[[], bool]
-
-
-_COPIES: weakref.WeakKeyDictionary[torch.UntypedStorage, list[_Copy]] = weakref.WeakKeyDictionary()
-
-
-def track_copy(x: ShardedTensor, copy: Tensor) -> None:
-    """Raise later if ``x`` or ``copy`` is used after a write to the other one."""
-    copies = _COPIES.setdefault(x._shard.local.untyped_storage(), [])
-    copies[:] = [old for old in copies if old.storage() is not None or old.is_modified()]
-    copies.append(_Copy(weakref.ref(copy.untyped_storage()), internals.watch_version(copy)))
-
-
 def shard_of(x: Tensor, *, write: bool = False) -> Shard:
     """Return the contents of a sharded tensor, in order to read them or to write to them."""
     assert isinstance(x, ShardedTensor)
     local = x._shard.local
-    for copy in _COPIES.get(local.untyped_storage(), ()) if _COPIES else ():
-        if copy.is_modified() or (write and copy.storage() is not None):
-            raise unsupported(
-                x,
-                "as_subclass and numpy return a copy, so an in-place operation cannot change both"
-                " the copy and the original",
-                "convert x.clone() or collectives.parallel.gather(x) instead of x",
-            )
+    check_copies(x, write=write)
     if write and not local.is_inference():
         # Function rules save the local tensor for backward, not its wrapper.
         torch.autograd.graph.increment_version(local)

@@ -30,6 +30,7 @@ def _reduce(losses: Tensor, reduction: str) -> Tensor:
     F.smooth_l1_loss,
     F.huber_loss,
     F.soft_margin_loss,
+    F.kl_div,
     F.binary_cross_entropy,
     F.binary_cross_entropy_with_logits,
 )

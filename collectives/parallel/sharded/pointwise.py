@@ -33,7 +33,7 @@ _ACTIVATIONS = (
 )
 
 
-def broadcast_shape(tensors: Sequence[Tensor]) -> Sequence[int]:
+def broadcast_shape(tensors: Sequence[Tensor]) -> torch.Size:
     """Return the shape of an elementwise function of strided tensors."""
     require(all(x.layout == torch.strided for x in tensors))
     shapes = {x.shape for x in tensors if x.dim()}

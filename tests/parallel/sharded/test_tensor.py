@@ -207,7 +207,7 @@ def differentiate_forward(y: Tensor) -> None:
 REFUSED: dict[str, tuple[Function, str]] = {
     "write to a copy": (write_to_copy, r"convert x.clone\(\)"),
     "write to the original": (write_to_original, r"convert x.clone\(\)"),
-    "write to an array": (lambda y: y.numpy().fill(0), "read-only"),
+    "write to an array": (lambda y: (y.numpy()[0].fill(0), y.sum()), r"convert x.clone\(\)"),
     "write to a saved tensor": (write_to_saved_tensor, "modified by an inplace operation"),
     "write to the shard": (lambda y: to_local(y.requires_grad_() * 2).zero_(), "is a view"),
     "data of a plain tensor": (lambda y: setattr(FIELD.clone(), "data", y), "use copy_"),
@@ -246,6 +246,7 @@ def test_a_copy_of_a_clone_may_be_written_to() -> None:
     def program(split: Function) -> None:
         y = split()
         y.clone().as_subclass(Subclass).zero_()
+        y.argmax(1).numpy().fill(0)
         y.numpy().sum()  # This copy is gone before the write.
         assert y.add_(1).equal(FIELD + 1)
 
