@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
@@ -23,7 +24,7 @@ from ..autograd.token import BackwardScope, Link, apply_ordered
 from ..engine.messages import Spec
 from ..engine.plan import find_axis
 from ..errors import ArgumentError
-from ..operations.ring import Route, check_periodic, refuse_create_graph
+from ..operations.ring import Route, check_periodic, pass_along, refuse_create_graph
 from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
 from .attention_kernels import Kernel, select_kernel
@@ -50,7 +51,7 @@ def ring_attention(
     zigzag: bool = False,
     scale: float | None = None,
     axis: Axis = None,
-    shapes: Shapes = "same",
+    shapes: Shapes = "discover",
 ) -> Tensor:
     """Compute ``scaled_dot_product_attention`` of the local queries with the keys of all ranks.
 
@@ -80,7 +81,8 @@ def ring_attention(
         scale: The factor applied to the scores. Defaults to ``1 / sqrt(head_dim)``.
         axis: The mesh axis along which the sequence is sharded. It may be omitted if the topology
             has only one axis.
-        shapes: Pass "discover" if ``seq_len`` differs between ranks.
+        shapes: By default, the ranks first exchange their ``seq_len``, which may differ and may be
+            zero. This involves only the hosts. Pass "same" to skip it if all shards are equal.
 
     Returns:
         A tensor shaped like ``query``, with the ``head_dim`` of ``value``.
@@ -100,48 +102,87 @@ def ring_attention(
 
     Source: Liu et al. 2023, "Ring attention with blockwise transformers for near-infinite context".
     """
-    device_type = query.device.type
-    if torch.is_autocast_enabled(device_type) and query.dtype != torch.float64:
-        dtype = torch.get_autocast_dtype(device_type)
-        query, key, value = (x.to(dtype) for x in (query, key, value))
+    query, key, value = autocast_inputs(query, key, value)
     masked = is_causal or document_ids is not None or window_size is not None
     _check_tensors(query, key, value, exchange, masked=masked)
-    _check_mask(query, document_ids, window_size, exchange)
+    _check_options(query, document_ids, window_size, shapes, exchange)
     check_periodic(exchange, axis, "ring_attention")
     mesh, _ = find_axis(exchange.topology, axis, "ring_attention")
     ranks = mesh.along(axis, exchange.rank)
     route = Route(ranks, ranks.index(exchange.rank), periodic=True)
 
-    tiles = [[Tile(slice(None), slice(None), slice(None), "full")]] * len(ranks)
-    if masked:
-        lengths = [query.size(2)] * len(ranks)
-        if document_ids is not None or shapes == "discover":
-            # Without documents, an empty tensor still tells the other ranks the shard length.
-            no_ids = torch.empty(0, query.size(2), dtype=torch.int64, device="cpu")
-            ids = no_ids if document_ids is None else document_ids
-            with torch.no_grad():
-                ids_by_rank = dict(exchange.ring_pass(ids.cpu(), axis=axis, shapes=shapes))
-            lengths = [ids_by_rank[rank].size(1) for rank in ranks]
-            if document_ids is not None:
-                document_ids = torch.cat([ids_by_rank[rank] for rank in ranks], 1)
-        tiles = plan_tiles(
-            lengths,
-            route.position,
-            document_ids,
-            is_causal=is_causal,
-            window_size=window_size,
-            zigzag=zigzag,
-        )
+    lengths = [key.size(2)] * len(ranks)
+    if shapes == "discover":
+        length = torch.tensor([key.size(2)], device="cpu")
+        lengths = [int(x) for x in _collect(length, exchange, route)]
+    if document_ids is not None:
+        padded = pad(document_ids.cpu(), (0, max(lengths) - key.size(2)))
+        blocks = zip(_collect(padded, exchange, route), lengths, strict=True)
+        document_ids = torch.cat([ids[:, :length] for ids, length in blocks], 1)
+    shards = Shards(exchange, route, lengths, zigzag, document_ids)
+    return shards.attend(
+        query, key, value, is_causal=is_causal, window_size=window_size, scale=scale
+    )
 
-    # Fused kernels assume that the last dimension has stride 1.
-    qkv = [x if x.stride(3) == 1 else x.contiguous() for x in (query, key, value)]
-    scale = query.size(3) ** -0.5 if scale is None else scale
-    tiles_by_source = dict(zip(ranks, tiles, strict=True))
-    options = f"is_causal={bool(is_causal)}, {window_size=}, zigzag={bool(zigzag)}, {scale=:.9g}"
-    kernel = select_kernel(*qkv)
-    ring = _Ring(exchange, axis, route, shapes, tiles_by_source, kernel, scale, options)
-    (output,) = apply_ordered(_RingAttention, exchange._communicator, ring, *qkv)
-    return cast("Tensor", output)
+
+class Shards(NamedTuple):
+    """A sharded sequence of which every rank knows all lengths and documents.
+
+    The fields after ``route`` are the arguments of ``plan_tiles``.
+    """
+
+    exchange: Exchange
+    route: Route
+    lengths: Sequence[int]
+    zigzag: bool = False
+    document_ids: Tensor | None = None
+    padding_attends: bool = False
+
+    @disable_compile
+    def attend(
+        self,
+        *qkv: Tensor,
+        is_causal: bool = False,
+        window_size: int | None = None,
+        scale: float | None = None,
+    ) -> Tensor:
+        """Compute :func:`ring_attention` of valid arguments, sending only keys and values."""
+        tiles = [[Tile(slice(None), slice(None), slice(None), "full")]] * len(self.lengths)
+        if is_causal or self.document_ids is not None or window_size is not None:
+            tiles = plan_tiles(
+                self.lengths,
+                self.route.position,
+                self.document_ids,
+                is_causal=is_causal,
+                window_size=window_size,
+                zigzag=self.zigzag,
+                padding_attends=self.padding_attends,
+            )
+        # Fused kernels assume that the last dimension has stride 1.
+        qkv = tuple(x if x.stride(3) == 1 else x.contiguous() for x in autocast_inputs(*qkv))
+        scale = qkv[0].size(3) ** -0.5 if scale is None else scale
+        options = (
+            f"is_causal={bool(is_causal)}, {window_size=}, zigzag={bool(self.zigzag)}, {scale=:.9g}"
+        )
+        ring = _Ring(
+            self.exchange, self.route, self.lengths, tiles, select_kernel(*qkv), scale, options
+        )
+        (output,) = apply_ordered(_RingAttention, self.exchange._communicator, ring, *qkv)
+        return cast("Tensor", output)
+
+
+def autocast_inputs(*qkv: Tensor) -> tuple[Tensor, ...]:
+    """Cast query, key and value as autocast does for ``scaled_dot_product_attention``."""
+    device_type = qkv[0].device.type
+    if not torch.is_autocast_enabled(device_type) or qkv[0].dtype == torch.float64:
+        return qkv
+    return tuple(x.to(torch.get_autocast_dtype(device_type)) for x in qkv)
+
+
+def _collect(x: Tensor, exchange: Exchange, route: Route) -> list[Tensor]:
+    """Return a small tensor of each rank of the ring, in order."""
+    blocks = dict(pass_along(exchange, route, x, "ring_attention"))
+    return [blocks[rank] for rank in route.ranks]
 
 
 def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
@@ -190,9 +231,14 @@ def _check_tensors(
         )
 
 
-def _check_mask(
-    query: Tensor, document_ids: object, window_size: object, exchange: Exchange
+def _check_options(
+    query: Tensor, document_ids: object, window_size: object, shapes: object, exchange: Exchange
 ) -> None:
+    if shapes not in ("same", "discover"):
+        raise ArgumentError(
+            f"ring_attention: shapes must be 'same' or 'discover', got {shapes!r}"
+            f" {exchange._communicator.here}"
+        )
     if window_size is not None and (type(window_size) is not int or window_size < 1):
         raise ArgumentError(
             f"ring_attention: window_size must be a positive int or None, got {window_size!r}"
@@ -212,13 +258,12 @@ def _check_mask(
 
 
 class _Ring(NamedTuple):
-    """The non-tensor state of one call. ``tiles`` is keyed by the rank that owns the keys."""
+    """The non-tensor state of one call. ``lengths`` and ``tiles`` are in the order of the ring."""
 
     exchange: Exchange
-    axis: Axis
     route: Route
-    shapes: Shapes
-    tiles: dict[int, list[Tile]]
+    lengths: Sequence[int]
+    tiles: list[list[Tile]]
     kernel: Kernel
     scale: float
     options: str
@@ -280,11 +325,15 @@ class _Ring(NamedTuple):
 
     def _blocks(self, query: Tensor, *kv: Tensor) -> Iterator[tuple[Sequence[Tensor], list[Tile]]]:
         """Yield the key and value of each rank, starting with this one, and their tiles."""
+        # Padding gives all messages one shape, so that no hop has to announce it.
+        if missing := max(self.lengths) - kv[0].size(2):
+            kv = tuple(pad(x, (0, 0, 0, missing)) for x in kv)
         # Dictionary keys are compared between ranks, so differing options raise a mismatch.
         local = {f"ring_attention({self.options})": kv}
-        for source, tree in self.exchange.ring_pass(local, axis=self.axis, shapes=self.shapes):
-            (block,) = tree.values()
-            yield block, self.tiles[source] if query.numel() and block[0].numel() else []
+        for source, tree in pass_along(self.exchange, self.route, local, "ring_attention"):
+            position, (padded,) = self.route.ranks.index(source), tree.values()
+            block = [x[:, :, : self.lengths[position]] for x in padded]
+            yield block, self.tiles[position] if query.numel() and block[0].numel() else []
 
     def _run(
         self, kernel: Callable[..., Sequence[Tensor]], tile: Tile, *inputs: Tensor

@@ -47,11 +47,13 @@ def plan_tiles(
     is_causal: bool,
     window_size: int | None,
     zigzag: bool,
+    padding_attends: bool = False,
 ) -> list[list[Tile]]:
     """Return, for the keys of each rank, the tiles that the queries of ``rank`` attend to.
 
     ``lengths`` holds the shard length of each rank, and ``document_ids`` the concatenation of all
-    ranks' document IDs, in rank order. The other arguments are those of ``ring_attention``.
+    ranks' document IDs, in rank order. With ``padding_attends``, the IDs mask only keys, like an
+    ``attention_mask`` in transformers. The other arguments are those of ``ring_attention``.
     """
     left = sum(lengths) if window_size is None else window_size - 1
     right = 0 if is_causal else left
@@ -60,6 +62,7 @@ def plan_tiles(
     for batch, documents in _group_by_document(shards, lengths, document_ids):
         for document in documents:
             own = [segment for owner, segment in document if owner == rank]
+            own = shards[rank] if padding_attends else own
             for source, keys in document:
                 tiles[source] += [
                     Tile(batch, queries.local(rows), keys.local(columns), mask)

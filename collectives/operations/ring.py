@@ -233,6 +233,14 @@ class Route(NamedTuple):
         return Route(self.ranks[::-1], len(self.ranks) - 1 - self.position, periodic=True)
 
 
+def pass_along(
+    exchange: Exchange, route: Route, tree: T, operation: str
+) -> Iterator[tuple[int, T]]:
+    """Run :func:`ring_pass` without gradients on any route, whatever the topology."""
+    blocks = _Loop(exchange, route, operation, "", "same", None).blocks(tree, grad=False)
+    return ((source, block) for source, block in blocks if source is not None)
+
+
 class _Loop(NamedTuple):
     """The communication settings of one ring loop."""
 

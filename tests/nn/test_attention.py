@@ -70,7 +70,8 @@ def run_sharded(
 ) -> list[Tensor]:
     seq_len = inputs[0].size(2)
     positions = shard_positions(seq_len, size, **options)
-    options["shapes"] = "discover" if seq_len % (2 * size) else "same"
+    if seq_len % (2 * size) == 0:
+        options["shapes"] = "same"
 
     def program(adapter: Adapter) -> list[Tensor]:
         exchange = Exchange(Ring, adapter)
@@ -100,7 +101,7 @@ def test_matches_a_single_process(size: int, is_causal: bool, zigzag: bool) -> N
     check(make_inputs(31, kv_heads=2, value_dim=5), document_ids=ids, window_size=6)
 
 
-@pytest.mark.parametrize("seq_len", [1, 3, 300])
+@pytest.mark.parametrize("seq_len", [1, 3, 13, 300])
 @pytest.mark.parametrize("options", [{}, {"is_causal": True}, {"is_causal": True, "zigzag": True}])
 def test_grouped_queries_scale_and_empty_shards(seq_len: int, options: Any) -> None:
     check_exact(3, make_inputs(seq_len, kv_heads=2), scale=0.2, **options)
@@ -222,7 +223,7 @@ def check_on_cuda(exchange: Exchange, inputs: list[Tensor], **options: Any) -> s
         options["document_ids"] = options["document_ids"][:, local]
     # Models compute the heads in the layout (batch, seq_len, heads, head_dim).
     shards = [x[:, :, local].transpose(1, 2).contiguous().cuda().transpose(1, 2) for x in inputs]
-    attend = partial(ring_attention, exchange=exchange, shapes="discover", **options)
+    attend = partial(ring_attention, exchange=exchange, **options)
     with torch.autograd.profiler.profile() as profile:
         found = output_and_grads(attend, shards)
     tolerance = max(1e-5, 3 * torch.finfo(inputs[0].dtype).eps)
@@ -327,6 +328,8 @@ def test_invalid_arguments_are_rejected() -> None:
             ring_attention(q[:, :, 1:], k, v, exchange, is_causal=True)
         with pytest.raises(ArgumentError, match="window_size must be"):
             ring_attention(q, k, v, exchange, window_size=0)
+        with pytest.raises(ArgumentError, match="shapes must be"):
+            ring_attention(q, k, v, exchange, shapes="equal")  # type: ignore[arg-type]
         for ids in (torch.zeros(2, 8).long(), torch.zeros(2, 4).bool()):
             with pytest.raises(ArgumentError, match="document_ids must be"):
                 ring_attention(q, k, v, exchange, document_ids=ids)
