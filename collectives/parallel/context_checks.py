@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
 from ..errors import ArgumentError
+from ..utils.torch_internals import module_hooks
 from .context_attention import ShardedMask, unsupported
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 _PROBE_LENGTH = 14
+# The hooks of these packages do not read activations, or treat each token independently.
+_FRAMEWORKS = ("accelerate", "collectives", "deepspeed", "peft", "torch", "transformers")
 _LAYER_TYPES = ("full_attention", "sliding_attention", "attention", "mlp", "moe")
 # These options take effect only in training or on long sequences, so the probe cannot detect them.
 _UNSUPPORTED_OPTIONS = (
@@ -63,8 +65,17 @@ def check_peft(model: nn.Module) -> None:
             raise unsupported(f"the PEFT adapter {name!r}", reason, "use plain LoRA")
 
 
+def user_hooks(modules: Sequence[nn.Module]) -> Iterator[tuple[dict[int, Any], int]]:
+    """Yield the dictionary and key of each hook on these modules that no framework registered."""
+    for hooks in module_hooks(modules):
+        for key, hook in hooks.items():
+            function = hook.func if isinstance(hook, partial) else hook
+            if str(getattr(function, "__module__", None)).partition(".")[0] not in _FRAMEWORKS:
+                yield hooks, key
+
+
 def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: int) -> ModelTraits:
-    """Run the model on a few tokens, and raise ``ArgumentError`` if it cannot be sharded."""
+    """Run the decoder on a few tokens, and raise ``ArgumentError`` if it cannot be sharded."""
     positions = torch.arange(_PROBE_LENGTH, device=device)[None]
     tokens = (7 * positions + 11) % model.config.get_text_config().vocab_size
     forward = partial(forward, use_cache=False, return_dict=True)
@@ -80,23 +91,17 @@ def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: i
             if not _is_close(x.flip(0), y, dtype):
                 raise unsupported(type(model).__name__, "it does not follow position_ids")
 
-        output = forward(input_ids=tokens, labels=tokens)
-        loss = cross_entropy(output.logits[0, :-1].float(), tokens[0, 1:])
-        tolerance = max(1e-5, 2 * torch.finfo(output.loss.dtype).eps)
-        if not (output.loss - loss).abs() <= tolerance * loss:
-            raise unsupported(type(model).__name__, "its loss is not next-token cross-entropy")
-
         def has_standard_positions(mask: Tensor) -> bool:
-            default = forward(input_ids=tokens, attention_mask=mask).logits
-            explicit = forward(input_ids=tokens, attention_mask=mask, position_ids=positions).logits
+            default = forward(input_ids=tokens, attention_mask=mask)[0]
+            explicit = forward(input_ids=tokens, attention_mask=mask, position_ids=positions)[0]
             return _is_close(explicit[0], default[0], dtype)
 
         if not has_standard_positions(torch.ones_like(tokens)):
             raise unsupported(type(model).__name__, "its position IDs do not start at zero")
 
         half = _PROBE_LENGTH // 2
-        packed = forward(input_ids=tokens, position_ids=positions % half).logits
-        separate = forward(input_ids=tokens.view(2, half)).logits
+        packed = forward(input_ids=tokens, position_ids=positions % half)[0]
+        separate = forward(input_ids=tokens.view(2, half))[0]
         padding_mask = ((positions == 1) | (positions > 4)).long()
         return ModelTraits(
             positions_depend_on_mask=not has_standard_positions(padding_mask),
@@ -106,7 +111,7 @@ def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: i
 
 @contextmanager
 def _probing(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Temporarily switch to evaluation mode and disable gradients."""
+    """Temporarily switch to evaluation mode, and disable gradients and the user's hooks."""
     # Weight casts that autocast caches under no_grad would get no gradient in the training step.
     enabled = torch.is_autocast_enabled(device.type)
     autocast = torch.autocast(device.type, enabled=enabled, cache_enabled=False)
@@ -114,13 +119,16 @@ def _probing(model: nn.Module, device: torch.device) -> Iterator[None]:
         for module in model.modules():
             stack.callback(setattr, module, "training", module.training)
             module.training = False
+        for hooks, key in list(user_hooks(list(model.modules()))):
+            stack.callback(hooks.__setitem__, key, hooks[key])
+            hooks[key] = lambda *_: None
         yield
 
 
 def _run_without_attention(
     forward: Callable[..., Any], tokens: Tensor, positions: Tensor
 ) -> list[Tensor]:
-    """Let each token attend only to itself. Return the attention inputs and the logits by token."""
+    """Let each token attend only to itself. Return the attention inputs and the output by token."""
     activations: list[Tensor] = []
 
     def attend(query: Tensor, key: Tensor, value: Tensor, **_: object) -> Tensor:
@@ -129,9 +137,9 @@ def _run_without_attention(
         activations.extend(x.transpose(1, 2) for x in (query, key, value))
         return value.repeat_interleave(query.size(1) // value.size(1), 1)
 
-    mask = ShardedMask(attend, _PROBE_LENGTH)
-    logits = forward(input_ids=tokens, position_ids=positions, attention_mask=mask).logits
-    return [x.reshape(_PROBE_LENGTH, -1) for x in (*activations, logits)]
+    mask = ShardedMask(attend, tokens.shape)
+    output = forward(input_ids=tokens, position_ids=positions, attention_mask=mask)[0]
+    return [x.reshape(_PROBE_LENGTH, -1) for x in (*activations, output)]
 
 
 def _check_token_independence(

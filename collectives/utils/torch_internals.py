@@ -44,6 +44,11 @@ def is_plain_backward() -> bool:
     return torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()
 
 
+def after_backward(callback: Callable[[], None]) -> None:
+    """Call a function when the running backward pass ends. DDP uses the same private queue."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
 def will_run_backward(node: Node | None) -> bool:
     """Return whether the running backward pass executes a node.
 
@@ -160,6 +165,13 @@ transforms_active: Callable[[], bool] = torch._C._are_functorch_transforms_activ
 
 # PyTorch has no public pytree module. Libraries register their container classes with this one.
 pytree = _pytree
+
+
+def module_hooks(modules: Sequence[torch.nn.Module]) -> Iterator[dict[int, Any]]:
+    """Yield the dictionaries of all hooks that run for these modules. No public API lists them."""
+    for kind in ("forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks"):
+        yield getattr(torch.nn.modules.module, f"_global_{kind}")
+        yield from (getattr(module, f"_{kind}") for module in modules)
 
 
 # ---- tensor subclasses ---------------------------------------------------------------------------

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pickle
 import re
+import warnings
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +16,8 @@ from torch import Tensor, nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
-from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.nn import zigzag
-from collectives.parallel import context_parallel
+from collectives.errors import ArgumentError, ExchangeMismatch, GatherWarning
+from collectives.parallel import ShardedTensor, context_parallel, gather, to_local
 from collectives.testing import simulate
 from tests.support.language_models import (
     Batch,
@@ -56,6 +57,9 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
     else:
         with pytest.raises(ArgumentError, match=result.removeprefix("refused: ").strip("`")):
             sharding_error(model, BATCHES)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", GatherWarning)
+            assert sharding_error(model, BATCHES[:2], embedding=True) < 1e-5  # the error's remedy
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -82,7 +86,7 @@ def test_lora() -> None:
 
     def program(adapter: Adapter) -> int:
         sharded = context_parallel(deepcopy(model), Exchange(Ring, adapter))
-        return len(sharded(**make_batch("plain", 12)).logits[0])
+        return to_local(sharded(**make_batch("plain", 12)).logits).size(1)
 
     assert simulate(2, program) == [6, 6]
 
@@ -119,23 +123,22 @@ def test_rotary_embeddings_that_depend_on_the_sequence_length(rope: dict[str, An
     assert sharding_error(model, BATCHES) < 1e-5
 
 
-def test_positions_derived_from_the_mask_must_be_explicit_with_left_padding() -> None:
+def test_positions_derived_from_the_mask_must_be_explicit_with_padding() -> None:
     model, (plain, padded, _) = small_model("opt"), BATCHES
-    with pytest.raises(ArgumentError, match="pad on the right, or pass position_ids"):
+    with pytest.raises(ArgumentError, match="pass position_ids"):
         sharding_error(model, [padded])
-    right_padded = {name: x[1:] for name, x in padded.items()}
+    unpadded = plain | {"attention_mask": torch.ones(2, 41)}
     explicit = padded | {"position_ids": padded["attention_mask"].cumsum(1)}
-    assert sharding_error(model, [plain, right_padded, explicit]) < 1e-5
+    assert sharding_error(model, [plain, unpadded, explicit]) < 1e-5
 
 
 def test_packing_is_refused_if_the_model_does_not_separate_documents() -> None:
-    def force_mask(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
-        if kwargs["attention_mask"] is None:
-            kwargs["attention_mask"] = torch.ones_like(kwargs["input_ids"])
-        return args, kwargs
+    def force_mask(self: Any, input_ids: Tensor, attention_mask: Any = None, **kwargs: Any) -> Any:
+        mask = torch.ones_like(input_ids) if attention_mask is None else attention_mask
+        return type(self).forward(self, input_ids, mask, **kwargs)
 
     model = small_model()
-    model.model.register_forward_pre_hook(force_mask, with_kwargs=True)
+    model.model.forward = partial(force_mask, model.model)
     with pytest.raises(ArgumentError, match="does not separate packed documents"):
         sharding_error(model, [make_batch("packed")])
 
@@ -148,17 +151,19 @@ def test_multimodal_model_with_text_inputs() -> None:
 
 
 def test_data_parallel_replicas_may_differ_in_padding_and_length() -> None:
-    model, batch = small_model(), make_batch("padded")
-    loss, gradient = loss_and_gradient(model, batch)
+    model, padded = small_model(), make_batch("padded")
+    batches = [padded, make_batch("plain", 30)]
+    expected = [loss_and_gradient(model, batch) for batch in batches]
 
     def program(adapter: Adapter) -> tuple[Tensor, Tensor]:
-        exchange = Exchange(Mesh((2, 2), axes=("context", "data"), periodic=True), adapter)
-        local = {name: x[1:, :-2] if exchange.rank % 2 else x[:1] for name, x in batch.items()}
-        return loss_and_gradient(context_parallel(deepcopy(model), exchange, axis="context"), local)
+        exchange = Exchange(Mesh((2, 2), axes=("context", "data")), adapter)
+        sharded = context_parallel(deepcopy(model), exchange, axis="context")
+        loss, gradient = loss_and_gradient(sharded, batches[exchange.rank % 2])
+        return loss, exchange.all_reduce(gradient) / 4
 
     losses, gradients = zip(*simulate(4, program), strict=True)
-    torch.testing.assert_close(losses, [loss] * 4)
-    assert relative_error(torch.stack(gradients).mean(0), gradient) < 1e-5
+    torch.testing.assert_close(losses, [loss for loss, _ in expected] * 2)
+    assert relative_error(gradients[0], (expected[0][1] + expected[1][1]) / 2) < 1e-5
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -173,7 +178,8 @@ def test_data_parallel_replicas_may_differ_in_padding_and_length() -> None:
 )
 def test_unknown_layers_are_refused(function: Any, message: str, dtype: torch.dtype) -> None:
     model = small_model().to(dtype)
-    model.model.layers[1].mlp.register_forward_hook(lambda _, args, output: function(output))
+    mlp = model.model.layers[1].mlp
+    mlp.forward = partial(lambda self, x: function(type(self).forward(self, x)), mlp)
     with pytest.raises(ArgumentError, match=message):
         sharding_error(model, BATCHES)
 
@@ -191,35 +197,57 @@ def test_unsupported_options_are_refused(options: dict[str, Any], message: str) 
         sharding_error(small_model(**options), BATCHES)
 
 
-def test_custom_loss_and_unknown_attention_options_are_refused() -> None:
+def test_attention_dropout_is_accepted_with_an_embedding() -> None:
+    model = small_model(attention_dropout=1e-9)
+    assert sharding_error(model, BATCHES, embedding=True) < 1e-5
+
+
+def test_custom_loss() -> None:
     model = small_model()
     model.loss_function = lambda logits, **_: logits.square().mean()
-    with pytest.raises(ArgumentError, match="not next-token cross-entropy"):
-        sharding_error(model, BATCHES)
-    model.model.layers[0].self_attn.register_forward_pre_hook(
-        lambda _, args, kwargs: (args, kwargs | {"sinks": torch.zeros(4)}), with_kwargs=True
-    )
-    with pytest.raises(ArgumentError, match="does not support sinks"):
-        sharding_error(model, BATCHES)
+    assert sharding_error(model, BATCHES) < 1e-5
+
+
+def test_other_arguments() -> None:
+    plain, padded, _ = BATCHES
+    batches: list[Any] = [
+        plain | {"token_type_ids": plain["labels"] % 2},
+        plain | {"ignore_index": 5, "num_items_in_batch": torch.tensor(7)},
+        plain | {"shift_labels": plain["labels"].flip(1)},
+        padded | {"labels": plain["labels"]},  # The loss includes predictions made from padding.
+        {"inputs_embeds": torch.randn(2, 41, 32), "labels": plain["labels"]},
+    ]
+    assert sharding_error(small_model("gpt2"), batches) < 1e-5
+    dense = plain | {"attention_mask": torch.rand(2, 1, 41, 41) < 0.5}
+    assert sharding_error(small_model(), [dense], embedding=True) < 1e-5
+
+
+def test_router_logits_are_refused_as_an_argument() -> None:
+    batch: Any = BATCHES[0] | {"output_router_logits": True}
+    with pytest.raises(ArgumentError, match="output_router_logits"):
+        sharding_error(small_model("mixtral"), [batch])
 
 
 def test_invalid_calls_are_rejected() -> None:
-    original, (plain, padded, packed) = small_model(), BATCHES
+    original, (plain, _, packed) = small_model(), BATCHES
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = context_parallel(deepcopy(original), exchange)
-        for other, message in [(nn.Identity(), "expected a causal"), (model, "already converted")]:
+        for other, message in [(nn.Identity(), "embedding="), (model, "already converted")]:
             with pytest.raises(ArgumentError, match=message):
                 context_parallel(other, exchange)
+        with pytest.raises(ArgumentError, match="expected a submodule"):
+            context_parallel(nn.Identity(), exchange, embedding=nn.Identity())
+        linear = nn.Linear(2, 2).requires_grad_(False)
+        with pytest.raises(ArgumentError, match=r"expected Linear to return .* got \(3, 2\)"):
+            context_parallel(linear, exchange, embedding=linear)(torch.ones(3, 2))
         cases: list[tuple[dict[str, Any], str]] = [
-            (plain | {"token_type_ids": plain["labels"]}, "token_type_ids is not supported"),
-            (plain | {"ignore_index": 0}, "ignore_index is not supported"),
-            (plain | {"is_causal": False}, "is_causal is not supported"),
+            (plain | {"sinks": torch.zeros(4)}, "does not support sinks"),
+            (plain | {"is_causal": False}, "neither causal nor"),
             (plain | {"position_ids": torch.arange(41)[None] / 4}, "must be integers"),
             (plain | {"attention_mask": torch.ones(2, 1, 41, 41)}, "4-D mask"),
             (packed | {"attention_mask": torch.ones(2, 41)}, "omit attention_mask"),
-            (padded | {"labels": plain["labels"]}, "predictions made from padding"),
         ]
         for batch, message in cases:
             with pytest.raises(ArgumentError, match=message):
@@ -234,29 +262,49 @@ def test_invalid_calls_are_rejected() -> None:
     simulate(2, program)
 
 
-def test_outputs() -> None:
-    original, tokens = small_model(), make_batch("plain", 12)["input_ids"]
-    expected = original(tokens, labels=tokens, num_items_in_batch=7, output_hidden_states=True)
+@pytest.mark.parametrize("kind", ["plain", "padded", "packed"])
+def test_outputs_are_those_of_the_unconverted_model_at_every_position(kind: str) -> None:
+    original = small_model("mistral")
+    batch = make_batch(kind, batch_size=4) | {"output_hidden_states": True}
+    if kind == "padded":
+        batch["attention_mask"][1, 12:] = 0  # The window of the last tokens holds only padding.
+    expected = original(**batch)
+
+    def program(adapter: Adapter) -> None:
+        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
+        output = model(**batch)
+        assert all(isinstance(x, ShardedTensor) for x in (output.logits, *output.hidden_states))
+        torch.testing.assert_close(gather(output.to_tuple()), expected.to_tuple())
+        torch.testing.assert_close(gather(model(**batch, return_dict=False)), expected.to_tuple())
+
+    simulate(3, program)
+
+
+def test_a_cache_is_whole_or_cannot_be_used() -> None:
+    original, tokens = small_model(use_cache=True), BATCHES[0]["input_ids"]
+    expected = original(tokens).logits[:, 30:]
+    name = "cache" if "cache" in original(tokens) else "past_key_values"
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = context_parallel(deepcopy(original), exchange)
-        output = model(tokens, labels=tokens, num_items_in_batch=7, output_hidden_states=True)
-        full = (expected.logits, *expected.hidden_states)
-        shards = [zigzag(x, exchange.rank, 3, dim=1) for x in full]
-        torch.testing.assert_close([output.logits, *output.hidden_states], shards)
-        torch.testing.assert_close(output[0], expected.loss)
-        assert model(tokens, labels=torch.full_like(tokens, -100)).loss == 0
+        with pytest.raises(ArgumentError, match="pass use_cache=True"):
+            model(tokens[:, 30:], **{name: model(tokens[:, :30])[name]})
+        cache = model(tokens[:, :30], use_cache=True)[name]
+        torch.testing.assert_close(model(tokens[:, 30:], **{name: cache}).logits, expected)
+        # Each rank generates from its own prompt.
+        prompt = tokens[exchange.rank, None]
+        for use_cache in (False, True):
+            options = {"max_new_tokens": 2, "use_cache": use_cache}
+            assert model.generate(prompt, **options).equal(original.generate(prompt, **options))
 
-    simulate(3, program)
+    simulate(2, program)
 
 
 def test_generation_copies_and_saved_model(tmp_path: Path) -> None:
     original = small_model("mistral")
     model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter(alone=True)))
     prompt = {name: x for name, x in make_batch("padded").items() if name != "labels"}
-    with pytest.warns(UserWarning, match="called without labels"):
-        torch.testing.assert_close(model(**prompt).logits, original(**prompt).logits)
     for copy in (deepcopy(model), pickle.loads(pickle.dumps(model))):
         torch.testing.assert_close(*(loss_and_gradient(m, BATCHES[0]) for m in (copy, original)))
 

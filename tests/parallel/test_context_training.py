@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
+import torch.distributed as dist
 import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inherit the import.
 from lightning.fabric import Fabric
 from torch.distributed.device_mesh import init_device_mesh
@@ -17,6 +19,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
+from transformers import Trainer, TrainingArguments
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -66,7 +69,10 @@ def check_trained(model: Any, accumulate: int = 1) -> Any:
 
     reference = small_model()
     initial = weights(reference)
-    train(reference, DataLoader(DATASET, 2, sampler=DistributedSampler(DATASET, 1, 0)), accumulate)
+    # Each data-parallel replica averages the loss over its own labels.
+    replicas = topology(dist.get_world_size()).shape[0]
+    loader = DataLoader(DATASET, 2 // replicas, sampler=DistributedSampler(DATASET, 1, 0))
+    train(reference, loader, accumulate * replicas)
     assert relative_error(weights(model) - initial, weights(reference) - initial) < 1e-5
     return reference
 
@@ -115,7 +121,48 @@ def test_trainer_with_accumulation_checkpointing_and_validation(world_size: int)
     module = FineTune()
     make_trainer(world_size, accumulate_grad_batches=2).fit(module)
     reference = check_trained(module.model, accumulate=2)
-    torch.testing.assert_close(module.validation_loss, reference(**BATCH).loss)
+    (batch,) = module.val_dataloader()
+    torch.testing.assert_close(module.validation_loss, reference(**batch).loss)
+
+
+@pytest.mark.parametrize("average_tokens", [False, True])
+@pytest.mark.ranks(2, 3, 4, timeout=120)
+def test_transformers_trainer(world_size: int, average_tokens: bool, tmp_path: Path) -> None:
+    """Its loss scaling assumes that each rank returns the loss of its own batch."""
+    dataset: Any = [{"input_ids": x, "labels": x} for x in BATCH["input_ids"]]
+    exchange = Exchange(topology, RawDDPAdapter())
+    sampler = distributed_sampler(dataset, exchange, replicate="context", shuffle=False)
+
+    class ContextTrainer(Trainer):
+        def get_train_dataloader(self, *_: object) -> DataLoader[Batch]:
+            return DataLoader(dataset, 4 // sampler.num_replicas, sampler=sampler)
+
+        get_eval_dataloader = get_train_dataloader
+
+    # Accelerate reads the variables of torchrun, although the process group already exists.
+    os.environ.update(RANK=str(exchange.rank), LOCAL_RANK=str(exchange.rank))
+    os.environ.update(WORLD_SIZE=str(world_size), LOCAL_WORLD_SIZE=str(world_size))
+    os.environ.update(MASTER_ADDR="localhost")
+    arguments = TrainingArguments(
+        str(tmp_path),
+        max_steps=1,
+        optim="sgd",
+        learning_rate=0.5,
+        max_grad_norm=0,
+        average_tokens_across_devices=average_tokens,
+        prediction_loss_only=True,
+        save_strategy="no",
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    model, reference = context_parallel(small_model(), exchange, axis="context"), small_model()
+    trainer = ContextTrainer(model, arguments, train_dataset=dataset, eval_dataset=dataset)
+    trainer.train()
+    reference(BATCH["input_ids"], labels=BATCH["input_ids"]).loss.backward()
+    torch.optim.SGD(reference.parameters(), lr=0.5).step()
+    torch.testing.assert_close(model.state_dict(), reference.state_dict())
+    loss = reference(BATCH["input_ids"], labels=BATCH["input_ids"]).loss.item()
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(loss, rel=1e-5)
 
 
 @pytest.mark.ranks(2, timeout=120)

@@ -8,7 +8,8 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional
 
 from collectives import Adapter, Exchange, Ring
 from collectives.parallel import context_parallel
@@ -49,12 +50,41 @@ def small_config(model_type: str, **overrides: Any) -> Any:
     return config_class(**options | overrides)
 
 
-def small_model(model_type: str = "llama", **overrides: Any) -> Any:
-    from transformers import AutoModelForCausalLM
+def small_model(model_type: str = "llama", head: str = "ForCausalLM", **overrides: Any) -> Any:
+    import transformers
 
     config = small_config(model_type, **overrides)
     torch.manual_seed(0)
-    return AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
+    return getattr(transformers, f"AutoModel{head}").from_config(config)
+
+
+class NanoGPT(nn.Module):
+    """A decoder in the style of nanoGPT, with a preallocated KV cache in the style of litgpt."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.wte, self.wpe = nn.Embedding(128, 32), nn.Embedding(64, 32)
+        self.ln_1, self.ln_2 = nn.LayerNorm(32), nn.LayerNorm(32)
+        self.c_attn, self.c_proj = nn.Linear(32, 96), nn.Linear(32, 32)
+        self.mlp = nn.Sequential(nn.Linear(32, 48), nn.GELU(), nn.Linear(48, 32))
+        self.lm_head = nn.Linear(32, 128, bias=False)
+        self.lm_head.weight = self.wte.weight
+
+    def forward(self, tokens: Tensor, cache: Tensor | None = None, start: int = 0) -> Any:
+        batch_size, seq_len = tokens.shape
+        positions = torch.arange(start, start + seq_len, device=tokens.device)
+        x = self.wte(tokens) + self.wpe(positions)
+        qkv = self.c_attn(self.ln_1(x)).split(32, dim=2)
+        q, k, v = (y.view(batch_size, seq_len, 4, 8).transpose(1, 2) for y in qkv)
+        if cache is None:
+            y = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
+        else:
+            k, v = cache[0].index_copy_(2, positions, k), cache[1].index_copy_(2, positions, v)
+            mask = positions[:, None] >= torch.arange(k.size(2))
+            y = functional.scaled_dot_product_attention(q, k, v, mask)
+        x = x + self.c_proj(y.transpose(1, 2).contiguous().view(batch_size, seq_len, 32))
+        return self.lm_head(x + self.mlp(self.ln_2(x)))
 
 
 def make_batch(kind: str, seq_len: int = 41, batch_size: int = 2) -> Batch:
@@ -85,7 +115,7 @@ def loss_and_gradient(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
 
 
 def relative_error(actual: Tensor, expected: Tensor) -> float:
-    return float((actual - expected).norm() / expected.norm())
+    return ((actual - expected).norm() / expected.norm()).item()
 
 
 def sharding_error(
@@ -93,11 +123,15 @@ def sharding_error(
     batches: list[Batch],
     size: int = 2,
     step: Callable[[Any, Batch], tuple[Tensor, Tensor]] = loss_and_gradient,
+    *,
+    embedding: bool = False,
 ) -> float:
     """Return the largest relative error of loss and gradient on ``size`` simulated ranks."""
 
     def program(adapter: Adapter) -> list[tuple[Tensor, Tensor]]:
-        sharded = context_parallel(deepcopy(model), Exchange(Ring, adapter))
+        sharded = deepcopy(model)
+        module = sharded.get_input_embeddings() if embedding else None
+        context_parallel(sharded, Exchange(Ring, adapter), embedding=module)
         return [step(sharded, batch) for batch in batches]
 
     errors = []

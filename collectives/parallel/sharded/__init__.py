@@ -6,6 +6,7 @@ operation exact by gathering. The other modules register rules that avoid the ga
 """
 
 from . import (  # noqa: F401 - Importing a module registers its rules.
+    attention,
     fallback,
     indexing,
     linear,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -9,10 +10,13 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
 from ...utils import torch_internals as internals
+from ...utils.compiler import disable_compile
 from .local import relayout, wrap
 from .tensor import Function, ShardedTensor, function_rule, layout_of, operator_rule, require
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from .layout import Layout
 
 
@@ -22,6 +26,32 @@ def draw_local_seed(layout: Layout) -> int:
     for _, split in sorted(layout.splits.items()):
         seed = seed * len(split.group.ranks) + split.group.position
     return seed
+
+
+def seed_shard(layout: Layout, device: torch.device, *, draws: bool = False) -> Callable[[], None]:
+    """Give each shard its own random numbers on ``device``, until the result is called.
+
+    If none were drawn, the generators return to their previous state, as in one process. Pass
+    ``draws`` if only some ranks may draw.
+    """
+    get_state, set_state = torch.get_rng_state, torch.set_rng_state
+    if device.type != "cpu":
+        module = torch.get_device_module(device)
+        get_state = partial(module.get_rng_state, device)
+        set_state = partial(module.set_rng_state, device=device)
+    on_host = torch.get_rng_state()
+    seeded = torch.Generator(device).manual_seed(draw_local_seed(layout)).get_state()
+    shared = get_state()
+    set_state(seeded)
+
+    @disable_compile
+    def restore() -> None:
+        is_unused = not draws and get_state().equal(seeded)
+        set_state(shared)
+        if is_unused:
+            torch.set_rng_state(on_host)
+
+    return restore
 
 
 @function_rule(F.dropout)

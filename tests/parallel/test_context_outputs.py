@@ -1,0 +1,267 @@
+"""Tests of what users compute from a model after context_parallel, compared with one process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.parallel import (
+    ShardedTensor,
+    context_parallel,
+    gather,
+    set_gather_debug_mode,
+)
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.language_models import NanoGPT, make_batch, relative_error, small_model
+
+# A job returns a loss, followed by any other results.
+Job = Callable[[Any, Tensor], tuple[Tensor, ...]]
+
+TOKENS = make_batch("plain", batch_size=4)["input_ids"].view(2, 2, 41)
+MASK = make_batch("padded")["attention_mask"]
+meshes = pytest.mark.parametrize("shape", [(1, 2), (1, 3), (2, 2)], ids=str)
+
+
+@pytest.fixture(autouse=True)
+def refuse_gathers() -> Iterator[None]:
+    """Allow gathers of one number per token, but not of activations."""
+    set_gather_debug_mode("error", min_bytes=2048)
+    yield
+    set_gather_debug_mode("warn")
+
+
+def run(job: Job, model: Any, tokens: Tensor) -> tuple[Any, Tensor]:
+    model.zero_grad()
+    results = job(model, tokens)
+    results[0].backward()
+    grads = [p.grad.flatten() for p in model.parameters() if p.grad is not None]
+    return [gather(x.detach()) for x in results], torch.cat(grads)
+
+
+def check(model: Any, job: Job, shape: tuple[int, int], convert: Any = context_parallel) -> None:
+    """Run a job with a different batch on each data-parallel replica."""
+    expected, gradients = zip(*(run(job, deepcopy(model), x) for x in TOKENS), strict=True)
+
+    def program(adapter: Adapter) -> Tensor:
+        exchange = Exchange(Mesh(shape, axes=("data", "context"), periodic=True), adapter)
+        replica = exchange.rank // shape[1]
+        sharded = convert(deepcopy(model), exchange, axis="context")
+        results, gradient = run(job, sharded, TOKENS[replica])
+        torch.testing.assert_close(results, expected[replica], rtol=1e-4, atol=2e-5)
+        return gradient
+
+    gradient = torch.stack(simulate(shape[0] * shape[1], program)).mean(0)
+    assert relative_error(gradient, torch.stack(gradients[: shape[0]]).mean(0)) < 1e-5
+
+
+def sharded_if_converted(model: Any, x: Tensor) -> Tensor:
+    assert isinstance(x, ShardedTensor) == hasattr(model, "_context_parallel")
+    return x
+
+
+@meshes
+def test_multiple_choice_and_the_loss_of_a_replica(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        output = model(input_ids=x, labels=x)
+        return output.loss, sharded_if_converted(model, output.logits)[:, -2].argmax(-1)
+
+    check(small_model(), job, shape)
+
+
+@meshes
+def test_distillation(shape: tuple[int, int]) -> None:
+    def job(models: Any, x: Tensor) -> tuple[Tensor, ...]:
+        student, teacher = (m(input_ids=x[:, :13]).logits.log_softmax(-1) for m in models)
+        mean = (teacher.exp() * (teacher - student)).sum(-1).mean()
+        return (mean + functional.kl_div(student, teacher, reduction="sum", log_target=True),)
+
+    def convert(models: Any, exchange: Exchange, axis: str) -> Any:
+        return nn.ModuleList(context_parallel(m, exchange, axis=axis) for m in models)
+
+    teacher = small_model("qwen2").requires_grad_(False)
+    check(nn.ModuleList([small_model(), teacher]), job, shape, convert)
+
+
+@meshes
+def test_head_on_hidden_states(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        states = model(input_ids=x, labels=x, output_hidden_states=True).hidden_states
+        loss = model.value_head(states[-1][:, -1]).square().mean() + states[1].mean()
+        return loss, *torch.autograd.grad(loss, states, retain_graph=True)
+
+    model = small_model()
+    model.value_head = nn.Linear(32, 1)
+    check(model, job, shape)
+
+
+@meshes
+def test_dpo(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        logits = sharded_if_converted(model, model(input_ids=x, attention_mask=MASK).logits)
+        scores = logits[:, :-1].log_softmax(-1).gather(2, x[:, 1:, None]).squeeze(2)
+        chosen, rejected = (scores * MASK[:, 1:]).sum(1)
+        return (-functional.logsigmoid(0.01 * (chosen - rejected)),)
+
+    check(small_model(), job, shape)
+
+
+@meshes
+@pytest.mark.parametrize("model_type", ["llama", "bert"])
+@pytest.mark.parametrize("head", ["", "ForSequenceClassification", "ForTokenClassification"])
+def test_heads_of_decoders_and_encoders(shape: tuple[int, int], model_type: str, head: str) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        inputs = {"input_ids": x.masked_fill(MASK == 0, 1), "attention_mask": MASK}
+        if not head:
+            hidden = sharded_if_converted(model, model(**inputs).last_hidden_state)
+            return hidden.sin().mean(), hidden
+        output = model(**inputs, labels=x % 2 if "Token" in head else x[:, 0] % 2)
+        return output.loss, output.logits
+
+    options = {"is_decoder": False} if model_type == "bert" else {}
+    check(small_model(model_type, head, **options).eval(), job, shape)
+
+
+@meshes
+def test_vision_transformer(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        images = (x[:, None, :20, None] * x[:, None, None, 20:40]).sin()
+        output = model(images, labels=x[:, 0] % 2, output_hidden_states=True)
+        return output.loss, sharded_if_converted(model, output.hidden_states[-1])
+
+    options = {"image_size": 20, "patch_size": 4, "num_channels": 1}
+    check(small_model("vit", "ForImageClassification", **options), job, shape)
+
+
+def convert_nanogpt(model: NanoGPT, exchange: Exchange, axis: str | None = None) -> NanoGPT:
+    return context_parallel(model, exchange, axis=axis, embedding=model.wte)
+
+
+def next_token_loss(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    logits = sharded_if_converted(model, model(x[:, :-2]))
+    return functional.cross_entropy(logits.view(-1, 128), x[:, 1:-1].flatten()), logits
+
+
+@meshes
+def test_model_outside_transformers(shape: tuple[int, int]) -> None:
+    check(NanoGPT(), next_token_loss, shape, convert_nanogpt)
+
+
+def test_kv_cache_and_different_batches_with_an_embedding() -> None:
+    original, tokens = NanoGPT(), TOKENS[0]
+    set_gather_debug_mode("ignore")
+
+    @torch.no_grad()
+    def program(adapter: Adapter) -> None:
+        exchange, cache = Exchange(Ring, adapter), torch.zeros(2, 2, 4, 41, 8)
+        model = convert_nanogpt(deepcopy(original), exchange)
+        logits = [model(tokens[:, i:j], cache, i) for i, j in [(0, 30), (30, 31), (31, 41)]]
+        torch.testing.assert_close(
+            torch.cat(gather(logits), 1), original(tokens), atol=1e-4, rtol=0
+        )
+        with pytest.raises(ExchangeMismatch, match="different samples"):
+            model(tokens.roll(exchange.rank, 0))
+
+    simulate(3, program)
+
+
+@pytest.mark.parametrize(
+    "model_type", ["llama", pytest.param("gemma4_text", marks=pytest.mark.matrix)]
+)
+@pytest.mark.parametrize("name", ["layers.0", "layers.0.mlp", "layers.1.self_attn.q_proj", "norm"])
+def test_hooks_see_whole_tensors_and_only_real_calls(model_type: str, name: str) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        seen: list[Tensor] = []
+        module = model.model.get_submodule(name)
+        module.register_forward_hook(lambda _, args, output: seen.append(output))
+        loss = model(input_ids=x, labels=x).loss
+        (activation,) = seen
+        loss = loss + activation[:, -3].square().mean()
+        return loss, activation, *torch.autograd.grad(loss, activation, retain_graph=True)
+
+    check(small_model(model_type, initializer_range=0.02).double(), job, (1, 3))
+
+
+@meshes
+def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        loss = model(input_ids=x, labels=x).loss + model(input_ids=x.flip(1), labels=x).loss
+        return loss, *torch.autograd.grad(loss, list(model.parameters()), retain_graph=True)
+
+    check(small_model(), job, shape)
+
+
+def test_double_backward_is_refused() -> None:
+    original = small_model()
+
+    def program(adapter: Adapter) -> None:
+        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
+        loss = model(input_ids=TOKENS[0], labels=TOKENS[0]).loss
+        with pytest.raises(ArgumentError, match="create_graph=True"):
+            torch.autograd.grad(loss, model.model.layers[1].mlp.up_proj.weight, create_graph=True)
+
+    simulate(2, program)
+
+
+@pytest.mark.ranks(2, 3, 4, timeout=120)
+def test_dropout_with_ranks_that_were_seeded_differently(world_size: int) -> None:
+    shape = (2, 2) if world_size == 4 else (1, world_size)
+    exchange = Exchange(Mesh(shape, axes=("data", "context"), periodic=True), RawDDPAdapter())
+    model = context_parallel(small_model("gpt2", resid_pdrop=0.5), exchange, axis="context")
+    for layer in model.transformer.h:  # Each layer now adds only its dropout mask to its input.
+        for projection, bias in ((layer.attn.c_proj, 0), (layer.mlp.c_proj, 100)):
+            nn.init.zeros_(projection.weight)
+            nn.init.constant_(projection.bias, bias)
+
+    # A head on replicated values drops the same features on all ranks of a replica.
+    torch.manual_seed(exchange.rank)
+    with torch.no_grad():
+        states = model(TOKENS[0, :, :36], output_hidden_states=True).hidden_states
+        head = functional.dropout(torch.ones(1, 64))
+        again = model(TOKENS[0, :, :36], output_hidden_states=True).hidden_states
+    assert len(exchange.all_gather(head, axis="context").unique(dim=0)) == 1
+    assert len(exchange.all_gather(head, axis="data").unique(dim=0)) == shape[0]
+    # Within the layers, no two tokens or calls share a mask.
+    masks = torch.cat([gather(x[1] - x[0]) > 100 for x in (states, again)]).flatten(0, 1)
+    assert len(masks.unique(dim=0)) == len(masks)
+
+    def gradient(**checkpointing: bool) -> Tensor:
+        model = context_parallel(small_model("gpt2", resid_pdrop=0.5), exchange, axis="context")
+        if checkpointing:
+            model.gradient_checkpointing_enable(checkpointing)
+        torch.manual_seed(exchange.rank)
+        return run(lambda m, x: (m(x, labels=x).loss,), model, TOKENS[0])[1]
+
+    for use_reentrant in (False, True):
+        torch.testing.assert_close(gradient(use_reentrant=use_reentrant), gradient())
+
+
+@accelerator.ranks(3)
+def test_on_an_accelerator() -> None:
+    exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
+    tokens, mask = TOKENS[0].to(device), MASK.to(device)
+
+    def masked_lm(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        return (model(input_ids=x, attention_mask=mask.to(x.device), labels=x).loss,)
+
+    bert = small_model("bert", "ForMaskedLM", is_decoder=False)
+    cases: list[Any] = [(NanoGPT(), next_token_loss, convert_nanogpt)]
+    cases += [(model, masked_lm, context_parallel) for model in (bert, small_model())]
+    for original, job, convert in cases:
+        expected, expected_gradient = run(job, deepcopy(original), TOKENS[0])
+        model = convert(original.to(device), exchange)
+        results, gradient = run(job, model, tokens)
+        torch.testing.assert_close(results[0].cpu(), expected[0])
+        assert relative_error(exchange.all_reduce(gradient).cpu() / 3, expected_gradient) < 1e-4
+        with accelerator.host_syncs() as syncs:
+            job(model, tokens)[0].backward()
+        assert len(syncs) == 1, syncs
