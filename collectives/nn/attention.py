@@ -121,7 +121,7 @@ def ring_attention(
         document_ids = torch.cat([ids[:, :length] for ids, length in blocks], 1)
     shards = Shards(exchange, route, lengths, zigzag, document_ids)
     return shards.attend(
-        query, key, value, is_causal=is_causal, window_size=window_size, scale=scale
+        query, key, value, is_causal=is_causal, window_size=window_size, scale=scale, ordered=True
     )
 
 
@@ -145,8 +145,13 @@ class Shards(NamedTuple):
         is_causal: bool = False,
         window_size: int | None = None,
         scale: float | None = None,
+        ordered: bool = False,
     ) -> Tensor:
-        """Compute :func:`ring_attention` of valid arguments, sending only keys and values."""
+        """Compute :func:`ring_attention` of valid arguments, sending only keys and values.
+
+        ``ordered`` adds the call to the token chain. Ranks that compute the same loss do not need
+        that, and can then backpropagate several calls separately.
+        """
         tiles = [[Tile(slice(None), slice(None), slice(None), "full")]] * len(self.lengths)
         if is_causal or self.document_ids is not None or window_size is not None:
             tiles = plan_tiles(
@@ -167,7 +172,12 @@ class Shards(NamedTuple):
         ring = _Ring(
             self.exchange, self.route, self.lengths, tiles, select_kernel(*qkv), scale, options
         )
-        (output,) = apply_ordered(_RingAttention, self.exchange._communicator, ring, *qkv)
+        communicator = self.exchange._communicator
+        if ordered:
+            (output,) = apply_ordered(_RingAttention, communicator, ring, *qkv)
+        else:
+            link = Link(communicator, None, is_freed=False)
+            _, output = _RingAttention.apply(link, None, ring, *qkv)  # type: ignore[no-untyped-call]
         return cast("Tensor", output)
 
 
@@ -362,7 +372,7 @@ class _RingAttention(torch.autograd.Function):
     """Connects a ``_Ring`` to autograd. The token orders backward identically on all ranks."""
 
     @staticmethod
-    def forward(ctx: Any, link: Link, _token: Tensor, ring: _Ring, *qkv: Tensor) -> Any:
+    def forward(ctx: Any, link: Link, _token: Tensor | None, ring: _Ring, *qkv: Tensor) -> Any:
         ctx.ring = ring
         output, lse = ring.forward(*qkv)
         ctx.scope = BackwardScope(ring.exchange._communicator)

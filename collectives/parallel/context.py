@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -110,7 +111,7 @@ class Context:
 
     def __init__(self, model: Any, exchange: Exchange, axis: Axis) -> None:
         self.model, self.exchange, self.axis = model, exchange, axis
-        self.is_generating = self.is_mesh_checked = False
+        self.is_generating = self.was_called = False
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -140,6 +141,16 @@ class Context:
         """Make the part of the model that follows ``embedding`` run on sharded tensors."""
         embedding.register_forward_pre_hook(self._before_embedding, with_kwargs=True)
         embedding.register_forward_hook(self._after_embedding)
+        self.model.register_forward_hook(self._warn_if_unused)
+
+    @disable_compile
+    def _warn_if_unused(self, *_: object) -> None:
+        if not self.was_called and not self.is_generating:
+            warnings.warn(
+                "context_parallel: the model did not call its embedding, so every rank computed the"
+                " full sequence; pass a module that it does call as embedding=",
+                stacklevel=2,
+            )
 
     @disable_compile
     def _before_embedding(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -170,9 +181,9 @@ class Context:
             The tensors on the CPU as int64. Of a floating-point tensor, only a sample is returned.
         """
         exchange, axis = self.exchange, self.axis
-        if not self.is_mesh_checked:
+        if not self.was_called:
             check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
-            self.is_mesh_checked = True
+            self.was_called = True
         parts = [_fingerprint(x) for x in (*batch, self._replicated_weight())]
         # One concatenated copy costs only one synchronization.
         flat = torch.cat([x.flatten().to(parts[0].device) for x in parts]).cpu()

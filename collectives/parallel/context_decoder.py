@@ -93,8 +93,8 @@ class _ShardedForward:
         batch = {key: x for key, x in sorted(kwargs.items()) if isinstance(x, Tensor) and x.dim()}
         self._check_batch(name, batch)
         tokens = batch[name]
+        check_config(model)
         if self.traits is None:
-            check_config(model)
             check_peft(model)
             forward = self.__wrapped__ if model.base_model is model else model.base_model
             self.traits = probe(model, forward, tokens.device, context.group.position)

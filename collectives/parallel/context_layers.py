@@ -98,6 +98,8 @@ class LocalForward:
         parameters = {
             name: p for name, p in self.layer.named_parameters(self.name) if p.requires_grad
         }
+        if parameters and torch.is_grad_enabled() and not output.requires_grad:
+            output = output.detach().requires_grad_()  # Other ranks may have used an expert.
         output = _OnBackward.apply(output, partial(_enter_backward, parameters, layout))  # type: ignore[no-untyped-call]
         with internals.disable_subclass_functions():
             return assemble(output, layout.moved({-2: 1 - output.dim()}))
@@ -108,7 +110,7 @@ def own_method(module: nn.Module, name: str) -> Callable[..., Any]:
     return vars(module).get(name) or partial(getattr(type(module), name), module)
 
 
-def _enter_backward(parameters: dict[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:
+def _enter_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:
     """Scale the gradient that enters a layer. Average its parameters' gradients if DDP will not."""
     exchange, (axis,) = layout.exchange, layout.axes
     size = len(layout.splits[-2].group.ranks)
@@ -122,7 +124,7 @@ def _enter_backward(parameters: dict[str, Tensor], layout: Layout, grad: Tensor)
 
     if not internals.is_plain_backward():
         for name, parameter in parameters.items():
-            internals.after_backward(parameter.register_hook(partial(average, name)).remove)  # type: ignore[no-untyped-call]
+            internals.after_backward(parameter.register_hook(partial(average, name)).remove)
     return grad * size
 
 

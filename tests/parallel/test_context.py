@@ -265,7 +265,7 @@ def test_invalid_calls_are_rejected() -> None:
 @pytest.mark.parametrize("kind", ["plain", "padded", "packed"])
 def test_outputs_are_those_of_the_unconverted_model_at_every_position(kind: str) -> None:
     original = small_model("mistral")
-    batch = make_batch(kind, batch_size=4) | {"output_hidden_states": True}
+    batch: Any = make_batch(kind, batch_size=4) | {"output_hidden_states": True}
     if kind == "padded":
         batch["attention_mask"][1, 12:] = 0  # The window of the last tokens holds only padding.
     expected = original(**batch)

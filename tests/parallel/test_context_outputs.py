@@ -200,6 +200,37 @@ def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, 
     check(small_model(), job, shape)
 
 
+def test_calls_can_be_backpropagated_separately() -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        first, second = (model(input_ids=y, labels=y).loss for y in (x, x.flip(1)))
+        first.backward()
+        return (second,)
+
+    check(small_model(), job, (1, 2))
+
+
+def test_unused_embedding_is_reported() -> None:
+    model = small_model("bert", "", is_decoder=False)
+    context_parallel(model, Exchange(Ring, RawDDPAdapter(alone=True)))
+    with pytest.warns(UserWarning, match="did not call its embedding"):
+        model(inputs_embeds=torch.zeros(1, 4, 32))
+
+
+@pytest.mark.ranks(2)
+def test_layers_are_local_and_leave_the_generator_alone_without_dropout() -> None:
+    model = context_parallel(small_model(), Exchange(Ring, RawDDPAdapter()))
+    lengths, activation = [], model.model.layers[0].mlp.act_fn
+
+    def record_length(x: Tensor) -> Tensor:
+        lengths.append(x.size(1))
+        return x
+
+    activation.forward, state = record_length, torch.get_rng_state()
+    model(TOKENS[0, :, :40], output_hidden_states=True)  # This installs hooks of transformers.
+    assert lengths[-1] == 20
+    assert torch.get_rng_state().equal(state)
+
+
 def test_double_backward_is_refused() -> None:
     original = small_model()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -26,7 +27,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import context_parallel, distributed_sampler
+from collectives.parallel import ShardedTensor, context_parallel, distributed_sampler
 from tests.support import accelerator, cuda_emulator
 from tests.support.language_models import Batch, make_batch, relative_error, small_model
 from tests.support.lightnings import GroupEnvironment
@@ -134,7 +135,7 @@ def test_transformers_trainer(world_size: int, average_tokens: bool, tmp_path: P
     sampler = distributed_sampler(dataset, exchange, replicate="context", shuffle=False)
 
     class ContextTrainer(Trainer):
-        def get_train_dataloader(self, *_: object) -> DataLoader[Batch]:
+        def get_train_dataloader(self, *_: Any, **__: Any) -> DataLoader[Batch]:
             return DataLoader(dataset, 4 // sampler.num_replicas, sampler=sampler)
 
         get_eval_dataloader = get_train_dataloader
@@ -243,8 +244,36 @@ def test_a_step_synchronizes_with_the_host_once() -> None:
 def test_compiled_model() -> None:
     exchange = Exchange(topology, RawDDPAdapter())
     model = context_parallel(small_model(), exchange, axis="context")
-    train(DistributedDataParallel(torch.compile(model, backend="aot_eager")), make_loader(exchange))
+    graphs: list[str] = []
+
+    def backend(graph: Any, inputs: Any) -> Any:
+        graphs.append(graph.code)
+        return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
+
+    train(DistributedDataParallel(torch.compile(model, backend=backend)), make_loader(exchange))
     check_trained(model)
+    assert any("silu" in code for code in graphs)  # The layers are compiled.
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("wrapper", ["fsdp2", "compile", "pickle"])
+@pytest.mark.ranks(2, timeout=240)
+def test_encoder(wrapper: str) -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    model, reference = (small_model("bert", "ForMaskedLM", is_decoder=False) for _ in range(2))
+    wrapped = context_parallel(model, exchange, axis="context")
+    if wrapper == "fsdp2":
+        for module in (*model.bert.encoder.layer, model):
+            fully_shard(module)
+    elif wrapper == "compile":
+        wrapped = DistributedDataParallel(torch.compile(model, backend="aot_eager"))
+    else:
+        wrapped = DistributedDataParallel(pickle.loads(pickle.dumps(model)))
+    for trained in (wrapped, reference):
+        train(trained, make_loader(exchange))
+    output = wrapped(**BATCH)
+    assert isinstance(output.logits, ShardedTensor)
+    torch.testing.assert_close(output.loss, reference(**BATCH).loss)
 
 
 @pytest.mark.matrix

@@ -115,7 +115,7 @@ def loss_and_gradient(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
 
 
 def relative_error(actual: Tensor, expected: Tensor) -> float:
-    return ((actual - expected).norm() / expected.norm()).item()
+    return float(((actual - expected).norm() / expected.norm()).detach())
 
 
 def sharding_error(

@@ -89,8 +89,8 @@ def _on_ring(
     qkv = [localize(query, layout), localize(key, key_layout), localize(value, key_layout)]
     if mask is not None:
         # Samples without any key attend to all of them, and their output is zeroed afterward.
-        has_keys = mask[..., :1, :].any(-1, keepdim=True)
-        qkv = _with_mask_features(qkv, (has_keys & ~mask[..., :1, :]).mT, key_layout, scale)
+        mask = mask[..., :1, :].mT
+        qkv = _with_mask_features(qkv, mask.any(-2, keepdim=True) & ~mask, key_layout, scale)
 
     shards = Shards(layout.exchange, Route(group.ranks, group.position, True), keys.counts, zigzag)
     y = shards.attend(
@@ -98,7 +98,7 @@ def _on_ring(
     )
     y = y.view(*qkv[0].shape[:-1], y.size(-1))
     if mask is not None:
-        y = y[..., : value.size(-1)] * localize(has_keys, layout.without([-2]))
+        y = y[..., : value.size(-1)] * localize(mask.any(-2, keepdim=True), layout.without([-2]))
     return assemble(y, layout, query)
 
 
