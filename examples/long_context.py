@@ -44,7 +44,7 @@ class FineTune(pl.LightningModule):
 
     def training_step(self, batch: dict[str, Tensor]) -> Tensor:
         loss = self.model(**batch).loss
-        self.log("loss", loss, prog_bar=True)
+        self.log("loss", loss, prog_bar=True, sync_dist=True)  # the mean over the replicas
         return loss
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
