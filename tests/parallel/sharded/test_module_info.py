@@ -1,0 +1,54 @@
+"""Every module in torch's ModuleInfo database gives the result of one process."""
+
+from __future__ import annotations
+
+import random
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+
+from tests.support.sweeps import Call, in_own_process, some, sweep
+
+
+def calls_of(info: Any, training: bool) -> Iterator[Call]:
+    torch.manual_seed(0)
+    samples = info.module_inputs_func(
+        info, device="cpu", dtype=torch.float64, requires_grad=True, training=training
+    )
+    # Recurrent modules have hundreds of samples, which take long to construct.
+    for index, sample in some(list(enumerate(samples)), 16, random.Random(0)):
+        constructor, forward = sample.constructor_input, sample.forward_input
+        module = info.module_cls(*constructor.args, **constructor.kwargs)
+        for part in module.modules():
+            if isinstance(part, torch.nn.Dropout):
+                part.p = 0.0  # Each rank draws the mask of its own shard.
+        label = f"sample {index} {sample.desc}"
+        yield Call(label, module.double().train(training), forward.args, forward.kwargs)
+
+
+def modules() -> Iterator[tuple[str, list[Call]]]:
+    warnings.simplefilter("ignore")  # Many samples use deprecated features.
+    from torch.testing._internal.common_modules import module_db
+
+    for info in module_db:
+        yield f"{info.name}.train", list(calls_of(info, training=True))
+        yield f"{info.name}.eval", list(calls_of(info, training=False))
+
+
+@in_own_process
+def test_one_case_of_each_module() -> None:
+    results = sweep(modules(), calls=1, cases=1)
+    results.check(may_raise=())
+    assert len(results.exact_operations()) >= 200
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(1300)
+@in_own_process
+def test_every_module() -> None:
+    results = sweep(modules(), calls=4)
+    results.check(may_raise=())
+    assert len(results.exact_operations()) >= 220
