@@ -57,6 +57,13 @@ def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
     return tuple(assemble(y, layout, like) for y in result)
 
 
+@operator_rule("_to_copy empty_like")
+def _to_meta(func: Function, x: Tensor, **options: Any) -> Any:
+    """Return a plain meta tensor. Some derivatives, such as that of ``sgn``, compute with these."""
+    require(options.get("device") == torch.device("meta"))
+    return func(geometry_of(x).meta(), **options)
+
+
 @operator_rule(
     "<pointwise> _to_copy _pin_memory copy_ fill fill_ zero_ masked_fill masked_fill_ empty_like",
     "zeros_like ones_like full_like floor_divide floor_divide_ complex polar _conj_physical",
