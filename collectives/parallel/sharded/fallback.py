@@ -56,20 +56,23 @@ def _run_gathered(func: Any, /, *args: Any, **kwargs: Any) -> Any:
     for x in sharded.values():
         report_gather(x._shard.local, x._shard.layout)
     gathered = {key: whole(x) for key, x in sharded.items()}
-    args_and_kwargs = pytree.tree_map_only(
-        ShardedTensor, lambda x: gathered[id(x)][1], (args, kwargs)
-    )
+    # No graph is recorded here, but some kernels read requires_grad to decide what to return.
+    plain = {
+        key: view.detach().requires_grad_(sharded[key].requires_grad)
+        for key, (_, view) in gathered.items()
+    }
+    args_and_kwargs = pytree.tree_map_only(ShardedTensor, lambda x: plain[id(x)], (args, kwargs))
     result = func(*args_and_kwargs[0], **args_and_kwargs[1])
 
     written = pytree.tree_leaves(internals.written_arguments(func, args, kwargs))
     for x in (x for x in written if isinstance(x, ShardedTensor)):
-        base, view = gathered[id(x)]
-        if view.shape != x.shape:
+        base, _ = gathered[id(x)]
+        if plain[id(x)].shape != x.shape:
             raise unsupported(x, f"{func.overloadpacket} cannot resize its output")
         local, layout, *_ = shard_of(x, write=True)
         local.copy_(redistribute(base, layout.only(()), layout))
 
-    originals = {id(view): sharded[key] for key, (_, view) in gathered.items()}
+    originals = {id(y): sharded[key] for key, y in plain.items()}
 
     def restore(y: Tensor) -> Tensor:
         if any(y is x for x in written):

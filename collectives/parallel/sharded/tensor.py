@@ -164,12 +164,15 @@ class ShardedTensor(Tensor):
     ) -> Any:
         *rules, fallback = _rules_of_operator(func)
         kwargs, token = kwargs or {}, current_operation.set(func)
+        is_grad_enabled = torch.is_grad_enabled()
         try:
             with internals.inside_torch_dispatch():
                 for rule in rules:
                     with suppress(NoRuleError):
                         return rule(func, *args, **kwargs)
-                return fallback(func, *args, **kwargs)
+                # Some kernels, such as that of LSTM, prepare their backward only in grad mode.
+                with torch.set_grad_enabled(is_grad_enabled):
+                    return fallback(func, *args, **kwargs)
         finally:
             current_operation.reset(token)
 
