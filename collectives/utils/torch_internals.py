@@ -248,7 +248,9 @@ def has_out_argument(operator: Any) -> bool:
 @lru_cache(maxsize=4096)
 def _arguments(operator: Any) -> dict[str, bool]:
     """Map the names of an operator's arguments to whether it writes to them."""
-    return {argument.name: argument.is_write for argument in operator._schema.arguments}
+    # The schemas of the batch norm operators do not declare that they update their statistics.
+    undeclared = () if "backward" in operator.__name__ else ("running_mean", "running_var")
+    return {a.name: a.is_write or a.name in undeclared for a in operator._schema.arguments}
 
 
 def named_arguments(
