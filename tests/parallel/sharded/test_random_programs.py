@@ -256,7 +256,7 @@ def run(writer: Writer, order: int, split: Callable[..., Tensor]) -> dict[str, l
     leaves = scope["a"], scope["b"]
     terms = [*leaves, *tensors.values()]
     for n in range(1, order + 1):
-        loss = torch.stack([(x.sin() * weights_for(x)).sum() for x in terms]).sum()
+        loss = torch.stack([(x * weights_for(x)).sum() for x in terms]).sum().sin()
         terms = list(torch.autograd.grad(loss, leaves, create_graph=n < order))
         seen[f"derivative {n}"] = snapshot(terms)
     return seen
