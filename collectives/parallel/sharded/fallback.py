@@ -69,6 +69,9 @@ def _run_gathered(func: Any, /, *args: Any, **kwargs: Any) -> Any:
         base, _ = gathered[id(x)]
         if plain[id(x)].shape != x.shape:
             raise unsupported(x, f"{func.overloadpacket} cannot resize its output")
+        if written[1:] and not is_split(x):
+            x.copy_(plain[id(x)])  # Its whole base would undo the writes to other views of it.
+            continue
         local, layout, *_ = shard_of(x, write=True)
         local.copy_(redistribute(base, layout.only(()), layout))
 
