@@ -40,7 +40,7 @@ def _with_plain_gradient(x: Any) -> Any:
         return x
     if x.layout != torch.strided or x.dim() == 0:
         return x
-    alias = x.view_as(x)
+    alias = x[...]  # Unlike view_as, this lets sparse gradients pass.
     alias.register_hook(gather)
     return alias
 
