@@ -111,7 +111,7 @@ def _differentiate(outputs: list[Tensor], inputs: list[Tensor], how: Backward) -
     outputs = [gather(y) for y in outputs] if how == "gathered loss" else outputs
     loss = torch.stack([(y * weights_for(y)).sum().real.double() for y in outputs]).sum()
     if how == "second order":
-        gradients = torch.autograd.grad(loss.sin(), inputs, create_graph=True, allow_unused=True)
+        gradients = torch.autograd.grad(loss**2, inputs, create_graph=True, allow_unused=True)
         used = [g for g in gradients if g is not None and g.requires_grad]
         loss = sum(((g * weights_for(g)).sum().real for g in used), loss)
     loss.backward()
