@@ -131,7 +131,7 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     layout, (dim,) = layout_of(x), negative_dims(x, dim)
     others = layout.without([dim])
     require(dim in layout.splits and others.matching(index.shape) is others)
-    require(index.dim() == x.dim())
+    require(index.dim() == x.dim() and index.numel())
     require(_is_small_part(index.shape[dim], x.shape[dim]))
     indices = {dim: localize(index, others)}
     return _look_up(x, indices, lambda local, rows: local.gather(dim, rows[dim]), others, 0)
