@@ -18,6 +18,7 @@ from .tensor import (
     function_rule,
     is_split,
     operator_rule,
+    require,
     unsupported,
 )
 from .transfer import redistribute
@@ -121,6 +122,19 @@ def _gathered_copy(x: ShardedTensor) -> Tensor:
 @function_rule(Tensor.tolist, Tensor.__reduce_ex__)
 def _convert(func: Function, x: ShardedTensor, *args: Any) -> Any:
     return func(_gathered_copy(x.detach()).requires_grad_(x.requires_grad), *args)  # type: ignore[arg-type]
+
+
+@function_rule(Tensor.__float__, Tensor.__int__, Tensor.__index__, Tensor.__bool__, Tensor.item)
+def _to_number(func: Function, x: ShardedTensor) -> Any:
+    """``torch.tensor([x[0], x[1]])`` calls these while operators cannot reach the subclass."""
+    with torch.no_grad():
+        return func(_gathered_copy(x))
+
+
+@function_rule(torch.tensor_split, Tensor.tensor_split)
+def _tensor_split(func: Function, x: Tensor, indices: Any, dim: int = 0) -> Any:
+    require(isinstance(indices, ShardedTensor))
+    return func(x, _gathered_copy(indices), dim)
 
 
 @function_rule(Tensor.numpy, Tensor.__array__)

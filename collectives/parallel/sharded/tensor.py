@@ -132,8 +132,8 @@ class ShardedTensor(Tensor):
         x._shard = shard
         return x
 
-    def __init__(self, shard: Shard, geometry: Geometry) -> None:
-        pass
+    def __init__(self, *_: object) -> None:
+        pass  # torch.Tensor(x) calls this again, on an alias of x.
 
     # Dynamo would otherwise compile fragments of the rules, and lose gradients.
     @classmethod
