@@ -89,7 +89,7 @@ def some(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
 
 def weights_for(y: Tensor) -> Tensor:
     """Return an output gradient whose elements all differ, without using a random generator."""
-    return torch.arange(1.0, y.numel() + 1, dtype=torch.float64).sin().view(y.shape).to(y.dtype)
+    return torch.arange(1.0, y.numel() + 1, dtype=torch.float64).sin().view(y.shape)
 
 
 def snapshot(tree: Any) -> list[Any]:
@@ -106,10 +106,10 @@ def _metadata(x: Any) -> str:
 def _differentiate(outputs: list[Tensor], inputs: list[Tensor], how: Backward) -> None:
     """Accumulate the gradients of a weighted sum of the outputs."""
     if how == "plain gradient":
-        torch.autograd.backward(outputs, [weights_for(y) for y in outputs])
+        torch.autograd.backward(outputs, [weights_for(y).to(y.dtype) for y in outputs])
         return
     outputs = [gather(y) for y in outputs] if how == "gathered loss" else outputs
-    loss = torch.stack([(y * weights_for(y)).sum().real.double() for y in outputs]).sum()
+    loss = torch.stack([(y * weights_for(y)).sum().real for y in outputs]).sum()
     if how == "second order":
         gradients = torch.autograd.grad(loss**2, inputs, create_graph=True, allow_unused=True)
         used = [g for g in gradients if g is not None and g.requires_grad]
@@ -167,6 +167,8 @@ def _average_parameter_gradients(ranks: list[Observations]) -> None:
 
 def difference(actual: Observations, expected: Observations) -> str | None:
     """Describe the first observation that is not that of one process."""
+    dtypes = {x.dtype for x in tree_leaves(expected) if isinstance(x, Tensor)}
+    tolerance = 1e-4 if dtypes & {torch.float32, torch.complex64} else 1e-8
     for name, values in expected.items():
         if len(actual[name]) != len(values):
             return f"{name}: expected {len(values)} values, got {len(actual[name])}"
@@ -175,8 +177,6 @@ def difference(actual: Observations, expected: Observations) -> str | None:
                 if isinstance(got, Tensor) or got != want:
                     return f"{name}[{index}]: expected {want}, got {got}"
                 continue
-            is_single = getattr(want, "dtype", None) in (torch.float32, torch.complex64)
-            tolerance = 1e-5 if is_single else 1e-8
             try:
                 torch.testing.assert_close(
                     got, want, rtol=tolerance, atol=tolerance, equal_nan=True

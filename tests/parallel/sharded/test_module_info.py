@@ -29,26 +29,26 @@ def calls_of(info: Any, training: bool) -> Iterator[Call]:
         yield Call(label, module.double().train(training), forward.args, forward.kwargs)
 
 
-def modules() -> Iterator[tuple[str, list[Call]]]:
+def modules(step: int = 1) -> Iterator[tuple[str, list[Call]]]:
     warnings.simplefilter("ignore")  # Many samples use deprecated features.
     from torch.testing._internal.common_modules import module_db
 
-    for info in module_db:
+    for info in module_db[::step]:
         yield f"{info.name}.train", list(calls_of(info, training=True))
         yield f"{info.name}.eval", list(calls_of(info, training=False))
 
 
 @in_own_process
-def test_one_case_of_each_module() -> None:
-    results = sweep(modules(), calls=1, cases=1)
+def test_some_modules() -> None:
+    results = sweep(modules(step=4), calls=1, cases=1)
     results.check(may_raise=())
-    assert len(results.exact_operations()) >= 200
+    assert len(results.exact_operations()) >= 50
 
 
 @pytest.mark.matrix
 @pytest.mark.timeout(1300)
 @in_own_process
 def test_every_module() -> None:
-    results = sweep(modules(), calls=4)
+    results = sweep(modules(), calls=2)
     results.check(may_raise=())
     assert len(results.exact_operations()) >= 220

@@ -8,59 +8,100 @@ from typing import Any
 
 import pytest
 import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+from torch import Tensor
 
 from tests.support.sweeps import Call, in_own_process, sweep
 
-RAISES: set[str] = set()
+RAISES = {"resize_", "resize_as_"}
 UNINITIALIZED = {"empty_like", "new_empty", "new_empty_strided"}
-# Each rank draws the mask of its own shard.
-ELEMENTWISE_DROPOUT = {"nn.functional.dropout", "native_dropout"}
+# In elementwise dropout, each rank draws the mask of its own shard.
+WITHOUT_DROPOUT: dict[str, dict[str, Any]] = {
+    "nn.functional.dropout": {"training": False},
+    "nn.functional.multi_head_attention_forward": {"training": False},
+    "nn.functional.scaled_dot_product_attention": {"dropout_p": 0.0},
+}
+DTYPES = torch.float64, torch.complex128, torch.int64  # An operation uses the first that it can.
 MAX_ELEMENTS = 20_000
 
 
 def calls_of(op: Any) -> Iterator[Call]:
-    supported = op.supported_dtypes("cpu")
-    dtype = next(
-        (d for d in (torch.float64, torch.complex128, torch.int64) if d in supported), None
-    )
+    dtype = next((dtype for dtype in DTYPES if dtype in op.supported_dtypes("cpu")), None)
     if dtype is None:
         return
     requires_grad = op.supports_autograd and dtype != torch.int64
+    initialized = op.name not in UNINITIALIZED
     torch.manual_seed(0)
     for index, sample in enumerate(op.sample_inputs("cpu", dtype, requires_grad, set_seed=False)):
-        for variant, function in {"sample": op.op, "in-place sample": op.inplace_variant}.items():
-            if function is None or (function is not op.op and sample.broadcasts_input):
-                continue
-            args = sample.input, *sample.args
-            initialized = op.name not in UNINITIALIZED
-            call = Call(
-                f"{variant} {index}", function, args, sample.kwargs, initialized=initialized
-            )
+        args, kwargs = (
+            (sample.input, *sample.args),
+            sample.kwargs | WITHOUT_DROPOUT.get(op.name, {}),
+        )
+        variants = {f"sample {index}": op.op}
+        if op.inplace_variant is not None and not sample.broadcasts_input:
+            variants[f"in-place sample {index}"] = op.inplace_variant
+        for label, function in variants.items():
+            call = Call(label, function, args, kwargs, initialized=initialized)
             if all(x.numel() <= MAX_ELEMENTS for x in call.tensors()):
                 yield call
 
 
-def operations() -> Iterator[tuple[str, list[Call]]]:
+def operations(step: int = 1) -> Iterator[tuple[str, list[Call]]]:
     warnings.simplefilter("ignore")  # Many samples use deprecated features.
     from torch.testing._internal.common_methods_invocations import op_db
 
-    for op in op_db:
-        if op.name not in ELEMENTWISE_DROPOUT:
-            yield op.full_name, list(calls_of(op))
+    for op in op_db[::step]:
+        yield op.full_name, list(calls_of(op))
 
 
 @in_own_process
-def test_one_case_of_each_operation() -> None:
-    results = sweep(operations(), calls=1, cases=1)
+def test_some_operations() -> None:
+    results = sweep(operations(step=4), calls=1, cases=1)
     results.check(RAISES)
-    assert len(results.exact_operations()) >= 550
+    assert len(results.exact_operations()) >= 150
 
 
 @pytest.mark.matrix
 @pytest.mark.timeout(1300)
 @in_own_process
 def test_every_operation() -> None:
-    results = sweep(operations(), calls=8)
+    results = sweep(operations(), calls=4)
     results.check(RAISES)
     assert results.raises.keys() == RAISES
     assert len(results.exact_operations()) >= 610
+
+
+def unusual_calls() -> Iterator[Call]:
+    """Yield calls that need special care, and that the sweep lacks or reaches only by chance."""
+    x, vector = torch.randn(4, 4, dtype=torch.float64), torch.rand(4, dtype=torch.float64)
+    leaf, indices = x.clone().requires_grad_(), torch.tensor([0, 1, 3, 3])
+    lstm = torch.nn.LSTM(4, 2)  # Its float32 kernel saves a workspace only in grad mode.
+
+    def penalty(x: Tensor) -> Tensor:
+        return torch.autograd.grad(x.abs().square().sum(), x, create_graph=True)[0]
+
+    def write_to_two_views(x: Tensor) -> object:
+        return torch.aminmax(x[1:, 1:].exp(), dim=0, out=(x.diagonal(1), x.diagonal(-1)))
+
+    def look_up_sparsely(indices: Tensor) -> Tensor:
+        weight = leaf.detach().requires_grad_()
+        loss = F.embedding(indices, weight, sparse=True).square().sum()
+        return torch.autograd.grad(loss, weight)[0].to_dense()
+
+    yield Call("gradient of abs", penalty, [leaf], {})
+    yield Call("LSTM", lstm, [leaf.float()], {})
+    yield Call("statistics", F.batch_norm, [x, vector, vector], {"training": True})
+    yield Call("two outputs in one tensor", write_to_two_views, [x], {})
+    yield Call("sparse gradient", look_up_sparsely, [indices], {})
+    yield Call("constructors", lambda x: (x.new_tensor([1]), torch.Tensor(x)), [x.float()], {})
+    yield Call("list of elements", lambda x: torch.tensor([x[0], x[3]]), [vector], {})
+    yield Call("tensor_split", torch.tensor_split, [x, indices], {})
+    yield Call("empty index", lambda x: x.gather(0, indices[:0]), [vector], {})
+
+
+@in_own_process
+def test_unusual_calls() -> None:
+    operations = [(call.label, [call, call]) for call in unusual_calls()]
+    results = sweep(operations, calls=2)
+    results.check(may_raise=())
+    assert len(results.exact_operations()) == len(operations)

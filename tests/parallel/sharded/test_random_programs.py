@@ -287,10 +287,10 @@ def on_one_rank(adapter: Adapter, writer: Writer, order: int) -> dict[str, list[
 
 
 @pytest.mark.parametrize(
-    "start", [0, *(pytest.param(n, marks=pytest.mark.matrix) for n in range(50, 1000, 50))]
+    "start", [0, *(pytest.param(n, marks=pytest.mark.matrix) for n in range(25, 1000, 25))]
 )
 def test_random_programs(start: int) -> None:
-    for seed, writer, order, expected in programs(range(start, start + 50)):
+    for seed, writer, order, expected in programs(range(start, start + 25)):
         source = "\n".join([f"# Seed {seed}, on a mesh of shape {writer.mesh}", *writer.lines])
         try:
             ranks = simulate(math.prod(writer.mesh), on_one_rank, writer, order)
