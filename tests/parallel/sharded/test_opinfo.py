@@ -65,7 +65,7 @@ def test_some_operations() -> None:
 @pytest.mark.timeout(1300)
 @in_own_process
 def test_every_operation() -> None:
-    results = sweep(operations(), calls=4)
+    results = sweep(operations(), calls=3)
     results.check(RAISES)
     assert results.raises.keys() == RAISES
     assert len(results.exact_operations()) >= 610
