@@ -18,6 +18,7 @@ from .tensor import (
     function_rule,
     is_split,
     operator_rule,
+    require,
     unsupported,
 )
 from .transfer import redistribute
@@ -40,7 +41,7 @@ def _with_plain_gradient(x: Any) -> Any:
         return x
     if x.layout != torch.strided or x.dim() == 0:
         return x
-    alias = x.view_as(x)
+    alias = x[...]  # Unlike view_as, this lets sparse gradients pass.
     alias.register_hook(gather)
     return alias
 
@@ -56,20 +57,26 @@ def _run_gathered(func: Any, /, *args: Any, **kwargs: Any) -> Any:
     for x in sharded.values():
         report_gather(x._shard.local, x._shard.layout)
     gathered = {key: whole(x) for key, x in sharded.items()}
-    args_and_kwargs = pytree.tree_map_only(
-        ShardedTensor, lambda x: gathered[id(x)][1], (args, kwargs)
-    )
+    # No graph is recorded here, but some kernels read requires_grad to decide what to return.
+    plain = {
+        key: view.detach().requires_grad_(sharded[key].requires_grad)
+        for key, (_, view) in gathered.items()
+    }
+    args_and_kwargs = pytree.tree_map_only(ShardedTensor, lambda x: plain[id(x)], (args, kwargs))
     result = func(*args_and_kwargs[0], **args_and_kwargs[1])
 
     written = pytree.tree_leaves(internals.written_arguments(func, args, kwargs))
     for x in (x for x in written if isinstance(x, ShardedTensor)):
-        base, view = gathered[id(x)]
-        if view.shape != x.shape:
+        base, _ = gathered[id(x)]
+        if plain[id(x)].shape != x.shape:
             raise unsupported(x, f"{func.overloadpacket} cannot resize its output")
+        if written[1:] and not is_split(x):
+            x.copy_(plain[id(x)])  # Its whole base would undo the writes to other views of it.
+            continue
         local, layout, *_ = shard_of(x, write=True)
         local.copy_(redistribute(base, layout.only(()), layout))
 
-    originals = {id(view): sharded[key] for key, (_, view) in gathered.items()}
+    originals = {id(y): sharded[key] for key, y in plain.items()}
 
     def restore(y: Tensor) -> Tensor:
         if any(y is x for x in written):
@@ -115,6 +122,19 @@ def _gathered_copy(x: ShardedTensor) -> Tensor:
 @function_rule(Tensor.tolist, Tensor.__reduce_ex__)
 def _convert(func: Function, x: ShardedTensor, *args: Any) -> Any:
     return func(_gathered_copy(x.detach()).requires_grad_(x.requires_grad), *args)  # type: ignore[arg-type]
+
+
+@function_rule(Tensor.__float__, Tensor.__int__, Tensor.__index__, Tensor.__bool__, Tensor.item)
+def _to_number(func: Function, x: ShardedTensor) -> Any:
+    """``torch.tensor([x[0], x[1]])`` calls these while operators cannot reach the subclass."""
+    with torch.no_grad():
+        return func(_gathered_copy(x))
+
+
+@function_rule(torch.tensor_split, Tensor.tensor_split)
+def _tensor_split(func: Function, x: Tensor, indices: Any, dim: int = 0) -> Any:
+    require(isinstance(indices, ShardedTensor))
+    return func(x, _gathered_copy(indices), dim)
 
 
 @function_rule(Tensor.numpy, Tensor.__array__)
