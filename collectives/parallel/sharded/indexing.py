@@ -14,6 +14,7 @@ from .local import assemble, localize, relayout, replicate
 from .pointwise import broadcast_shape
 from .tensor import (
     Function,
+    common_layout,
     function_rule,
     is_split,
     layout_of,
@@ -83,8 +84,9 @@ def _with_sharded_gradient(rows: Tensor) -> Tensor:
 
 @function_rule(torch.masked_select, Tensor.masked_select)
 def _masked_select(_: Function, x: Tensor, mask: Tensor) -> Tensor:
-    require(is_split(x) and mask.dtype == torch.bool)
+    require(mask.dtype == torch.bool)
     x, mask = torch.broadcast_tensors(x, mask)
+    x = relayout(x, common_layout([x, mask], x.shape))
     return _select_by_mask(x.flatten(), -1, mask.flatten())
 
 

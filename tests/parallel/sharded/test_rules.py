@@ -113,6 +113,7 @@ SHARDED: dict[str, Function] = {
     "roll and flip": lambda x: x.roll((2, -1), (2, 3)) * x.flip(2, 3) * x,
     "repeat": lambda x: x.repeat(2, 1, 1, 2, 1),
     "boolean mask": lambda x: torch.cat([x[FIELD > 0], x[x < 0], x.masked_select(x > 1)]).exp(),
+    "mask of a plain tensor": lambda x: (FIELD * x.mean()).masked_select(x[0] > 0),
     "mask of pixels": lambda x: x.permute(0, 2, 3, 1)[LABELS >= 0].softmax(1),
     "integer indices": lambda x: x[[0, 1], :, torch.tensor([6, -5])] * x[:, [3, 0]].sum(),
     "points": lambda x: x[:, :, torch.tensor([[0], [6]]), torch.tensor([4, 0, 4])],
