@@ -221,6 +221,8 @@ def recompute_padding(pad_and_apply: Callable[[Tensor], Tensor], x: Tensor) -> T
     if not torch.is_grad_enabled() or transforms_active() or forward_ad_active():
         return pad_and_apply(x)
     if not torch.compiler.is_compiling():
+        if torch.is_inference_mode_enabled():  # Nothing is recorded, even under enable_grad.
+            return pad_and_apply(x)
         # The recomputation must record a graph even if backward() is called in inference mode.
         pad_and_apply = torch.inference_mode(mode=False)(pad_and_apply)
     result = checkpoint(pad_and_apply, x, use_reentrant=False, preserve_rng_state=False)

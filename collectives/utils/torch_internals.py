@@ -230,9 +230,15 @@ def track_views() -> AbstractContextManager[object]:
 
 
 def is_composite(operator: Any) -> bool:
-    """Return whether an operator is defined by other operators, rather than by kernels."""
-    has_kernel = operator.has_kernel_for_dispatch_key
-    return has_kernel(_DispatchKey.CompositeImplicitAutograd) and not has_kernel(_DispatchKey.CPU)
+    """Return whether eager mode defines an operator by other operators, rather than by kernels."""
+    key, name = _DispatchKey.CompositeImplicitAutograd, operator.name()
+    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
+    return has_kernel(name, key) and not has_kernel(name, _DispatchKey.CPU)
+
+
+def call_composite(operator: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run that definition. ``operator.decompose`` prefers the compiler's, whose results differ."""
+    return operator._op_dk(_DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
 
 
 def decomposition(operator: Any) -> Callable[..., Any]:

@@ -223,7 +223,7 @@ def _call_function_rule(rule: Function, func: Function, args: Any, kwargs: Any) 
 def _rules_of_operator(func: Any) -> list[Function]:
     name, kinds = func.overloadpacket.__name__, []
     if internals.is_composite(func):  # Only in inference mode do these reach the subclass.
-        return [lambda func, *args, **kwargs: func.decompose(*args, **kwargs)]
+        return [internals.call_composite]
     if func.namespace == "aten" and not internals.has_out_argument(func):
         kinds = [name]
         if torch.Tag.inplace_view in func.tags:

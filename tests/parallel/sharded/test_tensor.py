@@ -159,6 +159,18 @@ def inference_mode(split: Function) -> Any:
 
 
 @job
+def torchmetrics_enables_grad_in_inference_mode(split: Function) -> Any:
+    with torch.inference_mode(), torch.enable_grad():
+        return convolve(split())
+
+
+@job
+def inference_mode_uses_the_eager_kernels(split: Function) -> Any:
+    with torch.inference_mode():
+        return F.interpolate(split(), scale_factor=1.1)
+
+
+@job
 def random_numbers(split: Function) -> Any:
     x = split()
     torch.manual_seed(0)  # Simulated ranks share the generator, but nothing below communicates.
