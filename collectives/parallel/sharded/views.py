@@ -154,6 +154,8 @@ def _find_dimension(split: Split, period: int, shape: tuple[int, ...]) -> tuple[
     """
     for dim in reversed(range(-len(shape), 0)):
         new_period = math.prod(shape[dim:])
+        if new_period <= period // split.size:
+            continue  # If one rank owns all rows, a dimension inside of a row would fit too.
         common, row_size = math.lcm(period, new_period), new_period // shape[dim]
         elements = split.tiled(common // period, period // split.size)
         first = elements.sliced(range(new_period))

@@ -134,6 +134,7 @@ SHARDED: dict[str, Function] = {
     "pixel unshuffle": lambda x: F.pixel_unshuffle(F.pad(x, (1, 0, 0, 5)), 2),
     "adaptive pooling": lambda x: F.adaptive_avg_pool2d(F.pad(x, (1, 0, 0, 5)), (4, 3)),
     "complex": lambda x: (torch.complex(x, x.sin()) * (2 + 1j) * FIELD).conj().exp().imag,
+    "chunk of a single rank": lambda x: x[:, :, :2, :2].movedim(1, 3).reshape(-1, 4).cumsum(1),
     "empty shards": lambda x: x[:, :, :2].exp().softmax(1).amax(2) * x[:, :, :2].max(2)[0],
     "loss on empty shards": lambda x: F.cross_entropy(x[:, :, 5:], LABELS[:, 5:]),
     "convolution of empty shards": lambda x: F.conv2d(x[:, :, :3], KERNEL[:, :, :1, :1]),
