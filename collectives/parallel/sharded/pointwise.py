@@ -91,6 +91,8 @@ def _along_other_dims(func: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run an operator along dimensions that are not sharded."""
     x = next(filter(is_split, args), None)
     layout, named = layout_of(x), internals.named_arguments(func, args, kwargs)
+    if func.overloadpacket.__name__ in ("glu", "sort", "topk"):
+        named.setdefault("dim", -1)  # The dispatcher omits arguments that have their default value.
     assert x is not None
     require("dim" in named and named["dim"] != [] and x.dim() == args[0].dim())
     dims = negative_dims(x, named["dim"])

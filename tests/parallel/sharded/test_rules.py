@@ -90,6 +90,7 @@ SHARDED: dict[str, Function] = {
     "channel shuffle": lambda x: x.view(2, 2, 2, 7, 5).transpose(1, 2).flatten(1, 2),
     "channel slices": lambda x: torch.cat([x[:, 1:], x.chunk(2, 1)[0], FIELD], 1),
     "channel reductions": lambda x: x.softmax(1).max(1).values + x.var(dim=1) + x.sum(1),
+    "last dimension": lambda x: F.glu(x.movedim(1, 3).sort()[0]) * x.movedim(1, 3).topk(2)[0],
     "spatial means": lambda x: x.mean(2, keepdim=True) * x.sum(-1)[..., None] + x.mean(),
     "global max with ties": lambda x: F.adaptive_max_pool2d(x - x.detach() + FIELD.sign(), 1),
     "pixel shuffle": lambda x: F.pixel_shuffle(x, 2),
