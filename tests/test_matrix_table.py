@@ -39,6 +39,7 @@ def collect_tests() -> list[pytest.Item]:
     items: list[pytest.Item] = []
     # Assertion rewriting would warn about the modules that are already imported.
     command = ["--collect-only", "-qq", "-m", "", "--assert=plain", str(MATRIX)]
+    command.append(f"--ignore={MATRIX / 'test_third_party.py'}")  # It does not test runtimes.
     assert pytest.main(command, plugins=[Collector()]) == pytest.ExitCode.OK
     return items
 

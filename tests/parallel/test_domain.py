@@ -80,9 +80,10 @@ TIMM_MODELS = [
 ]
 
 
+@pytest.mark.third_party
 @pytest.mark.parametrize("name", TIMM_MODELS)
 def test_timm_model_matches_single_process(name: str) -> None:
-    timm = pytest.importorskip("timm", reason="timm needs torchvision; run `make test-newest`")
+    timm = pytest.importorskip("timm", reason="timm needs torchvision; run `make matrix`")
     torch.manual_seed(0)
     model = timm.create_model(name, num_classes=5).double()
     for parameter in model.parameters():
