@@ -78,7 +78,7 @@ def context_parallel(
         [(12, 6), (12, 6)]
     """
     base: Any = getattr(model, "get_base_model", lambda: model)()
-    if hasattr(base, "_context_parallel"):
+    if hasattr(base, "context_parallel_state"):
         raise ArgumentError("context_parallel: the model is already converted; convert it once")
     context = Context(base, exchange, axis)
     if embedding is not None:
@@ -102,7 +102,7 @@ def context_parallel(
         context.shard_output_of(base.get_input_embeddings())
     if hasattr(base, "generate"):
         base.generate = partial(context.generate, own_method(base, "generate"))
-    base._context_parallel = context
+    base.context_parallel_state = context
     return model
 
 

@@ -65,7 +65,7 @@ def check(model: Any, job: Job, shape: tuple[int, int], convert: Any = context_p
 
 
 def sharded_if_converted(model: Any, x: Tensor) -> Tensor:
-    assert isinstance(x, ShardedTensor) == hasattr(model, "_context_parallel")
+    assert isinstance(x, ShardedTensor) == hasattr(model, "context_parallel_state")
     return x
 
 
