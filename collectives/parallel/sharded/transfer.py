@@ -205,6 +205,8 @@ def _fetch(
                 pieces.append(rows if position == own else transfer)
                 if position != own:
                     receives[transfer] = _spec(x, dim, len(rows))
+    if not any(isinstance(piece, range) for piece in pieces):
+        pieces.append(range(0))  # The result must depend on the anchor, even without own rows.
     plan = Plan("halo_exchange", tuple(sends), tuple(receives), f"dim={dim}, size={split.size}")
     anchor, *halos = _Halos.apply(  # type: ignore[no-untyped-call]
         layout.exchange, plan, [*receives.values()], anchor, *sends.values()
