@@ -31,6 +31,7 @@ def _embedding(func: Function, indices: Tensor, weight: Tensor, **options: Any) 
     layout = layout_of(indices)
     # These options depend on which indices occur on any rank.
     require(not any(options[name] for name in ("max_norm", "scale_grad_by_freq", "sparse")))
+    require(not layout.has_empty_shards())  # torch's double backward fails without indices.
     y = func(localize(indices, layout), replicate(weight, layout), **options)
     return assemble(y, _with_last_dim(layout))
 
