@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from tests.support.sweeps import Call, in_own_process, sweep
+from tests.support.sweeps import Call, Results, Sharding, in_own_process, sweep
 
 RAISES = {"resize_", "resize_as_"}
 UNINITIALIZED = {"empty_like", "new_empty", "new_empty_strided"}
@@ -105,3 +105,13 @@ def test_unusual_calls() -> None:
     results = sweep(operations, calls=2)
     results.check(may_raise=())
     assert len(results.exact_operations()) == len(operations)
+
+
+@in_own_process
+def test_second_derivatives_with_empty_shards() -> None:
+    x = torch.randn(1, 2, 1, dtype=torch.float64, requires_grad=True)
+    sharding, results = Sharding((2, 2), False, {0: {0: 0, 2: 1}}, "second order"), Results()
+    results.add("pad", Call("", F.pad, [x, (1, 2, 3, 4, 5, 6)], {}), sharding)
+    results.add("embedding", Call("", F.embedding, [(x > 0).long(), x[0]], {}), sharding)
+    results.check(may_raise=())
+    assert results.exact_operations() == {"pad", "embedding"}
