@@ -130,7 +130,7 @@ def _localize(x: Tensor, layout: Layout, shared: Sequence[int]) -> Tensor:
     def forward(x: Tensor) -> Tensor:
         local = _read(x, layout)
         # Autograd refuses in-place operations on this view, which would bypass the graph of x.
-        return local.view_as(local) if source.splits and source == layout else local.detach()
+        return local[...] if source.splits and source == layout else local.detach()
 
     return cast("Tensor", _LinearMap.apply(x, forward, backward))  # type: ignore[no-untyped-call]
 

@@ -8,6 +8,7 @@ kernels, save only the input, and round the input gradient of fp16/bf16 tensors 
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -34,7 +35,10 @@ def _batch_norm(
     local, weight, bias = localize(x, layout), options.pop("weight"), options.pop("bias")
     if not options["training"]:
         constants = [replicate(y, layout) for y in (running_mean, running_var, weight, bias)]
-        return assemble(func(local, *constants, **options), layout, x)
+        y = func(local, *constants, **options)
+        if y.requires_grad:
+            y.register_hook(partial(_match_input_format, is_contiguous=local.is_contiguous()))
+        return assemble(y, layout, x)
     y, mean, var = _normalize(local, layout, weight, bias, options["eps"])
     count = x.numel() // x.shape[1]
     for running, value in ((running_mean, mean), (running_var, var * count / (count - 1))):
@@ -110,12 +114,23 @@ def _normalize(
     moments = assemble(moments, layout.only(()), total=layout.axes)
     mean, mean_square = moments.expand(2, -1, group_size).flatten(1)
     var = (mean_square - mean.square()).clamp(min=0)
-    center = mean.detach().to(proxy.dtype)
+    center = mean.detach().to(proxy.dtype).contiguous()  # The kernels ignore its strides.
     scale = (var + eps).rsqrt() * (1 if weight is None else weight)
     shift = (center - mean) * scale + (0 if bias is None else bias)
     scale, shift = replicate(torch.stack([scale, shift]), layout).to(proxy.dtype)
     y = _Affine.apply(x, proxy, center, scale, shift)  # type: ignore[no-untyped-call]
     return y, mean.detach(), var.detach()
+
+
+def _match_input_format(grad: Tensor | None, *, is_contiguous: bool) -> Tensor | None:
+    """Give a gradient the memory format of the input of batch norm.
+
+    torch's CPU kernel can mistake channels-last for contiguous if the batch has one sample. It is
+    then silently wrong, unless the input and the gradient have the same format.
+    """
+    if grad is None or len(grad) > 1 or grad.is_contiguous() == is_contiguous:
+        return grad
+    return grad.contiguous() if is_contiguous else grad.movedim(1, -1).contiguous().movedim(-1, 1)
 
 
 def _per_channel(values: Tensor, x: Tensor) -> Tensor:
@@ -177,7 +192,8 @@ class _Affine(torch.autograd.Function):
             grad_shift = grad.sum(dims, dtype=scale.dtype)
         else:
             _, grad_scale, grad_shift = torch.ops.aten.native_batch_norm_backward(
-                grad, x, scale, None, None, center, torch.ones_like(center),
+                _match_input_format(grad, is_contiguous=x.is_contiguous()),
+                x, scale, None, None, center, torch.ones_like(center),
                 train=True, eps=1.0, output_mask=[False, True, True],
             )  # fmt: skip
         return None, grad * _per_channel(scale, x), None, grad_scale, grad_shift
