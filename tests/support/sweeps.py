@@ -60,6 +60,7 @@ class Sharding:
     zigzag: bool
     dims: Mapping[int, Mapping[int, int]]  # The index of a tensor -> a dimension -> a mesh axis
     backward: Backward
+    channels_last: bool = False  # Whether dimension 1 of the first tensor is innermost in memory.
 
 
 def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
@@ -70,7 +71,7 @@ def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
         mesh, zigzag = rng.choice(layouts)
         others = rng.sample([d for d in range(ndims[0]) if d != dim], len(mesh) - 1)
         dims = {d: axis for axis, d in enumerate([dim, *others])}
-        yield Sharding(mesh, zigzag, {0: dims}, rng.choice(BACKWARDS))
+        yield Sharding(mesh, zigzag, {0: dims}, rng.choice(BACKWARDS), rng.random() < 0.3)
     if any(ndims[1:]):
         mesh, zigzag = rng.choice([((2,), False), ((2,), True), ((3,), False), ((2, 2), False)])
         common = -rng.randint(1, max(ndims))  # Operands often have the same layout.
@@ -122,6 +123,8 @@ def _observe(call: Call, sharding: Sharding, exchange: Exchange | None) -> Obser
     leaves, structure = tree_flatten((list(call.args), dict(call.kwargs)))
     positions = [i for i, x in enumerate(leaves) if isinstance(x, Tensor)]
     sources = [x.detach().clone() for x in call.tensors()]
+    if sharding.channels_last and sources[0].dim() > 1:
+        sources[0] = sources[0].movedim(1, -1).contiguous().movedim(-1, 1)
     for index, (source, original) in enumerate(zip(sources, call.tensors(), strict=True)):
         source.requires_grad_(original.requires_grad and call.differentiable)
         if exchange is not None and index in sharding.dims:

@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from tests.support.sweeps import Call, Results, Sharding, in_own_process, sweep
+from tests.support.sweeps import BACKWARDS, Call, Results, Sharding, in_own_process, sweep
 
 RAISES = {"resize_", "resize_as_"}
 UNINITIALIZED = {"empty_like", "new_empty", "new_empty_strided"}
@@ -115,3 +115,21 @@ def test_second_derivatives_with_empty_shards() -> None:
     results.add("embedding", Call("", F.embedding, [(x > 0).long(), x[0]], {}), sharding)
     results.check(may_raise=())
     assert results.exact_operations() == {"pad", "embedding"}
+
+
+@in_own_process
+def test_normalization_of_one_channels_last_sample() -> None:
+    """torch's kernels misread the ambiguous strides that a shard of such a tensor can have."""
+    x, weight = (torch.randn(shape, dtype=torch.float64) for shape in [(1, 2, 6, 4), (2,)])
+    x, weight, statistic = x.requires_grad_(), weight.requires_grad_(), weight.detach().abs()
+    calls = [
+        Call("group", F.group_norm, [x, 1, weight], {}),
+        Call("training", F.batch_norm, [x, None, None, weight], {"training": True}),
+        Call("evaluation", F.batch_norm, [x, statistic, statistic, weight], {}),
+    ]
+    results = Results()
+    for call in calls:
+        for backward in BACKWARDS:
+            results.add(call.label, call, Sharding((3,), False, {0: {2: 0}}, backward, True))
+    results.check(may_raise=())
+    assert len(results.exact_operations()) == len(calls)
