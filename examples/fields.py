@@ -32,18 +32,17 @@ LEARNING_RATE = 0.05
 
 
 class Classifier(LightningModule):
-    """An ordinary LightningModule, except for the five numbered lines."""
+    """An ordinary LightningModule, except for the three numbered lines."""
 
     def __init__(self, model: nn.Module, data: TensorDataset, mesh: Mesh) -> None:
         super().__init__()
         self.data = data
         self.exchange = Exchange(mesh, LightningAdapter(self))  # 1
-        x = torch.randn(1, 3, 64, 64)  # 2
-        self.model = domain_parallel(model, self.exchange, dims={2: "y", 3: "x"})  # 3
+        self.model = domain_parallel(model, self.exchange, dims={2: "y", 3: "x"})  # 2
 
     def train_dataloader(self) -> DataLoader[Any]:
-        sampler = distributed_sampler(self.data, self.exchange, replicate=("y", "x"))  # 4
-        return DataLoader(self.data, batch_size=2, sampler=sampler)  # 5
+        sampler = distributed_sampler(self.data, self.exchange, replicate=("y", "x"))  # 3
+        return DataLoader(self.data, batch_size=2, sampler=sampler)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         images, labels = batch

@@ -18,6 +18,7 @@ from .data import check_fsdp_mesh, check_same_sample, is_replicated, share_rando
 from .sharded import ShardedTensor
 from .sharded.layout import Layout, Split, group_along
 from .sharded.local import relayout
+from .sharded.tensor import with_class_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -136,11 +137,13 @@ def shard(
     layout = Layout(exchange, splits)
     if not splits:
         return x.clone()
-    with disable_subclass_functions():  # The rows of a subclass, such as MONAI's, become plain.
+    with disable_subclass_functions():
         if check:
             check_same_sample([x], exchange, tuple(dims.values()), "shard", _describe(dims))
             share_random_state(exchange, layout.axes, x.device)
-        return relayout(x, layout).clone()
+        result = relayout(x, layout).clone()
+    # Operations preserve some subclasses, such as MONAI's MetaTensor, but not nn.Parameter.
+    return with_class_of(result, x) if type(x[...]) is type(x) else result
 
 
 class _ShardedMethod:

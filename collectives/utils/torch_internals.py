@@ -124,15 +124,6 @@ def tensor_version(tensor: Tensor) -> int:
     return tensor._version
 
 
-def watch_version(tensor: Tensor) -> Callable[[], bool]:
-    """Return a function that tells whether a tensor has been modified, without keeping it alive."""
-    if tensor.is_inference():
-        return lambda: False
-    alias, version = tensor.detach(), tensor._version
-    alias.data = tensor.new_empty(0)  # The alias still shares the version counter.
-    return lambda: alias._version != version
-
-
 def preserve_version_counter(tensor: Tensor) -> AbstractContextManager[None]:
     """Return a context in which in-place operations leave the tensor's version unchanged.
 

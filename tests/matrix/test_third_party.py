@@ -56,16 +56,17 @@ def monai_job(model: nn.Module, criterion: nn.Module, *size: int, meta: bool) ->
 
     images, labels = torch.randn(2, 1, *size).double(), torch.randint(3, (2, 1, *size))
     if meta:
-        images, labels = (list_data_collate([*map(MetaTensor, x)]) for x in (images, labels))
+        scan = partial(MetaTensor, affine=2 * torch.eye(len(size) + 1))
+        images, labels = (list_data_collate([*map(scan, x)]) for x in (images, labels))
 
     def step(model: nn.Module) -> dict[str, Tensor]:
         logits = model(images)
         metric = DiceMetric(include_background=False, reduction="mean_batch", num_classes=3)
         if meta:
             predict, encode = AsDiscrete(argmax=True, to_onehot=3), AsDiscrete(to_onehot=3)
-            metric(
-                [*map(predict, decollate_batch(logits))], [*map(encode, decollate_batch(labels))]
-            )
+            masks = [*map(predict, decollate_batch(logits))]
+            assert masks[0].affine.equal(images.affine[0])  # type: ignore[attr-defined]
+            metric(masks, [*map(encode, decollate_batch(labels))])
         else:
             metric(logits.argmax(1, keepdim=True), labels)
         return {"loss": criterion(logits, labels), "logits": logits, "dice": metric.aggregate()}
@@ -256,12 +257,12 @@ class Case(NamedTuple):
 
 RINGS = ((2,), (3,))
 ALL = (*RINGS, (2, 2))
-# AsDiscrete creates a MetaTensor, which cannot also be a sharded tensor.
-META = ("as_subclass",)
+# AsDiscrete scatters the predicted classes of a sample into a plain tensor.
+ONE_HOT = ("scatter_",)
 CASES = {
     "monai-unet": Case(monai_unet, ALL),
-    "monai-unet-metatensor": Case(partial(monai_unet, meta=True), gathers=META),
-    "monai-segresnet-metatensor": Case(monai_segresnet, ALL, gathers=META),
+    "monai-unet-metatensor": Case(partial(monai_unet, meta=True), gathers=ONE_HOT),
+    "monai-segresnet-metatensor": Case(monai_segresnet, ALL, gathers=ONE_HOT),
     "monai-dynunet": Case(monai_dynunet),
     "torchmetrics-segmentation": Case(torchmetrics_segmentation, ALL),
     "torchmetrics-images": Case(torchmetrics_images, ALL),

@@ -215,6 +215,21 @@ def test_dropout_masks_are_consistent_without_a_common_seed(
     assert 0.4 < (top == bottom)[kept].float().mean() < 0.6
 
 
+@pytest.mark.ranks(2, 4)
+def test_metrics_count_each_sample_once_with_the_documented_options(world_size: int) -> None:
+    from torchmetrics import ConfusionMatrix
+
+    grid = init_device_mesh("cpu", (world_size // 2, 2), mesh_dim_names=("data", "domain"))
+    exchange, (model, images, labels) = Exchange.from_device_mesh(grid), make_job(dense=True)
+    expected = ConfusionMatrix("multiclass", num_classes=5)
+    expected.update(model.eval()(images), labels)
+    options: Any = {"process_group": grid.get_group("data"), "sync_on_compute": world_size > 2}
+    metric = ConfusionMatrix("multiclass", num_classes=5, **options)
+    images, labels = (x.chunk(world_size // 2)[exchange.rank // 2] for x in (images, labels))
+    metric.update(domain_parallel(model, exchange, dims={2: "domain"})(images), labels)
+    assert metric.compute().equal(expected.compute())
+
+
 class Classifier(LightningModule):
     def __init__(self, mesh: Mesh, training: bool) -> None:
         super().__init__()

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ...utils import torch_internals as internals
 from ...utils.torch_internals import pytree
-from .copies import track_array, track_tensor
+from .copies import track_array
 from .gather_debug import report_gather
 from .local import gather, order_of, replicate, shard_of, whole, wrap
 from .tensor import (
@@ -20,6 +20,7 @@ from .tensor import (
     operator_rule,
     require,
     unsupported,
+    with_class_of,
 )
 from .transfer import redistribute
 
@@ -121,7 +122,8 @@ def _gathered_copy(x: ShardedTensor) -> Tensor:
 
 @function_rule(Tensor.tolist, Tensor.__reduce_ex__)
 def _convert(func: Function, x: ShardedTensor, *args: Any) -> Any:
-    return func(_gathered_copy(x.detach()).requires_grad_(x.requires_grad), *args)  # type: ignore[arg-type]
+    copy = with_class_of(_gathered_copy(x.detach()), x)  # type: ignore[arg-type]
+    return func(copy.requires_grad_(x.requires_grad), *args)
 
 
 @function_rule(Tensor.__float__, Tensor.__int__, Tensor.__index__, Tensor.__bool__, Tensor.item)
@@ -144,15 +146,3 @@ def _to_numpy(func: Function, x: ShardedTensor, *args: Any, **kwargs: Any) -> An
     if array.ctypes.data == copy.data_ptr():  # In one process, it would share the memory of x.
         track_array(x, array, copy)
     return array
-
-
-@function_rule(Tensor.as_subclass)
-def _as_subclass(func: Function, x: ShardedTensor, cls: type) -> Any:
-    if cls in (Tensor, ShardedTensor):
-        return x.view_as(x)
-    # The copy needs a version counter, which it would not get in inference mode.
-    is_grad_enabled = torch.is_grad_enabled()
-    with torch.inference_mode(mode=False), torch.set_grad_enabled(is_grad_enabled):
-        copy = _gathered_copy(x)
-    track_tensor(x, copy)
-    return func(copy, cls)

@@ -21,7 +21,7 @@ from ...utils.compiler import disable_compile
 from .copies import check_copies
 from .gather_debug import report_gather
 from .layout import Layout
-from .tensor import Geometry, Shard, ShardedTensor, geometry_of, is_split, require
+from .tensor import Geometry, Shard, ShardedTensor, geometry_of, is_split, require, with_class_of
 from .transfer import dims_that_stay_sharded, redistribute, sum_over
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def gather(tree: T) -> T:
 
     def gather_one(x: ShardedTensor) -> Tensor:
         with internals.disable_subclass_functions():
-            return _localize(x, x._shard.layout.only(()), ())
+            return with_class_of(_localize(x, x._shard.layout.only(()), ()), x)
 
     return cast("T", internals.pytree.tree_map_only(ShardedTensor, gather_one, tree))
 

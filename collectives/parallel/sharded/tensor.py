@@ -124,6 +124,7 @@ class ShardedTensor(Tensor):
     forward-mode AD and ``torch.func``. See :func:`shard` for an example.
     """
 
+    __slots__ = ("_shard",)  # Other subclasses copy and replace the __dict__ of their instances.
     _shard: Shard
 
     @staticmethod
@@ -141,21 +142,12 @@ class ShardedTensor(Tensor):
     def __torch_function__(
         cls, func: Function, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        kwargs = kwargs or {}
-        if func in _CALLS_OTHER_FUNCTIONS:
-            return internals.without_torch_function_check(func)(*args, **kwargs)
-        if func is F.l1_loss and "weight" not in kwargs:
-            kwargs = {**kwargs, "weight": internals.dropped_argument(func, "weight")}
-        with internals.disable_subclass_functions():
-            if rule := _FUNCTION_RULES.get(func):
-                token = current_operation.set(func)
-                try:
-                    return _call_function_rule(rule, func, args, kwargs)
-                except NoRuleError:
-                    pass
-                finally:
-                    current_operation.reset(token)
-            return _FUNCTION_RULES["<any>"](func, *args, **kwargs)
+        result = _call_function(func, args, kwargs or {})
+        if cls is ShardedTensor or func in torch.overrides.get_default_nowrap_functions():
+            return result
+        # The other base class of a mixed class expects what Tensor does: results of its own type.
+        convert: Any = Tensor.__torch_function__
+        return convert.__func__(cls.__bases__[0], lambda: result, ())
 
     @classmethod
     @disable_compile
@@ -193,9 +185,28 @@ class ShardedTensor(Tensor):
         return copy
 
     def as_subclass(self, cls: Any) -> Any:
-        """Return an alias or, for a class other than ``Tensor``, a copy of the whole tensor."""
-        # Unlike most methods, this one does not call __torch_function__ itself.
-        return self.__torch_function__(Tensor.as_subclass, (), (self, cls))
+        """Return an alias that is an instance of ``cls`` as well as of ``ShardedTensor``."""
+        with internals.disable_subclass_functions():
+            alias = self[...]
+        alias.__class__ = ShardedTensor if cls in (Tensor, ShardedTensor) else _mixed_class(cls)
+        return alias
+
+
+@lru_cache(maxsize=64)
+def _mixed_class(cls: type) -> type:
+    """Combine ``ShardedTensor`` with a subclass that carries metadata, such as MONAI's."""
+    if issubclass(cls, ShardedTensor):
+        return cls
+    return type(f"Sharded{cls.__name__}", (cls, ShardedTensor), {})
+
+
+def with_class_of(x: Tensor, source: Tensor) -> Tensor:
+    """Give ``x`` the subclass and the attributes of ``source``, not counting ``ShardedTensor``."""
+    cls = type(source).__bases__[0] if isinstance(source, ShardedTensor) else type(source)
+    if cls is not Tensor:
+        x = x.as_subclass(cls)
+        vars(x).update(vars(source))
+    return x
 
 
 # These Python functions call others that have rules: directly, or by recomputing a checkpoint.
@@ -205,6 +216,22 @@ _CALLS_OTHER_FUNCTIONS = (
     torch.autograd.grad,
     F.multi_head_attention_forward,
 )
+
+
+def _call_function(func: Function, args: Any, kwargs: dict[str, Any]) -> Any:
+    if func in _CALLS_OTHER_FUNCTIONS:
+        return internals.without_torch_function_check(func)(*args, **kwargs)
+    if func is F.l1_loss and "weight" not in kwargs:
+        kwargs = {**kwargs, "weight": internals.dropped_argument(func, "weight")}
+    with internals.disable_subclass_functions():
+        if rule := _FUNCTION_RULES.get(func):
+            token = current_operation.set(func)
+            try:
+                with suppress(NoRuleError):
+                    return _call_function_rule(rule, func, args, kwargs)
+            finally:
+                current_operation.reset(token)
+        return _FUNCTION_RULES["<any>"](func, *args, **kwargs)
 
 
 def _call_function_rule(rule: Function, func: Function, args: Any, kwargs: Any) -> Any:

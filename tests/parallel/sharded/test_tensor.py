@@ -127,6 +127,7 @@ def views_see_writes(split: Function) -> Any:
     views = y[:, 1], y.flatten(2), y.diagonal(0, 2, 3), y.as_subclass(Tensor), y.detach()
     y.mul_(2)
     views[2].zero_()
+    y.as_subclass(Subclass)[:, 0].add_(1)
     return y, views
 
 
@@ -194,9 +195,34 @@ def test_results_are_those_of_one_process(name: str, shape: tuple[int, ...]) -> 
         torch.testing.assert_close(actual, expected)
 
 
-def write_to_copy(y: Tensor) -> None:
-    y.as_subclass(Subclass).zero_()
-    y.sum()
+class Labeled(Tensor):
+    """Passes an attribute on to the results of operations, as MONAI's MetaTensor does."""
+
+    label: str
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = super().__torch_function__(func, types, args, kwargs)
+        if isinstance(result, Labeled) and isinstance(args[0], Labeled):
+            result.__dict__ = dict(args[0].__dict__)
+        return result
+
+
+@pytest.mark.parametrize("shape", MESHES, ids=str)
+def test_a_subclass_keeps_its_attributes_and_stays_sharded(shape: tuple[int, ...]) -> None:
+    x = FIELD.as_subclass(Labeled)
+    x.label = "scan"
+
+    def program(split: Function) -> None:
+        y = convolve(split(x))
+        assert isinstance(y, ShardedTensor)
+        for result in (y, y.mean(), gather(y), copy.deepcopy(y)):
+            assert isinstance(result, Labeled)
+            assert result.label == "scan"
+        torch.testing.assert_close(gather(y), convolve(x))
+
+    with gather_debug_mode("error"):
+        on_mesh(program, FIELD, shape)
 
 
 def write_to_original(y: Tensor) -> Any:
@@ -217,7 +243,6 @@ def differentiate_forward(y: Tensor) -> None:
 
 
 REFUSED: dict[str, tuple[Function, str]] = {
-    "write to a copy": (write_to_copy, r"convert x.clone\(\)"),
     "write to the original": (write_to_original, r"convert x.clone\(\)"),
     "write to an array": (lambda y: (y.numpy()[0].fill(0), y.sum()), r"convert x.clone\(\)"),
     "write to a saved tensor": (write_to_saved_tensor, "modified by an inplace operation"),
@@ -257,7 +282,7 @@ def test_what_needs_real_processes_to_raise() -> None:
 def test_a_copy_of_a_clone_may_be_written_to() -> None:
     def program(split: Function) -> None:
         y = split()
-        y.clone().as_subclass(Subclass).zero_()
+        y.clone().numpy().fill(0)
         y.argmax(1).numpy().fill(0)
         y.numpy().sum()  # This copy is gone before the write.
         assert y.add_(1).equal(FIELD + 1)
