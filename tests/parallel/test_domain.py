@@ -221,7 +221,7 @@ def test_metrics_count_each_sample_once_with_the_documented_options(world_size: 
 
     grid = init_device_mesh("cpu", (world_size // 2, 2), mesh_dim_names=("data", "domain"))
     exchange, (model, images, labels) = Exchange.from_device_mesh(grid), make_job(dense=True)
-    expected = ConfusionMatrix("multiclass", num_classes=5)
+    expected = ConfusionMatrix("multiclass", num_classes=5, sync_on_compute=False)
     expected.update(model.eval()(images), labels)
     options: Any = {"process_group": grid.get_group("data"), "sync_on_compute": world_size > 2}
     metric = ConfusionMatrix("multiclass", num_classes=5, **options)
