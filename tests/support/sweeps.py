@@ -66,6 +66,7 @@ class Sharding:
 def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
     """Shard the first tensor along each dimension in turn, and then any of the tensors."""
     ndims = [x.dim() * (x.layout == torch.strided) for x in call.tensors()]
+    mesh: tuple[int, ...]
     for dim in range(ndims[0] if ndims else 0):
         layouts = [((2,), False), ((3,), True), ((2, 2), False) if ndims[0] > 1 else ((3,), False)]
         mesh, zigzag = rng.choice(layouts)
@@ -113,7 +114,7 @@ def _differentiate(outputs: list[Tensor], inputs: list[Tensor], how: Backward) -
     loss = torch.stack([(y * weights_for(y)).sum().real for y in outputs]).sum()
     if how == "second order":
         gradients = torch.autograd.grad(loss**2, inputs, create_graph=True, allow_unused=True)
-        used = [g for g in gradients if g is not None and g.requires_grad]
+        used = [g for g in gradients if getattr(g, "requires_grad", False)]  # Some are None.
         loss = sum(((g * weights_for(g)).sum().real for g in used), loss)
     loss.backward()
 
