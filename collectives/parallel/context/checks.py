@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..errors import ArgumentError
-from ..utils.torch_internals import module_hooks
-from .context_attention import ShardedMask, unsupported
+from ...errors import ArgumentError
+from ...utils.torch_internals import module_hooks
+from .attention import ShardedMask, unsupported
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,7 @@
 """Runs the layers of a transformers decoder on plain local tensors.
 
 This saves the cost of dispatch, and keeps code such as the routing of experts from gathering. It is
-exact because the probe in ``context_checks`` has confirmed that only attention mixes tokens.
+exact because the probe in ``checks`` has confirmed that only attention mixes tokens.
 
 Inside a layer, gradients are multiplied by the number of ranks. The gradient of a parameter is
 then that multiple of a partial sum, so its mean over the ranks is exact.
@@ -17,20 +17,20 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from ..operations.ring import refuse_create_graph
-from ..utils import torch_internals as internals
-from ..utils.compiler import disable_compile
-from ..utils.precision import upcast
-from .context_attention import ShardedMask, unsupported
-from .context_checks import user_hooks
-from .sharded.local import assemble, localize
-from .sharded.random import seed_shard
-from .sharded.tensor import is_split, layout_of
+from ...operations.ring import refuse_create_graph
+from ...utils import torch_internals as internals
+from ...utils.compiler import disable_compile
+from ...utils.precision import upcast
+from .attention import ShardedMask, unsupported
+from .checks import user_hooks
+from ..sharded.local import assemble, localize
+from ..sharded.random import seed_shard
+from ..sharded.tensor import is_split, layout_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .sharded.layout import Layout
+    from ..sharded.layout import Layout
 
 
 class LocalForward:

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..errors import ArgumentError
-from ..utils.compiler import disable_compile
-from ..utils.torch_internals import disable_subclass_functions
-from .sharded.local import assemble, localize
+from ...errors import ArgumentError
+from ...utils.compiler import disable_compile
+from ...utils.torch_internals import disable_subclass_functions
+from ..sharded.local import assemble, localize
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import Tensor, nn
 
-    from .sharded.layout import Layout
+    from ..sharded.layout import Layout
 
 IMPLEMENTATION = "collectives"
 _GENERAL_REMEDY = "pass embedding=model.get_input_embeddings(), which gathers where it has to"

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from ..engine.plan import find_axis
-from ..errors import ArgumentError, ExchangeMismatch
-from ..utils.compiler import disable_compile
-from .context_attention import register, use_implementation
-from .context_decoder import convert_decoder
-from .context_layers import own_method
-from .data import check_fsdp_mesh, check_same_sample, is_replicated, share_random_state
-from .domain import shard
-from .sharded import ShardedTensor
-from .sharded.layout import Group, group_along
+from ...engine.plan import find_axis
+from ...errors import ArgumentError, ExchangeMismatch
+from ...utils.compiler import disable_compile
+from .attention import register, use_implementation
+from .decoder import convert_decoder
+from .layers import own_method
+from ..data import check_fsdp_mesh, check_same_sample, is_replicated, share_random_state
+from ..domain import shard
+from ..sharded import ShardedTensor
+from ..sharded.layout import Group, group_along
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.plan import Axis
-    from ..exchange import Exchange
+    from ...engine.plan import Axis
+    from ...exchange import Exchange
 
 M = TypeVar("M", bound=nn.Module)
 

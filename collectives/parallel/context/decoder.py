@@ -1,7 +1,7 @@
 """Context parallelism for the decoders of transformers.
 
 The embedding, head and loss run on sharded tensors. The layers run on local ones (see
-``context_layers``), and a ``ShardedMask`` tells their attention about padding and documents.
+``layers``), and a ``ShardedMask`` tells their attention about padding and documents.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad
 
-from ..nn.attention import Shards, zigzag
-from ..operations.ring import Route
-from ..utils.compiler import disable_compile
-from .context_attention import IMPLEMENTATION, ShardedMask, unsupported, use_implementation
-from .context_checks import ModelTraits, check_config, check_peft, probe
-from .context_layers import LocalForward, own_method
-from .sharded import gather
-from .sharded.layout import Layout, Split
+from ...nn.attention import Shards, zigzag
+from ...operations.ring import Route
+from ...utils.compiler import disable_compile
+from .attention import IMPLEMENTATION, ShardedMask, unsupported, use_implementation
+from .checks import ModelTraits, check_config, check_peft, probe
+from .layers import LocalForward, own_method
+from ..sharded import gather
+from ..sharded.layout import Layout, Split
 
 if TYPE_CHECKING:
-    from .context import Context
+    from .convert import Context
 
 _CACHE_NAMES = ("cache", "past_key_values")
 

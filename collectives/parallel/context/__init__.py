@@ -1,0 +1,8 @@
+"""Context parallelism: models whose sequences are sharded across ranks.
+
+``convert`` handles any model. The other modules serve the decoders of transformers.
+"""
+
+from .convert import context_parallel
+
+__all__ = ["context_parallel"]
