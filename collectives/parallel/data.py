@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import inspect
+import math
+import random
 import zlib
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
@@ -141,23 +146,56 @@ def check_same_sample(
         )
 
 
+def choose_weight(model: nn.Module) -> Tensor:
+    """Return a weight that diverges between the ranks if their gradients are not averaged."""
+    # FSDP's shards, which are DTensors or flat, differ between ranks by design.
+    weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]
+    return ([p for p in weights if p.requires_grad] or weights or [torch.empty(0)])[-1]
+
+
+def different_weights(exchange: Exchange, operation: str) -> ExchangeMismatch:
+    """Return the error for ranks that disagree on the result of :func:`choose_weight`."""
+    return ExchangeMismatch(
+        f"{operation}: the ranks that split a sample have different weights"
+        f" {exchange._communicator.here}; initialize them identically, and average the gradients"
+        " over all ranks with DDP or FSDP2"
+    )
+
+
+def own_method(module: nn.Module, name: str) -> Callable[..., Any]:
+    """Return a method in a form that can be pickled after another one has taken its place."""
+    method: Callable[..., Any] = getattr(module, name)
+    return partial(method.__func__, method.__self__) if inspect.ismethod(method) else method
+
+
 def share_random_state(
     exchange: Exchange, axes: Axis | Sequence[Axis], device: torch.device
 ) -> None:
-    """Copy the state of the default generators from the first rank along ``axes``.
+    """Copy the global random states of torch, NumPy and Python from the first rank along ``axes``.
 
-    Ranks that split a sample must draw the same numbers, as for stochastic depth or a noise vector.
+    Ranks that split a sample must draw the same numbers, as for stochastic depth or a random crop.
     """
-    states = [torch.get_rng_state()]
-    if device.type != "cpu":
-        states.append(torch.get_device_module(device).get_rng_state(device))
+    accelerator = None if device.type == "cpu" else torch.get_device_module(device)
+    version, words, gauss = random.getstate()
+    name, keys, *scalars = np.random.get_state()
+    states = {
+        "torch": torch.get_rng_state(),
+        "random": torch.from_numpy(np.array([*words, np.nan if gauss is None else gauss])),
+        "numpy": torch.from_numpy(np.concatenate([keys, scalars], dtype=np.float64)),
+    }
+    if accelerator:
+        states["device"] = accelerator.get_rng_state(device)
     with torch.no_grad():
         for axis in _as_axes(axes):
             states = exchange.broadcast(states, 0, axis=axis)
     # Received tensors can be views of one buffer, whose offset set_rng_state would ignore.
-    torch.set_rng_state(states[0].clone())
-    if device.type != "cpu":
-        torch.get_device_module(device).set_rng_state(states[1].clone(), device)
+    torch.set_rng_state(states["torch"].clone())
+    if accelerator:
+        accelerator.set_rng_state(states["device"].clone(), device)
+    *numbers, gauss = states["random"].tolist()
+    random.setstate((version, tuple(map(int, numbers)), None if math.isnan(gauss) else gauss))
+    *numbers, position, has_gauss, gauss = states["numpy"].tolist()
+    np.random.set_state((name, np.array(numbers, np.uint32), int(position), int(has_gauss), gauss))
 
 
 def check_fsdp_mesh(model: nn.Module, exchange: Exchange, axis: Axis, operation: str) -> None:

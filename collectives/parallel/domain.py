@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
-from ..errors import ArgumentError, ExchangeMismatch
+from ..errors import ArgumentError
 from ..operations.halo import sharded_axes
 from ..utils.compiler import disable_compile
 from ..utils.torch_internals import disable_subclass_functions, pytree
-from .data import check_fsdp_mesh, check_same_sample, is_replicated, share_random_state
+from .data import (
+    check_fsdp_mesh,
+    check_same_sample,
+    choose_weight,
+    different_weights,
+    is_replicated,
+    own_method,
+    share_random_state,
+)
 from .sharded import ShardedTensor
 from .sharded.layout import Layout, Split, group_along
 from .sharded.local import relayout
@@ -121,6 +127,7 @@ def shard(
         ExchangeMismatch: The ranks hold different tensors.
 
     Example:
+        >>> from collectives.parallel import gather, to_local
         >>> def program(adapter):
         ...     x = shard(torch.arange(3), Exchange(Ring, adapter), {0: "ring"})
         ...     return to_local(x).tolist(), gather(2 * x).tolist(), x.max().item()
@@ -151,9 +158,7 @@ class _ShardedMethod:
 
     def __init__(self, model: nn.Module, name: str, exchange: Exchange, dims: Dims) -> None:
         self.model, self.exchange, self.dims = model, exchange, dims
-        self.__wrapped__ = method = getattr(model, name)
-        if inspect.ismethod(method):  # It would be pickled by name, and restored as this object.
-            self.__wrapped__ = partial(method.__func__, method.__self__)
+        self.__wrapped__ = own_method(model, name)
         self.training_batches = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -188,14 +193,8 @@ class _ShardedMethod:
         """Raise if gradients are not averaged over the ranks that split a sample."""
         for axis in axes:
             check_fsdp_mesh(self.model, self.exchange, axis, "domain_parallel")
-        # FSDP's shards, which are DTensors or flat, differ between ranks by design.
-        weights = [p for p in self.model.parameters() if type(p) is nn.Parameter and p.dim() > 1]
-        if not is_replicated([p for p in weights if p.requires_grad][:1], self.exchange, axes):
-            raise ExchangeMismatch(
-                "domain_parallel: the ranks that split a sample have different weights"
-                f" {self.exchange._communicator.here}; initialize them identically, and average the"
-                " gradients over all ranks with DDP or FSDP2"
-            )
+        if not is_replicated([choose_weight(self.model)], self.exchange, axes):
+            raise different_weights(self.exchange, "domain_parallel")
 
 
 def _describe(dims: Dims) -> str:

@@ -344,6 +344,15 @@ def new_gloo_backend(
     return gloo(store, rank, size, options)
 
 
+def is_unobserved_parameter(x: Tensor) -> bool:
+    """Return whether ``x`` is a parameter whose gradient no hook sees before DDP or FSDP does.
+
+    During forward, FSDP1 replaces parameters by views of a flat one.
+    """
+    is_parameter = isinstance(x, torch.nn.Parameter) or hasattr(x._base, "_is_flat_param")
+    return is_parameter and not x._backward_hooks
+
+
 def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
     """Return whether FSDP or DeepSpeed ZeRO may reduce the gradient of a leaf in the graph.
 

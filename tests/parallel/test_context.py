@@ -18,6 +18,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch, GatherWarning
 from collectives.parallel import ShardedTensor, context_parallel, gather, to_local
+from collectives.parallel.context.checks import is_stock
 from collectives.testing import simulate
 from tests.support.language_models import (
     Batch,
@@ -53,6 +54,7 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
         model = small_model(model_type, initializer_range=0.02).double()
     model.train(model_type != "phimoe")  # In training mode, its router is random.
     if result == "exact":
+        assert is_stock(model)  # Otherwise its layers would take the slower path.
         assert sharding_error(model, BATCHES) < 1e-5
     else:
         with pytest.raises(ArgumentError, match=result.removeprefix("refused: ").strip("`")):
@@ -239,7 +241,8 @@ def test_invalid_calls_are_rejected() -> None:
                 context_parallel(other, exchange)
         with pytest.raises(ArgumentError, match="expected a submodule"):
             context_parallel(nn.Identity(), exchange, embedding=nn.Identity())
-        linear = nn.Linear(2, 2).requires_grad_(False)
+        linear = nn.Linear(2, 2)
+        nn.init.eye_(linear.weight)
         with pytest.raises(ArgumentError, match=r"expected Linear to return .* got \(3, 2\)"):
             context_parallel(linear, exchange, embedding=linear)(torch.ones(3, 2))
         cases: list[tuple[dict[str, Any], str]] = [

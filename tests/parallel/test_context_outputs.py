@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import deepcopy
+from functools import wraps
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -22,7 +24,13 @@ from collectives.parallel import (
 )
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.language_models import NanoGPT, make_batch, relative_error, small_model
+from tests.support.language_models import (
+    NanoGPT,
+    make_batch,
+    relative_error,
+    sharding_error,
+    small_model,
+)
 
 # A job returns a loss, followed by any other results.
 Job = Callable[[Any, Tensor], tuple[Tensor, ...]]
@@ -102,6 +110,15 @@ def test_head_on_hidden_states(shape: tuple[int, int]) -> None:
     model = small_model()
     model.value_head = nn.Linear(32, 1)
     check(model, job, shape)
+
+
+@meshes
+def test_calling_the_backbone(shape: tuple[int, int]) -> None:
+    def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+        hidden = sharded_if_converted(model, model.model(x, MASK).last_hidden_state)
+        return (model.lm_head(hidden).logsumexp(-1).mean(),)
+
+    check(small_model(), job, shape)
 
 
 @meshes
@@ -217,18 +234,111 @@ def test_unused_embedding_is_reported() -> None:
 
 
 @pytest.mark.ranks(2)
-def test_layers_are_local_and_leave_the_generator_alone_without_dropout() -> None:
-    model = context_parallel(small_model(), Exchange(Ring, RawDDPAdapter()))
-    lengths, activation = [], model.model.layers[0].mlp.act_fn
+@pytest.mark.parametrize("lora", [False, True])
+def test_stock_layers_are_local_and_leave_the_generator_alone_without_dropout(lora: bool) -> None:
+    from peft import LoraConfig, get_peft_model
 
-    def record_length(x: Tensor) -> Tensor:
-        lengths.append(x.size(1))
-        return x
-
-    activation.forward, state = record_length, torch.get_rng_state()
-    model(TOKENS[0, :, :40], output_hidden_states=True)  # This installs hooks of transformers.
-    assert lengths[-1] == 20
+    model = small_model()
+    model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM")) if lora else model
+    context_parallel(model, Exchange(Ring, RawDDPAdapter()))
+    inputs, state, silu = [], torch.get_rng_state(), functional.silu
+    with patch.object(functional, "silu", lambda x, **_: inputs.append(x) or silu(x)):  # type: ignore[func-returns-value]
+        model(TOKENS[0, :, :40], output_hidden_states=True)  # This installs hooks of transformers.
+    assert inputs[-1].size(1) == 20
     assert torch.get_rng_state().equal(state)
+
+
+class Router(nn.Module):
+    """Keeps an auxiliary loss, counts its calls, and mixes tokens only beyond a capacity."""
+
+    def __init__(self, mlp: nn.Module) -> None:
+        super().__init__()
+        self.mlp, self.calls = mlp, nn.Buffer(torch.zeros(()))
+
+    def forward(self, x: Tensor) -> Any:
+        self.calls += 1
+        self.auxiliary = x.mean(1).square().sum()
+        return self.mlp(x) * (torch.ones_like(x[..., :1]).cumsum(1) < 20)
+
+
+def custom_module(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    router = model.model.layers[0].mlp = Router(model.model.layers[0].mlp)
+    return model(x, labels=x).loss + router.auxiliary, router.calls
+
+
+def checkpointed_custom_module(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    model.gradient_checkpointing_enable()
+    model.model.layers[0].mlp = Router(model.model.layers[0].mlp)
+    return (model(x, labels=x).loss,)
+
+
+def patched_forward(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    mlp, inputs = model.model.layers[0].mlp, []
+    original = mlp.forward
+    mlp.forward = wraps(original)(lambda y: inputs.append(y) or original(y))  # type: ignore[func-returns-value]
+    return model(x, labels=x).loss, inputs[-1]
+
+
+def gradient_hooks(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    for module in (model.model.layers[0].mlp.up_proj, model.lm_head):
+        module.weight.register_hook(lambda grad: grad.clamp(-1e-3, 1e-3))
+    return (model(x, labels=x).loss,)
+
+
+def functional_weights(model: Any, x: Tensor) -> tuple[Tensor, ...]:
+    name = "model.layers.0.mlp.up_proj.weight"
+    weight = model.get_parameter(name).detach().requires_grad_()
+    loss = torch.func.functional_call(model, {name: weight}, x, {"labels": x}).loss
+    return loss, *torch.autograd.grad(loss, weight, retain_graph=True)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        custom_module,
+        checkpointed_custom_module,
+        patched_forward,
+        gradient_hooks,
+        functional_weights,
+    ],
+)
+@meshes
+def test_user_code_inside_a_layer_sees_whole_tensors(job: Job, shape: tuple[int, int]) -> None:
+    check(small_model(), job, shape)
+
+
+@pytest.mark.ranks(2)
+def test_shards_share_the_random_weights_of_an_adapter() -> None:
+    from peft import LoHaConfig, get_peft_model
+
+    config = LoHaConfig(target_modules=["up_proj"], rank_dropout=0.5, init_weights=False)
+    model = context_parallel(get_peft_model(small_model(), config), Exchange(Ring, RawDDPAdapter()))
+    logits = gather(model.train()(torch.full((1, 8), 5)).logits)
+    torch.testing.assert_close(logits, logits[:, :1].expand_as(logits), rtol=0, atol=1e-4)
+
+
+def test_labels_of_encoders_and_weights_in_evaluation_are_compared() -> None:
+    original, tokens = small_model("bert", "ForMaskedLM", is_decoder=False), TOKENS[0]
+
+    @torch.no_grad()
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = context_parallel(deepcopy(original), exchange)
+        with pytest.raises(ExchangeMismatch, match="different samples"):
+            model(tokens, labels=tokens.roll(exchange.rank, 0))
+        for parameter in model.parameters():
+            parameter.add_(exchange.rank)
+        with pytest.raises(ExchangeMismatch, match="different weights"):
+            model(tokens)
+
+    simulate(2, program)
+
+
+def test_packing_with_the_cache_enabled_is_refused() -> None:
+    model, batch = small_model(use_cache=True), make_batch("packed")
+    with pytest.raises(ArgumentError, match="pass use_cache=False"):
+        sharding_error(model, [batch])
+    assert sharding_error(model, [batch | {"use_cache": False}]) < 1e-5  # type: ignore[list-item]
 
 
 def test_double_backward_is_refused() -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import pickle
+import random
 import subprocess
 import sys
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from lightning import Fabric, LightningModule, Trainer
@@ -213,6 +215,23 @@ def test_dropout_masks_are_consistent_without_a_common_seed(
     assert torch.equal(y[..., :8].any((2, 3)), y[..., 8:].any((2, 3)))
     assert y.unique().tolist() == [0, 4]
     assert 0.4 < (top == bottom)[kept].float().mean() < 0.6
+
+
+@pytest.mark.ranks(3)
+def test_ranks_draw_the_same_crop_from_python_and_numpy(rank: int) -> None:
+    def seed(value: int) -> None:
+        random.seed(value)
+        np.random.seed(value)
+        draw()  # This leaves a cached Gaussian number in both generators.
+
+    def draw() -> list[float]:
+        return [random.gauss(0, 1), random.random(), np.random.randn(), np.random.rand()]
+
+    seed(0)
+    expected = draw()
+    seed(rank)
+    convert(nn.ReLU(), Exchange(Ring, RawDDPAdapter()))(EXAMPLE)
+    assert draw() == expected
 
 
 @pytest.mark.ranks(2, 4)

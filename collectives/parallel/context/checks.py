@@ -7,22 +7,36 @@ ID. Instead of listing supported architectures, ``probe`` tests this on a few to
 from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from ...errors import ArgumentError
-from ...utils.torch_internals import module_hooks
+from ...utils.torch_internals import is_unobserved_parameter, module_hooks
 from .attention import ShardedMask, unsupported
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
 _PROBE_LENGTH = 14
-# The hooks of these packages do not read activations, or treat each token independently.
-_FRAMEWORKS = ("accelerate", "collectives", "deepspeed", "peft", "torch", "transformers")
+# The hooks and decorators of these packages treat each token independently.
+_WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "peft.", "torch.", "transformers.")
+# Classes from these modules keep no statistics of activations, and draw random numbers per token.
+_STOCK_MODULES = (
+    "abc.",
+    "bitsandbytes.",
+    "builtins.",
+    "kernels.",
+    "liger_kernel.",
+    "peft.tuners.lora.",
+    "peft.tuners.tuners_utils.",
+    "torch.distributed.",
+    "torch.nn.modules.",
+    "transformers.",
+    "typing.",
+)
 _LAYER_TYPES = ("full_attention", "sliding_attention", "attention", "mlp", "moe")
 # These options take effect only in training or on long sequences, so the probe cannot detect them.
 _UNSUPPORTED_OPTIONS = (
@@ -65,12 +79,51 @@ def check_peft(model: nn.Module) -> None:
             raise unsupported(f"the PEFT adapter {name!r}", reason, "use plain LoRA")
 
 
-def user_hooks(modules: Sequence[nn.Module]) -> Iterator[tuple[dict[int, Any], int]]:
+def is_stock(root: nn.Module) -> bool:
+    """Return whether only library code can see the activations and gradients inside a module."""
+    modules = list(root.modules())
+    if any(_user_hooks(modules[1:])):
+        return False
+    for module in modules:
+        if not _is_stock_class(type(module)):
+            return False
+        # Our wrappers, and those of accelerate, name the function that they call.
+        forward: Any = module.forward
+        while hasattr(forward, "__wrapped__") or isinstance(forward, partial):
+            if not _origin(forward).startswith((*_STOCK_MODULES, *_WRAPPERS)):
+                return False
+            forward = getattr(forward, "__wrapped__", None) or forward.func
+        if not _origin(forward).startswith(_STOCK_MODULES):
+            return False
+        state = [
+            *module.parameters(recurse=False),
+            *module.buffers(recurse=False),
+            *vars(module).values(),
+        ]
+        trainable = [x for x in state if isinstance(x, Tensor) and x.requires_grad]
+        if not all(map(is_unobserved_parameter, trainable)):
+            return False
+    return True
+
+
+@lru_cache(maxsize=1024)
+def _is_stock_class(cls: type) -> bool:
+    return all(_origin(base).startswith(_STOCK_MODULES) for base in cls.__mro__)
+
+
+def _origin(function: object) -> str:
+    """Return the module that defines a function or class, followed by a dot."""
+    function = function.func if isinstance(function, partial) else function
+    # functools.wraps overwrites __module__, but not the globals.
+    namespace = getattr(function, "__globals__", {})
+    return f"{namespace.get('__name__') or getattr(function, '__module__', None)}."
+
+
+def _user_hooks(modules: Sequence[nn.Module]) -> Iterator[tuple[dict[int, Any], int]]:
     """Yield the dictionary and key of each hook on these modules that no framework registered."""
     for hooks in module_hooks(modules):
         for key, hook in hooks.items():
-            function = hook.func if isinstance(hook, partial) else hook
-            if str(getattr(function, "__module__", None)).partition(".")[0] not in _FRAMEWORKS:
+            if not _origin(hook).startswith(_WRAPPERS):
                 yield hooks, key
 
 
@@ -111,15 +164,19 @@ def probe(model: Any, forward: Callable[..., Any], device: torch.device, rank: i
 
 @contextmanager
 def _probing(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Temporarily switch to evaluation mode, and disable gradients and the user's hooks."""
+    """Switch to evaluation mode, disable gradients and the user's hooks, and then undo all that."""
     # Weight casts that autocast caches under no_grad would get no gradient in the training step.
     enabled = torch.is_autocast_enabled(device.type)
     autocast = torch.autocast(device.type, enabled=enabled, cache_enabled=False)
     with ExitStack() as stack, torch.no_grad(), autocast:
         for module in model.modules():
-            stack.callback(setattr, module, "training", module.training)
+            # Modules such as quantization observers would otherwise remember the probe.
+            stack.callback(vars(module).update, dict(vars(module)))
+            for name, buffer in module.named_buffers(recurse=False):
+                stack.callback(setattr, module, name, buffer)
+                setattr(module, name, buffer.clone())
             module.training = False
-        for hooks, key in list(user_hooks(list(model.modules()))):
+        for hooks, key in list(_user_hooks(list(model.modules()))):
             stack.callback(hooks.__setitem__, key, hooks[key])
             hooks[key] = lambda *_: None
         yield

@@ -10,15 +10,22 @@ import torch
 from torch import Tensor, nn
 
 from ...engine.plan import find_axis
-from ...errors import ArgumentError, ExchangeMismatch
+from ...errors import ArgumentError
 from ...utils.compiler import disable_compile
-from .attention import register, use_implementation
-from .decoder import convert_decoder
-from .layers import own_method
-from ..data import check_fsdp_mesh, check_same_sample, is_replicated, share_random_state
+from ..data import (
+    check_fsdp_mesh,
+    check_same_sample,
+    choose_weight,
+    different_weights,
+    is_replicated,
+    own_method,
+    share_random_state,
+)
 from ..domain import shard
 from ..sharded import ShardedTensor
 from ..sharded.layout import Group, group_along
+from .attention import register, use_implementation
+from .decoder import convert_decoder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -70,6 +77,7 @@ def context_parallel(
         >>> from collectives.parallel import to_local
         >>> config = LlamaConfig(vocab_size=16, hidden_size=64, num_hidden_layers=1)
         >>> def program(adapter):
+        ...     torch.manual_seed(0)
         ...     model = context_parallel(LlamaForCausalLM(config), Exchange(Ring, adapter))
         ...     with torch.no_grad():
         ...         logits = model(input_ids=torch.arange(12)[None]).logits
@@ -101,7 +109,7 @@ def context_parallel(
             use_implementation(base)
         context.shard_output_of(base.get_input_embeddings())
     if hasattr(base, "generate"):
-        base.generate = partial(context.generate, own_method(base, "generate"))
+        base.generate = partial(context.unsharded, own_method(base, "generate"))
     base.context_parallel_state = context
     return model
 
@@ -111,19 +119,20 @@ class Context:
 
     def __init__(self, model: Any, exchange: Exchange, axis: Axis) -> None:
         self.model, self.exchange, self.axis = model, exchange, axis
-        self.is_generating = self.was_called = False
+        self.is_paused = self.was_called = False
+        self._arguments: list[Any] = []
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         register()  # A spawned process unpickles the model without calling context_parallel.
 
-    def generate(self, generate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Generate without communication, so that each rank may have its own prompt."""
-        previous, self.is_generating = self.is_generating, True
+    def unsharded(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function in which the model does not communicate, such as ``generate``."""
+        previous, self.is_paused = self.is_paused, True
         try:
-            return generate(*args, **kwargs)
+            return function(*args, **kwargs)
         finally:
-            self.is_generating = previous
+            self.is_paused = previous
 
     def shard(self, x: Tensor) -> Tensor:
         """Shard dimension 1 of a tensor, unless it is too short to give each rank a token."""
@@ -141,11 +150,17 @@ class Context:
         """Make the part of the model that follows ``embedding`` run on sharded tensors."""
         embedding.register_forward_pre_hook(self._before_embedding, with_kwargs=True)
         embedding.register_forward_hook(self._after_embedding)
+        self.model.register_forward_pre_hook(self._before_model, with_kwargs=True)
         self.model.register_forward_hook(self._warn_if_unused)
 
     @disable_compile
+    def _before_model(self, _module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        # Masks and labels are compared together with the tokens, in one synchronization.
+        self._arguments = [] if self.is_paused else [*args, *kwargs.values()]
+
+    @disable_compile
     def _warn_if_unused(self, *_: object) -> None:
-        if not self.was_called and not self.is_generating:
+        if not self.was_called and not self.is_paused:
             warnings.warn(
                 "context_parallel: the model did not call its embedding, so every rank computed the"
                 " full sequence; pass a module that it does call as embedding=",
@@ -154,16 +169,17 @@ class Context:
 
     @disable_compile
     def _before_embedding(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
-        if self.is_generating:
+        if self.is_paused:
             return None
-        self.begin_call([x for x in (*args, *kwargs.values()) if isinstance(x, Tensor)])
+        arguments, self._arguments = [*args, *kwargs.values(), *self._arguments], []
+        self.begin_call([x for x in arguments if isinstance(x, Tensor)])
         if isinstance(module, nn.Embedding) and args and args[0].dim() == 2:
             args = (self.shard(args[0]), *args[1:])  # Then not even the output has the full size.
         return args, kwargs
 
     @disable_compile
     def _after_embedding(self, module: nn.Module, _args: object, output: object) -> object:
-        if self.is_generating:
+        if self.is_paused:
             return output
         if not isinstance(output, Tensor) or output.dim() < 3:
             given = tuple(output.shape) if isinstance(output, Tensor) else type(output).__name__
@@ -184,28 +200,16 @@ class Context:
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
             self.was_called = True
-        parts = [_fingerprint(x) for x in (*batch, self._replicated_weight())]
+        parts = [_fingerprint(x) for x in (*batch, choose_weight(self.model))]
         # One concatenated copy costs only one synchronization.
         flat = torch.cat([x.flatten().to(parts[0].device) for x in parts]).cpu()
         copies = flat.split([x.numel() for x in parts])
         *values, weights = (x.view(like.shape) for x, like in zip(copies, parts, strict=True))
         if not is_replicated([*values, weights], exchange, axis):
             check_same_sample(values, exchange, axis, "context_parallel")
-            raise ExchangeMismatch(
-                "context_parallel: the ranks that split a sequence have different weights"
-                f" {exchange._communicator.here}; initialize them identically, and average the"
-                " gradients over all ranks with DDP or FSDP2"
-            )
+            raise different_weights(exchange, "context_parallel")
         share_random_state(exchange, axis, exchange.device)
         return values
-
-    def _replicated_weight(self) -> Tensor:
-        """Return a weight that diverges between the ranks if gradients are not reduced."""
-        for weight in reversed(list(self.model.parameters())) if torch.is_grad_enabled() else ():
-            # Sharded parameters, which are DTensors or flat, differ between ranks by design.
-            if weight.requires_grad and type(weight) is nn.Parameter and weight.dim() == 2:
-                return weight
-        return torch.empty(0)
 
     def invalid(self, problem: str, remedy: str) -> ArgumentError:
         """Return the error for a call that cannot be sharded."""

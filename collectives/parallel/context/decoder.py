@@ -18,11 +18,12 @@ from torch.nn.functional import pad
 from ...nn.attention import Shards, zigzag
 from ...operations.ring import Route
 from ...utils.compiler import disable_compile
-from .attention import IMPLEMENTATION, ShardedMask, unsupported, use_implementation
-from .checks import ModelTraits, check_config, check_peft, probe
-from .layers import LocalForward, own_method
+from ..data import own_method
 from ..sharded import gather
 from ..sharded.layout import Layout, Split
+from .attention import IMPLEMENTATION, ShardedMask, unsupported, use_implementation
+from .checks import ModelTraits, check_config, check_peft, probe
+from .layers import LocalForward
 
 if TYPE_CHECKING:
     from .convert import Context
@@ -41,7 +42,8 @@ def convert_decoder(model: nn.Module, context: Context) -> None:
     if decoder.config._attn_implementation != IMPLEMENTATION:  # private transformers API
         raise unsupported(type(decoder).__name__, "it does not use AttentionInterface")
     # PEFT calls forward() directly, which would bypass a forward hook.
-    decoder.forward = _ShardedForward(context)
+    for module in {decoder, decoder.base_model}:
+        module.forward = _ShardedForward(context, module)
     for name, module in decoder.named_modules():
         if isinstance(module, GradientCheckpointingLayer):
             module.forward = LocalForward(module, name, decoder)
@@ -54,10 +56,10 @@ class _MissingCache:
 class _ShardedForward:
     """Replaces a decoder's ``forward``: shards the tokens and describes their attention mask."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, module: nn.Module) -> None:
         self.context = context
         # generate() inspects the signature of forward, which inspect finds through __wrapped__.
-        self.__wrapped__ = own_method(context.model, "forward")
+        self.__wrapped__ = own_method(module, "forward")
         self.traits: ModelTraits | None = None
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -68,18 +70,15 @@ class _ShardedForward:
             remedy = "pass use_cache=True and no labels to the first call, or use generate()"
             raise self.context.invalid("a sharded call does not fill the cache", remedy)
         starts_cache = kwargs.get("use_cache") and kwargs.get("labels") is None
-        if self.context.is_generating or caches or starts_cache:
+        is_nested = isinstance(kwargs.get("attention_mask"), ShardedMask)
+        if self.context.is_paused or caches or starts_cache or is_nested:
             return self.__wrapped__(**kwargs)
 
         options = {"use_cache": False, "return_dict": True}
         output = self.__wrapped__(**kwargs | self._shard(kwargs) | options)
         config = self.context.model.config
-        use_cache, return_dict = kwargs.get("use_cache"), kwargs.get("return_dict")
-        if (
-            getattr(config.get_text_config(), "use_cache", False)
-            if use_cache is None
-            else use_cache
-        ):
+        return_dict = kwargs.get("return_dict")
+        if self._uses_cache(kwargs):
             names = [field.name for field in fields(output) if field.name in _CACHE_NAMES]
             output = type(output)(**output, **dict.fromkeys(names[:1], _MissingCache()))
         return_dict = config.return_dict if return_dict is None else return_dict
@@ -96,14 +95,14 @@ class _ShardedForward:
         check_config(model)
         if self.traits is None:
             check_peft(model)
-            forward = self.__wrapped__ if model.base_model is model else model.base_model
-            self.traits = probe(model, forward, tokens.device, context.group.position)
+            position = context.group.position
+            self.traits = context.unsharded(probe, model, model.base_model, tokens.device, position)
         if "attention_mask" in batch:
             batch["attention_mask"] = gather(batch["attention_mask"]) != 0
         if "position_ids" in batch:
             batch["position_ids"] = gather(batch["position_ids"])
         on_host = dict(zip(batch, context.begin_call(list(batch.values())), strict=True))
-        ids = self._document_ids(on_host, self.traits)
+        ids = self._document_ids(on_host, self.traits, use_cache=self._uses_cache(kwargs))
 
         seq_len = tokens.size(1)
         group = context.group if seq_len >= len(context.group.ranks) else context.group.along(())
@@ -129,6 +128,15 @@ class _ShardedForward:
             ),
         }
 
+    def _uses_cache(self, kwargs: dict[str, Any]) -> bool:
+        """Return whether the unconverted model would create a cache."""
+        model, use_cache = self.context.model, kwargs.get("use_cache")
+        if use_cache is None:
+            use_cache = getattr(model.config.get_text_config(), "use_cache", False)
+        # Activation checkpointing turns the cache off.
+        checkpoints = (getattr(m, "gradient_checkpointing", False) for m in model.modules())
+        return bool(use_cache) and not (model.training and any(checkpoints))
+
     def _check_batch(self, name: str, batch: dict[str, Tensor]) -> None:
         keys = (name, "attention_mask", "position_ids")
         shapes = {key: tuple(batch[key].shape) for key in keys if key in batch}
@@ -144,7 +152,9 @@ class _ShardedForward:
             remedy = "scale them with rope_parameters"
             raise self.context.invalid("position_ids must be integers", remedy)
 
-    def _document_ids(self, batch: dict[str, Tensor], traits: ModelTraits) -> Tensor | None:
+    def _document_ids(
+        self, batch: dict[str, Tensor], traits: ModelTraits, *, use_cache: bool
+    ) -> Tensor | None:
         """Return the ``document_ids`` of the full sequence for ring attention."""
         positions, name = batch.get("position_ids"), type(self.context.model).__name__
         if "attention_mask" not in batch:
@@ -155,6 +165,11 @@ class _ShardedForward:
                 raise self.context.invalid(
                     f"{name} does not separate packed documents",
                     "pass one document per row, with an attention_mask",
+                )
+            if boundaries.any() and use_cache:
+                raise self.context.invalid(
+                    "transformers separates packed documents only if the cache is off",
+                    "pass use_cache=False, or an attention_mask if each row is one document",
                 )
             return pad(boundaries.cumsum(1), (1, 0))
         valid = batch["attention_mask"] != 0

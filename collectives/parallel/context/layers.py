@@ -1,7 +1,8 @@
 """Runs the layers of a transformers decoder on plain local tensors.
 
 This saves the cost of dispatch, and keeps code such as the routing of experts from gathering. It is
-exact because the probe in ``checks`` has confirmed that only attention mixes tokens.
+exact because the probe in ``checks`` has confirmed that only attention mixes tokens. A layer that
+contains any of the user's code runs on sharded tensors instead, so that code never sees a shard.
 
 Inside a layer, gradients are multiplied by the number of ranks. The gradient of a parameter is
 then that multiple of a partial sum, so its mean over the ranks is exact.
@@ -21,11 +22,12 @@ from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import upcast
-from .attention import ShardedMask, unsupported
-from .checks import user_hooks
+from ..data import own_method
 from ..sharded.local import assemble, localize
 from ..sharded.random import seed_shard
 from ..sharded.tensor import is_split, layout_of
+from .attention import ShardedMask, unsupported
+from .checks import is_stock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,7 +62,7 @@ class LocalForward:
             return None
         # Layers that exchange tensors through a dictionary must all run in the same way.
         scope = self.model if any(isinstance(x, Mapping) for x in arguments) else self.layer
-        if any(user_hooks(list(scope.modules())[1:])):
+        if not is_stock(scope):
             return None
         split = mask.layout.splits[-2]
         for x in internals.pytree.tree_leaves([x for x in arguments if not isinstance(x, Mapping)]):
@@ -103,11 +105,6 @@ class LocalForward:
         output = _OnBackward.apply(output, partial(_enter_backward, parameters, layout))  # type: ignore[no-untyped-call]
         with internals.disable_subclass_functions():
             return assemble(output, layout.moved({-2: 1 - output.dim()}))
-
-
-def own_method(module: nn.Module, name: str) -> Callable[..., Any]:
-    """Return a method in a form that can be pickled after another one has taken its place."""
-    return vars(module).get(name) or partial(getattr(type(module), name), module)
 
 
 def _enter_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:

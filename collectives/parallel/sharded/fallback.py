@@ -28,11 +28,12 @@ from .transfer import redistribute
 @function_rule("<any>")
 def _call(func: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Pass a function on to the operator rules, and keep the gradients of plain tensors plain."""
-    if not args[1:] and not (args and isinstance(args[0], list | tuple)):
+    if not torch.is_grad_enabled():
         return func(*args, **kwargs)
-    aliases = [_with_plain_gradient(arg) for arg in args] if torch.is_grad_enabled() else args
-    result = func(*aliases, **kwargs)
-    return args[0] if result is aliases[0] else result
+    aliases = [_with_plain_gradient(arg) for arg in args]
+    options = {k: x if k == "out" else _with_plain_gradient(x) for k, x in kwargs.items()}
+    result = func(*aliases, **options)
+    return args[0] if args and result is aliases[0] else result
 
 
 def _with_plain_gradient(x: Any) -> Any:
@@ -54,7 +55,8 @@ def _run_gathered(func: Any, /, *args: Any, **kwargs: Any) -> Any:
     first = next(iter(sharded.values()))
     if "c10d" in func.namespace or func is torch.ops.aten.is_set_to.default:
         # These depend on the memory of their arguments, which their schemas do not declare.
-        raise unsupported(first, f"{func.overloadpacket} needs a plain tensor")
+        remedy = "gather it first, or create a metric of torchmetrics with sync_on_compute=False"
+        raise unsupported(first, f"{func.overloadpacket} needs a plain tensor", remedy)
     for x in sharded.values():
         report_gather(x._shard.local, x._shard.layout)
     gathered = {key: whole(x) for key, x in sharded.items()}
@@ -110,7 +112,14 @@ def _local_memory(func: Function, x: Tensor, *args: Any, **kwargs: Any) -> Any:
 # ---- methods that read memory without calling an operator ----------------------------------------
 
 
-@function_rule(Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage, Tensor.__dlpack__)
+@function_rule(
+    Tensor.data_ptr,
+    getattr(Tensor, "const_data_ptr", None),  # Older versions of torch lack it.
+    Tensor.untyped_storage,
+    Tensor.storage,
+    Tensor.share_memory_,
+    Tensor.__dlpack__,
+)
 def _refuse_memory_access(func: Function, x: ShardedTensor, /, *args: Any, **kwargs: Any) -> None:
     remedy = "call collectives.parallel.gather for the whole tensor, or to_local for the shard"
     raise unsupported(x, f"{func.__name__} needs a tensor that has memory of its own", remedy)

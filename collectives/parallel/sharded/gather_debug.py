@@ -46,6 +46,7 @@ def set_gather_debug_mode(mode: Literal["warn", "error", "ignore"], min_bytes: i
         ArgumentError: ``mode`` is unknown.
 
     Example:
+        >>> from collectives.parallel import shard
         >>> def program(adapter):
         ...     x = shard(torch.ones(1024, 1024), Exchange(Ring, adapter), {0: "ring"})
         ...     try:

@@ -50,6 +50,12 @@ def _getitem(func: Function, x: Tensor, index: Any) -> Any:
     return _select_by_integers(x, tensors)
 
 
+@function_rule(torch.select, Tensor.select)
+def _select(_: Function, x: Tensor, dim: int, index: int) -> Any:
+    (dim,) = negative_dims(x, dim)
+    return _getitem(Tensor.__getitem__, x, (slice(None),) * (x.dim() + dim) + (index,))
+
+
 def _one_item_per_dim(x: Tensor, index: Any) -> dict[int, Any]:
     """Map each dimension to an int, a slice or a tensor. A mask is listed for all that it spans."""
     items: list[Any] = []
@@ -60,8 +66,8 @@ def _one_item_per_dim(x: Tensor, index: Any) -> dict[int, Any]:
             require(item.dim() > 0 and item.dtype in (torch.bool, torch.int32, torch.int64))
             items += [item] * (item.dim() if item.dtype == torch.bool else 1)
         else:
-            require(item is ... or type(item) in (int, slice))
-            items.append(item)
+            require(item is ... or type(item) in (int, slice) or isinstance(item, np.integer))
+            items.append(int(item) if isinstance(item, np.integer) else item)
     ellipses = [i for i, item in enumerate(items) if item is ...]
     missing = x.dim() - len(items) + len(ellipses)
     require(len(ellipses) <= 1 and missing >= len(ellipses))

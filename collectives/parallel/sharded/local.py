@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ...autograd.sparse import to_dense
 from ...errors import ArgumentError
@@ -117,11 +117,14 @@ def _localize(x: Tensor, layout: Layout, shared: Sequence[int]) -> Tensor:
     if not _is_recorded(x, layout):
         return _read(x, layout)
     source = cast("ShardedTensor", x)._shard.layout if is_split(x) else layout.only(())
-    is_weight = isinstance(x, nn.Parameter) and not isinstance(x, ShardedTensor)
+    is_whole = not layout.splits and not isinstance(x, ShardedTensor)
+    weight = x if is_whole and internals.is_unobserved_parameter(x) else None
     order = order_of(x)
 
     def backward(grad: Tensor) -> Tensor:
-        if is_weight and not layout.splits and internals.is_plain_backward():
+        # A hook may have been added since the forward pass.
+        is_weight = weight is not None and internals.is_unobserved_parameter(weight)
+        if is_weight and internals.is_plain_backward():
             # DDP or FSDP averages this gradient anyway, which completes the sum.
             mesh = cast("Cartesian", layout.exchange.topology)
             return grad * math.prod(mesh.shape[axis] for axis in shared)

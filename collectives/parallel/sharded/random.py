@@ -65,6 +65,11 @@ def _dropout(_: Function, x: Tensor, p: float, *, training: bool, inplace: bool)
     return (x.mul_(keep) if inplace else x * keep).div_(1 - p)
 
 
+@function_rule(torch.dropout)
+def _dropout_builtin(func: Function, x: Tensor, p: float, train: bool) -> Tensor:
+    return _dropout(func, x, p, training=train, inplace=False)
+
+
 @operator_rule(
     "rand_like randn_like randint_like bernoulli_ normal_ uniform_ exponential_ random_",
     "cauchy_ geometric_ log_normal_",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -128,9 +129,23 @@ def _position_of_extremum(func: Any, x: Tensor, dim: Any = None, keepdim: bool =
         position: Tensor = func(x.flatten(), 0)
         return position.reshape([1] * x.dim() * keepdim).clone()
     (dim,) = negative_dims(x, dim)
+    layout, size = layout_of(x), x.shape[dim]
+    require(dim in layout.splits)
+    split, local = layout.splits[dim], localize(x, layout)
     best = x.amax(dim, keepdim=True) if "max" in func.__name__ else x.amin(dim, keepdim=True)
-    positions = torch.arange(x.shape[dim], device=x.device).view(-1, *[1] * (-1 - dim))
-    return torch.where((x == best) | x.isnan(), positions, x.shape[dim]).amin(dim, keepdim)
+    best = localize(best, layout.without([dim]))
+    # Each rank proposes the global position of its own extremum, if that is the overall one.
+    proposal = torch.full_like(best, size, dtype=torch.int64)
+    if split.count:
+        index = func(local, dim, True)
+        ends = split.lengths[split.is_local].cumsum()
+        runs = torch.from_numpy(np.stack([ends, split.bounds[1:][split.is_local] - ends]))
+        local_ends, offsets = runs.to(x.device, non_blocking=True)
+        position = index + offsets[torch.bucketize(index.contiguous(), local_ends, right=True)]
+        value = local.gather(dim, index)
+        proposal = position.where((value == best) | value.isnan(), proposal)
+    one_each = Split.even(split.group, len(split.counts))
+    return assemble(proposal, layout.replaced({dim: one_each})).amin(dim, keepdim)
 
 
 @operator_rule("max min")

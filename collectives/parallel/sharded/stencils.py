@@ -138,6 +138,8 @@ def _adaptive_pool(func: Function, x: Tensor, output_size: Any, **options: bool)
     is_max, ndim = "max" in func.__name__, int(func.__name__[-2])
     dims = range(-1, -1 - ndim, -1)
     require(is_split(x) and x.dim() - ndim in (1, 2) and not any(options.values()))
+    # Pooling one element gives the dtype that follows from autocast.
+    x = x.to(func(torch.zeros([1] * x.dim(), dtype=x.dtype, device=x.device), 1).dtype)
     sizes = [_at(output_size, dim) for dim in reversed(dims)]
     if any(size != 1 for size in sizes):
         pairs = list(zip(x.shape[-ndim:], sizes, strict=True))

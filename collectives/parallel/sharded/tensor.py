@@ -178,6 +178,9 @@ class ShardedTensor(Tensor):
     def __format__(self, format_spec: str) -> str:
         return format(self.item() if self.dim() == 0 else repr(self), format_spec)
 
+    def __copy__(self) -> Tensor:
+        return self.detach().requires_grad_(self.requires_grad)
+
     def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
         copy = self.detach().clone().requires_grad_(self.requires_grad)
         if self.is_leaf and self.grad is not None:

@@ -211,6 +211,16 @@ def test_half_precision_is_as_accurate_as_torch(dtype: torch.dtype, size: int, n
         assert (actual - exact).norm() <= 1.5 * (baseline - exact).norm()
 
 
+@pytest.mark.parametrize("name", [*SUMS, "3-D pool", "loss"])
+def test_rules_follow_autocast(name: str) -> None:
+    others: dict[str, Function] = {
+        "3-D pool": lambda x: F.adaptive_avg_pool3d(x, 1) + F.adaptive_max_pool3d(x, 1),
+        "loss": lambda x: F.mse_loss(x, -x),
+    }
+    function, x = torch.autocast("cpu")((SUMS | others)[name]), FIELD.bfloat16()
+    assert run(function, x, (2,))[0].dtype == function(x).dtype
+
+
 @pytest.mark.parametrize("name", ["convolution", "batch norm", "group norm"])
 def test_backward_saves_no_copy_of_the_input(name: str) -> None:
     def program(adapter: Adapter) -> None:

@@ -66,7 +66,7 @@ def gradients_of_sharded_tensors(split: Function) -> Any:
 @job
 def gradients_of_plain_tensors(split: Function) -> Any:
     table, weight = nn.Parameter(FIELD[0].clone()), KERNEL.clone().requires_grad_()
-    convolve(torch.cat([split() - table, table[None]]), weight).sum().backward()
+    convolve(torch.cat([torch.sub(split(), other=table), table[None]]), weight).sum().backward()
     assert type(table.grad) is type(weight.grad) is Tensor
     return table.grad, weight.grad
 
@@ -127,6 +127,7 @@ def views_see_writes(split: Function) -> Any:
     views = y[:, 1], y.flatten(2), y.diagonal(0, 2, 3), y.as_subclass(Tensor), y.detach()
     y.mul_(2)
     views[2].zero_()
+    copy.copy(y.detach())[:, 2].neg_()
     y.as_subclass(Subclass)[:, 0].add_(1)
     return y, views
 
@@ -252,6 +253,7 @@ REFUSED: dict[str, tuple[Function, str]] = {
     "set_": (lambda y: FIELD.clone().set_(y), "cannot share memory"),
     "storage": (lambda y: FIELD.clone().set_(y.untyped_storage()), "to_local"),
     "pointer": (lambda y: y.data_ptr(), "to_local"),
+    "shared memory": (lambda y: y.share_memory_(), "to_local"),
     "DLPack": (np.from_dlpack, "to_local"),
     "as_strided": (lambda y: y[:, 1:].as_strided((2,), (1,), 0), "outside of a view"),
     "resize": (lambda y: y.resize_(3), "cannot resize"),
@@ -332,6 +334,7 @@ def test_a_large_gather_warns_once_per_line() -> None:
     "reduce",
     [
         lambda y: y[:, :, -1],
+        lambda y: y.select(2, 0) + y[:, :, np.int64(3)],
         lambda y: y[:, :, 1:].mean(),
         lambda y: y.max(2).values,
         lambda y: y[[0, 1], :, [6, 2]],
