@@ -173,24 +173,26 @@ disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
 _DispatchKey = torch._C.DispatchKey
 
 
-# plain.data = wrapper would give a plain tensor a null pointer, and calls no hook of the wrapper.
-# It does call one operator. Our wrappers get an otherwise unused dispatch key to intercept that.
-_WRAPPER_KEY = "TESTING_ONLY_GenericWrapper"
-_WRAPPER_KEYS = torch._C.DispatchKeySet(torch._C._dispatch_key_parse(_WRAPPER_KEY))
+def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
+    """Make ``x.data = y`` raise if only one side is a ``cls``, while the result is alive.
 
+    It would give a plain tensor a null pointer, and calls no hook of ``y``. It does call one
+    operator, which is intercepted under a dispatch key that plain tensors do not have.
+    """
+    name, key = "aten::_has_compatible_shallow_copy_type", "PythonTLSSnapshot"
+    original = torch.library.get_kernel(name, key)
 
-def _check_data_assignment(target: Tensor, data: Tensor) -> bool:
-    if type(target) is not type(data):
-        raise RuntimeError(
-            f"cannot assign a {type(data).__name__} to the data of a {type(target).__name__};"
-            " use copy_ instead"
-        )
-    return True
+    def check(keys: Any, x: Tensor, y: Tensor) -> Any:
+        if isinstance(x, cls) != isinstance(y, cls):
+            raise RuntimeError(
+                f"cannot assign a {type(y).__name__} to the data of a {type(x).__name__};"
+                " use copy_ instead"
+            )
+        return isinstance(x, cls) or original.call_boxed(keys, x, y)
 
-
-_LIBRARIES = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
-_LIBRARIES[0].fallback(torch.library.fallthrough_kernel, _WRAPPER_KEY)
-_LIBRARIES[1].impl("_has_compatible_shallow_copy_type", _check_data_assignment, _WRAPPER_KEY)
+    library = torch.library.Library("aten", "IMPL")
+    library.impl(name, check, key, with_keyset=True)
+    return library
 
 
 def make_wrapper_subclass(
@@ -202,9 +204,7 @@ def make_wrapper_subclass(
     device: torch.device,
 ) -> T:
     """Return a tensor without memory. Code that asks for its address raises an error."""
-    x = torch.Tensor._make_wrapper_subclass(
-        cls, shape, stride, offset, dtype=dtype, device=device, _extra_dispatch_keys=_WRAPPER_KEYS
-    )
+    x = torch.Tensor._make_wrapper_subclass(cls, shape, stride, offset, dtype=dtype, device=device)
     torch._C._set_throw_on_mutable_data_ptr(x)
     return x
 

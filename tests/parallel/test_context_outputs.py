@@ -241,10 +241,10 @@ def test_stock_layers_are_local_and_leave_the_generator_alone_without_dropout(lo
     model = small_model()
     model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM")) if lora else model
     context_parallel(model, Exchange(Ring, RawDDPAdapter()))
-    inputs, state, silu = [], torch.get_rng_state(), functional.silu
-    with patch.object(functional, "silu", lambda x, **_: inputs.append(x) or silu(x)):  # type: ignore[func-returns-value]
+    state = torch.get_rng_state()
+    with patch.object(functional, "silu", wraps=functional.silu) as silu:
         model(TOKENS[0, :, :40], output_hidden_states=True)  # This installs hooks of transformers.
-    assert inputs[-1].size(1) == 20
+    assert silu.call_args.args[0].size(1) == 20
     assert torch.get_rng_state().equal(state)
 
 
@@ -256,7 +256,7 @@ class Router(nn.Module):
         self.mlp, self.calls = mlp, nn.Buffer(torch.zeros(()))
 
     def forward(self, x: Tensor) -> Any:
-        self.calls += 1
+        self.calls.add_(1)
         self.auxiliary = x.mean(1).square().sum()
         return self.mlp(x) * (torch.ones_like(x[..., :1]).cumsum(1) < 20)
 
@@ -275,7 +275,13 @@ def checkpointed_custom_module(model: Any, x: Tensor) -> tuple[Tensor, ...]:
 def patched_forward(model: Any, x: Tensor) -> tuple[Tensor, ...]:
     mlp, inputs = model.model.layers[0].mlp, []
     original = mlp.forward
-    mlp.forward = wraps(original)(lambda y: inputs.append(y) or original(y))  # type: ignore[func-returns-value]
+
+    @wraps(original)
+    def record(y: Tensor) -> Any:
+        inputs.append(y)
+        return original(y)
+
+    mlp.forward = record
     return model(x, labels=x).loss, inputs[-1]
 
 

@@ -339,7 +339,7 @@ def test_user_code_on_accelerator_matches_without_host_syncs(world_size: int) ->
         with accelerator.host_syncs() as syncs:
             actual = differentiate(shard(full, exchange, {2: 0, 3: 1}, check=False))
         assert step == 0 or syncs == []
-    torch.testing.assert_close(actual, differentiate(full))
+        torch.testing.assert_close(actual, differentiate(full))
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from collectives import Adapter, Exchange, Mesh
 from collectives.parallel import gather, set_gather_debug_mode, shard
 from collectives.testing import simulate
 
-Function = Callable[[Any], Any]
+Function = Callable[..., Any]
 MESHES = [(2,), (3,), (2, 2)]
 
 

@@ -12,7 +12,6 @@ from .local import assemble, localize, order_of, shard_of, wrap
 from .tensor import (
     Function,
     common_layout,
-    function_rule,
     is_split,
     layout_of,
     negative_dims,
@@ -36,12 +35,6 @@ def _new(func: Function, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
         order = order_of(torch.empty_strided(shape, args[0], device="meta"))
         return wrap(local.new_empty(layout.local_shape(shape), **kwargs), layout, order)
     return wrap(func(local, layout.local_shape(shape), *args, **kwargs), layout)
-
-
-@function_rule(Tensor.new_tensor, Tensor.new)
-def _new_from_data(func: Function, x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
-    """Call these on a plain tensor, because they cannot tell the device of a sharded one."""
-    return func(torch.empty(0, dtype=x.dtype, device=x.device), *args, **kwargs)
 
 
 @operator_rule("cat")

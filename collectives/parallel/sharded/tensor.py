@@ -195,6 +195,9 @@ class ShardedTensor(Tensor):
         return alias
 
 
+_DATA_ASSIGNMENT_GUARD = internals.restrict_data_assignment(ShardedTensor)
+
+
 @lru_cache(maxsize=64)
 def _mixed_class(cls: type) -> type:
     """Combine ``ShardedTensor`` with a subclass that carries metadata, such as MONAI's."""

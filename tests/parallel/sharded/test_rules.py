@@ -124,7 +124,7 @@ SHARDED: dict[str, Function] = {
     "ties": lambda x: (y := x - x.detach() + FIELD.sign()).amax((2, 3)) + y.min(2)[0].sum(-1),
     "positions": lambda x: x * (x.round().argmax() + x.round().argmin(2, keepdim=True)),
     "any and all": lambda x: x * (x > 1).any(2, keepdim=True) + (x < 9).all() + x.count_nonzero(),
-    "norms": lambda x: x.norm() * F.normalize(x, 1, (2, 3)) + x.logsumexp(2, keepdim=True),
+    "norms": lambda x: x.norm() * F.normalize(x, 1, 2) + x.logsumexp(2, keepdim=True),
     "variances": lambda x: (x - x.var((2, 3), keepdim=True)) / x.std() + torch.var_mean(x)[1],
     "softmax": lambda x: x.softmax(2) + x.flatten(2).log_softmax(2).view_as(x),
     "spatial layer norm": lambda x: F.layer_norm(x, (7, 5), FIELD[0, 0], FIELD[0, 1]),

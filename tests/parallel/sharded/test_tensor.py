@@ -105,6 +105,7 @@ def conversions(split: Function) -> Any:
         torch.load(io.BytesIO(file.getvalue())),
         torch.tensor(float(f"{y[0, 0, -1, -1]:.3f}")),
         copy.deepcopy(y),
+        isinstance(y, torch.DoubleTensor),
         y.as_subclass(Subclass).as_subclass(Tensor),
         (FIELD.as_subclass(Subclass) * y).as_subclass(Tensor),
     ]
@@ -203,7 +204,7 @@ class Labeled(Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = super().__torch_function__(func, types, args, kwargs)
+        result = super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
         if isinstance(result, Labeled) and isinstance(args[0], Labeled):
             result.__dict__ = dict(args[0].__dict__)
         return result
@@ -279,6 +280,14 @@ def test_what_needs_real_processes_to_raise() -> None:
         dist.all_reduce(y)
     with pytest.raises(ArgumentError, match="forward-mode AD"):
         differentiate_forward(y)
+
+
+def test_other_subclasses_can_still_be_assigned_to_data() -> None:
+    from torch.testing._internal.two_tensor import TwoTensor
+
+    x, y = (TwoTensor(z, z.clone()) for z in (FIELD.clone(), KERNEL))
+    x.data = y
+    assert x.shape == KERNEL.shape
 
 
 def test_a_copy_of_a_clone_may_be_written_to() -> None:
