@@ -150,7 +150,8 @@ def choose_weight(model: nn.Module) -> Tensor:
     """Return a weight that diverges between the ranks if their gradients are not averaged."""
     # FSDP's shards, which are DTensors or flat, differ between ranks by design.
     weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]
-    return ([p for p in weights if p.requires_grad] or weights or [torch.empty(0)])[-1]
+    candidates = [p for p in weights if p.requires_grad] or weights
+    return candidates[-1] if candidates else torch.empty(0)
 
 
 def different_weights(exchange: Exchange, operation: str) -> ExchangeMismatch:

@@ -85,7 +85,8 @@ def is_stock(root: nn.Module) -> bool:
     if any(_user_hooks(modules[1:])):
         return False
     for module in modules:
-        if not _is_stock_class(type(module)):
+        cls: type = type(module)
+        if not _is_stock_class(cls):
             return False
         # Our wrappers, and those of accelerate, name the function that they call.
         forward: Any = module.forward

@@ -211,7 +211,7 @@ def with_class_of(x: Tensor, source: Tensor) -> Tensor:
     cls = type(source).__bases__[0] if isinstance(source, ShardedTensor) else type(source)
     if cls is not Tensor:
         x = x.as_subclass(cls)
-        vars(x).update(vars(source))
+        x.__dict__.update(source.__dict__)
     return x
 
 
