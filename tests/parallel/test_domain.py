@@ -56,7 +56,7 @@ def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
     check_model(*make_job()[:2], shape)
 
 
-@pytest.mark.parametrize(("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2))], ids=str)
+@pytest.mark.parametrize(("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2)), (3, (2, 2, 2))], ids=str)
 def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
     torch.manual_seed(0)
     x = torch.randn(2, 3, *(23, 13, 8)[:ndim])
@@ -389,8 +389,9 @@ def test_model_wrappers(wrapper: str) -> None:
 def test_compiled_model() -> None:
     exchange, (model, images, labels) = Exchange(Ring, RawDDPAdapter()), make_job(dense=True)
     compiled = torch.compile(convert(model, exchange), backend="aot_eager")
-    cross_entropy(compiled(images), labels).backward()
-    actual = exchange.all_reduce(flat_gradients(model), "mean")
+    loss = torch.compile(lambda y: cross_entropy(y.sinh().asinh(), labels), backend="aot_eager")
+    loss(compiled(images)).backward()
+    actual = exchange.all_reduce(flat_gradients(model), "mean").detach()
     assert relative_error(actual, expected_gradients(dense=True)) < 1e-10
 
 

@@ -155,6 +155,11 @@ def test_zigzag_layout(name: str) -> None:
     check(SHARDED[name], FIELD, (3,), zigzag=True)
 
 
+@pytest.mark.parametrize("name", SHARDED)
+def test_five_ranks_with_one_or_two_rows_each(name: str) -> None:
+    check(SHARDED[name], FIELD, (5,))
+
+
 def test_double_backward() -> None:
     check(block, FIELD, (3,), order=2)
 
