@@ -56,7 +56,9 @@ def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
     check_model(*make_job()[:2], shape)
 
 
-@pytest.mark.parametrize(("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2)), (3, (2, 2, 2))], ids=str)
+@pytest.mark.parametrize(
+    ("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2)), (3, (2, 2, 2))], ids=str
+)
 def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
     torch.manual_seed(0)
     x = torch.randn(2, 3, *(23, 13, 8)[:ndim])
