@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_SAMPLED_WEIGHTS, _SAMPLED_VALUES = 8, 256
+
 _SUBGROUP_REMEDY = (
     "give distributed_sampler an Exchange over all ranks, such as Exchange.from_device_mesh(mesh)"
     " for the whole mesh, and name in replicate= the axes whose ranks share a sample; or use"
@@ -146,16 +148,22 @@ def check_same_sample(
         )
 
 
-def choose_weight(model: nn.Module) -> Tensor:
-    """Return a weight that diverges between the ranks if their gradients are not averaged."""
+def sample_weights(model: nn.Module) -> Tensor:
+    """Return a few values that diverge between the ranks if their gradients are not averaged.
+
+    They come from several layers, because a layer whose input is not sharded does not diverge.
+    """
     # FSDP's shards, which are DTensors or flat, differ between ranks by design.
     weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]
     candidates = [p for p in weights if p.requires_grad] or weights
-    return candidates[-1] if candidates else torch.empty(0)
+    chosen = candidates[:: len(candidates) // _SAMPLED_WEIGHTS + 1]
+    # An odd step does not keep hitting the same column.
+    samples = [p.detach().flatten()[:: p.numel() // _SAMPLED_VALUES | 1].real for p in chosen]
+    return torch.cat([x.to(samples[0].device, torch.float32) for x in samples] or [torch.empty(0)])
 
 
 def different_weights(exchange: Exchange, operation: str) -> ExchangeMismatch:
-    """Return the error for ranks that disagree on the result of :func:`choose_weight`."""
+    """Return the error for ranks that disagree on the result of :func:`sample_weights`."""
     return ExchangeMismatch(
         f"{operation}: the ranks that split a sample have different weights"
         f" {exchange._communicator.here}; initialize them identically, and average the gradients"

@@ -15,10 +15,10 @@ from ..utils.torch_internals import disable_subclass_functions, pytree
 from .data import (
     check_fsdp_mesh,
     check_same_sample,
-    choose_weight,
     different_weights,
     is_replicated,
     own_method,
+    sample_weights,
     share_random_state,
 )
 from .sharded import ShardedTensor
@@ -193,7 +193,7 @@ class _ShardedMethod:
         """Raise if gradients are not averaged over the ranks that split a sample."""
         for axis in axes:
             check_fsdp_mesh(self.model, self.exchange, axis, "domain_parallel")
-        if not is_replicated([choose_weight(self.model)], self.exchange, axes):
+        if not is_replicated([sample_weights(self.model)], self.exchange, axes):
             raise different_weights(self.exchange, "domain_parallel")
 
 

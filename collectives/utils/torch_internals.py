@@ -284,7 +284,9 @@ def without_torch_function_check(function: Any) -> Callable[..., Any]:
     """
     checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
     namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
-    return FunctionType(function.__code__, namespace, argdefs=function.__defaults__)
+    copy = FunctionType(function.__code__, namespace, argdefs=function.__defaults__)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return copy
 
 
 def dropped_argument(function: Any, name: str) -> Any:

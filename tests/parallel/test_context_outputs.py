@@ -340,6 +340,19 @@ def test_labels_of_encoders_and_weights_in_evaluation_are_compared() -> None:
     simulate(2, program)
 
 
+def test_gradients_that_are_not_averaged_are_noticed_behind_a_replicated_head() -> None:
+    original = small_model("bert", "ForSequenceClassification", is_decoder=False).eval()
+
+    def program(adapter: Adapter) -> None:
+        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
+        model(TOKENS[0]).logits.sum().backward()
+        torch.optim.SGD(model.parameters()).step()
+        with pytest.raises(ExchangeMismatch, match="different weights"):
+            model(TOKENS[0])
+
+    simulate(2, program)
+
+
 def test_packing_with_the_cache_enabled_is_refused() -> None:
     model, batch = small_model(use_cache=True), make_batch("packed")
     with pytest.raises(ArgumentError, match="pass use_cache=False"):

@@ -15,10 +15,10 @@ from ...utils.compiler import disable_compile
 from ..data import (
     check_fsdp_mesh,
     check_same_sample,
-    choose_weight,
     different_weights,
     is_replicated,
     own_method,
+    sample_weights,
     share_random_state,
 )
 from ..domain import shard
@@ -200,7 +200,7 @@ class Context:
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
             self.was_called = True
-        parts = [_fingerprint(x) for x in (*batch, choose_weight(self.model))]
+        parts = [_fingerprint(x) for x in (*batch, sample_weights(self.model))]
         # One concatenated copy costs only one synchronization.
         flat = torch.cat([x.flatten().to(parts[0].device) for x in parts]).cpu()
         copies = flat.split([x.numel() for x in parts])

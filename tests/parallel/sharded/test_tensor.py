@@ -192,6 +192,8 @@ def test_results_are_those_of_one_process(name: str, shape: tuple[int, ...]) -> 
     def program(split: Function) -> Any:
         return gather(JOBS[name](split))
 
+    if name == "torchscript" and not hasattr(torch.jit, "script"):
+        pytest.skip("this version of torch has no TorchScript")
     (expected,) = on_mesh(program, FIELD, (1,))
     for actual in on_mesh(program, FIELD, shape):
         torch.testing.assert_close(actual, expected)
