@@ -359,12 +359,13 @@ def test_user_code_on_accelerator_matches_without_host_syncs(world_size: int) ->
     ],
     ids=lambda layer: type(layer).__name__,
 )
-@accelerator.ranks(2)
-def test_layers_follow_cuda_autocast(layer: nn.Module) -> None:
-    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.randn(2, 4, 16, 16).half().cuda()
+@accelerator.ranks(2, 3, 4)
+def test_layers_follow_cuda_autocast(layer: nn.Module, world_size: int) -> None:
+    mesh = Mesh((2, 2) if world_size == 4 else (world_size, 1))
+    exchange, x = Exchange(mesh, RawDDPAdapter()), torch.randn(2, 4, 16, 16).half().cuda()
     layer.cuda()
     with torch.autocast("cuda"):
-        found, expected = gather(layer(shard(x, exchange, {2: "ring"}))), layer(x)
+        found, expected = gather(layer(shard(x, exchange, {2: 0, 3: 1}))), layer(x)
     torch.testing.assert_close(found, expected, rtol=2e-3, atol=2e-3)
 
 

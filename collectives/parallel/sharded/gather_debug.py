@@ -50,7 +50,7 @@ def set_gather_debug_mode(mode: Literal["warn", "error", "ignore"], min_bytes: i
         >>> def program(adapter):
         ...     x = shard(torch.ones(1024, 1024), Exchange(Ring, adapter), {0: "ring"})
         ...     try:
-        ...         torch.fft.fft2(x)
+        ...         torch.fft.rfft2(x)
         ...     except ValueError as error:
         ...         return str(error).partition(" of shape")[0]
         >>> set_gather_debug_mode("error")
