@@ -23,15 +23,13 @@ from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import upcast
 from ..data import own_method
-from ..sharded.local import assemble, localize
+from ..sharded.local import LinearMap, assemble, localize
 from ..sharded.random import seed_shard
 from ..sharded.tensor import is_split, layout_of
 from .attention import ShardedMask, unsupported
 from .checks import is_stock
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from ..sharded.layout import Layout
 
 
@@ -81,7 +79,9 @@ class LocalForward:
                 return replace(x, layout=None)
             if not is_split(x):
                 return x
-            return _OnBackward.apply(localize(x, layout_of(x)), lambda grad: grad / size)  # type: ignore[no-untyped-call]
+            return LinearMap.apply(
+                localize(x, layout_of(x)), Tensor.detach, lambda grad: grad / size
+            )  # type: ignore[no-untyped-call]
 
         size = len(layout.splits[-2].group.ranks)
         with internals.disable_subclass_functions():
@@ -102,7 +102,8 @@ class LocalForward:
         }
         if parameters and torch.is_grad_enabled() and not output.requires_grad:
             output = output.detach().requires_grad_()  # Other ranks may have used an expert.
-        output = _OnBackward.apply(output, partial(_enter_backward, parameters, layout))  # type: ignore[no-untyped-call]
+        backward = partial(_enter_backward, parameters, layout)
+        output = LinearMap.apply(output, Tensor.detach, backward)  # type: ignore[no-untyped-call]
         with internals.disable_subclass_functions():
             return assemble(output, layout.moved({-2: 1 - output.dim()}))
 
@@ -123,18 +124,3 @@ def _enter_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tens
         for name, parameter in parameters.items():
             internals.after_backward(parameter.register_hook(partial(average, name)).remove)
     return grad * size
-
-
-class _OnBackward(torch.autograd.Function):
-    """An identity that applies a function to the gradient."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, function: Callable[[Tensor], Tensor]) -> Tensor:
-        ctx.function = function
-        ctx.set_materialize_grads(False)
-        return x.detach()
-
-    @staticmethod
-    @disable_compile
-    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None]:
-        return None if grad is None else ctx.function(grad), None

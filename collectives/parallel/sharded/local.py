@@ -135,7 +135,7 @@ def _localize(x: Tensor, layout: Layout, shared: Sequence[int]) -> Tensor:
         # Autograd refuses in-place operations on this view, which would bypass the graph of x.
         return local[...] if source.splits and source == layout else local.detach()
 
-    return cast("Tensor", _LinearMap.apply(x, forward, backward))  # type: ignore[no-untyped-call]
+    return cast("Tensor", LinearMap.apply(x, forward, backward))  # type: ignore[no-untyped-call]
 
 
 def _assemble(local: Tensor, layout: Layout, order: Order, total: Sequence[int]) -> Tensor:
@@ -151,7 +151,7 @@ def _assemble(local: Tensor, layout: Layout, order: Order, total: Sequence[int])
 
     if not _is_recorded(local, layout):
         return forward(local)
-    return cast("Tensor", _LinearMap.apply(local, forward, backward))  # type: ignore[no-untyped-call]
+    return cast("Tensor", LinearMap.apply(local, forward, backward))  # type: ignore[no-untyped-call]
 
 
 def _is_recorded(x: Tensor, layout: Layout) -> bool:
@@ -164,7 +164,7 @@ def _is_recorded(x: Tensor, layout: Layout) -> bool:
     return torch.is_grad_enabled() and x.requires_grad
 
 
-class _LinearMap(torch.autograd.Function):
+class LinearMap(torch.autograd.Function):
     """Applies a linear function whose backward is itself differentiable."""
 
     @staticmethod

@@ -71,7 +71,6 @@ def _to_meta(func: Function, x: Tensor, **options: Any) -> Any:
     *(f"{name} {name}_ {name}_backward" for name in _ACTIVATIONS.split()),
 )
 def _pointwise(func: Any, /, *args: Any, **kwargs: Any) -> Any:
-    require(func is not torch.ops.aten.equal.default)
     require(kwargs.get("layout") in (None, torch.strided))
     if not internals.written_arguments(func, args, kwargs):
         return elementwise(func, *args, **kwargs)
