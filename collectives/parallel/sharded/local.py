@@ -171,6 +171,7 @@ class LinearMap(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, forward: Callable[[Tensor], Tensor], backward: Callable[..., Tensor]
     ) -> Tensor:
+        """Return ``forward(x)``."""
         ctx.adjoint = backward
         ctx.set_materialize_grads(False)
         return forward(x)
@@ -178,6 +179,7 @@ class LinearMap(torch.autograd.Function):
     @staticmethod
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None]:
+        """Apply the function that was passed as ``backward``, unless there is no gradient."""
         if grad is None:
             return None, None, None
         with internals.disable_subclass_functions():
