@@ -202,6 +202,10 @@ SUMS: dict[str, Function] = {
     "group norm": lambda x: F.group_norm(x, 2),
     "global pool": lambda x: F.adaptive_avg_pool2d(1024 * x, 1),  # The sum overflows in fp16.
     "interpolate": lambda x: F.interpolate(x, scale_factor=2, mode="bilinear"),
+    "variance": lambda x: x.var((2, 3)),
+    "norm": lambda x: x.norm(dim=(2, 3)),
+    "softmax": lambda x: x.softmax(2),
+    "gram matrix": lambda x: x.flatten(2) @ x.flatten(2).mT,
 }
 
 
