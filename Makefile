@@ -64,7 +64,7 @@ test-newest: .venv-newest/installed ## Run the tests of `test` and `test-cuda` o
 	OMP_NUM_THREADS=1 .venv-newest/bin/python $(CUDA_TESTS) $(ARGS) $(OR_NONE_SELECTED)
 
 .venv/matrix: .venv/installed
-	$(BIN)/python -m pip install -c constraints.txt 'ray[train]' accelerate deepspeed
+	$(BIN)/python -m pip install -c constraints.txt 'ray[train]' deepspeed
 	$(BIN)/python -m pip install -c constraints.txt --no-deps open-clip-torch  # Only its losses are used.
 	touch $@
 
