@@ -3,7 +3,7 @@
 from .context import context_parallel
 from .data import distributed_sampler
 from .domain import domain_parallel, shard
-from .sharded import ShardedTensor, gather, set_gather_debug_mode, to_local
+from .sharded import ShardedTensor, gather, local_map, set_gather_debug_mode, to_local
 
 __all__ = [
     "ShardedTensor",
@@ -11,6 +11,7 @@ __all__ = [
     "distributed_sampler",
     "domain_parallel",
     "gather",
+    "local_map",
     "set_gather_debug_mode",
     "shard",
     "to_local",

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 # The function or operator whose rule is running.
 current_operation: ContextVar[object] = ContextVar("current_operation", default="backward")
+# While this is set, gathers of any size are appended to it instead of being reported.
+recorded_gathers: ContextVar[list[object] | None] = ContextVar("recorded_gathers", default=None)
 
 
 @dataclass
@@ -70,6 +72,9 @@ def set_gather_debug_mode(mode: Literal["warn", "error", "ignore"], min_bytes: i
 
 def report_gather(local: Tensor, gathered: Layout) -> None:
     """Warn or raise if gathering the sharded dimensions of ``gathered`` moves too much data."""
+    if gathered.splits and (record := recorded_gathers.get()) is not None:
+        record.append(current_operation.get())
+        return
     # Sending a single row to all ranks, as in logits[:, -1], is what was asked for.
     sizes = [split.size for split in gathered.splits.values()]
     if _settings.mode == "ignore" or not sizes or min(sizes) <= 1:

@@ -22,7 +22,7 @@ from .copies import check_copies
 from .gather_debug import report_gather
 from .layout import Layout
 from .tensor import Geometry, Shard, ShardedTensor, geometry_of, is_split, require, with_class_of
-from .transfer import dims_that_stay_sharded, redistribute, sum_over
+from .transfer import destination_dims, redistribute, sum_over
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -108,7 +108,7 @@ def relayout(x: Tensor, layout: Layout) -> Tensor:
 
 def _report(x: Tensor, layout: Layout) -> None:
     if isinstance(x, ShardedTensor) and (source := x._shard.layout) is not layout:
-        kept = dims_that_stay_sharded(source, layout) if is_split(x) else []
+        kept = destination_dims(source, layout) if is_split(x) else {}
         report_gather(x._shard.local, source.without(kept))
 
 

@@ -50,26 +50,30 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
     """Return this rank's rows under ``target``. The result may alias ``local``."""
     if source is target:
         return local
-    kept = source.only(dims_that_stay_sharded(source, target))
+    destinations = destination_dims(source, target)
     for dim, split in sorted(source.splits.items()):
-        if dim not in kept.splits:
+        if (new_dim := destinations.get(dim)) is None:
             local = _gather_rows(source.exchange, local, dim, split)
+        elif new_dim != dim:
+            local = _all_to_all(source.exchange, local, dim, split, new_dim, target.splits[new_dim])
         elif split != target.splits[dim]:
             local = _move_rows(source.exchange, local, dim, split, target.splits[dim])
     for dim, split in target.splits.items():
-        if dim not in kept.splits:
-            local = _take(
-                local, dim, split.bounds[:-1][split.is_local], split.lengths[split.is_local]
-            )
+        if dim not in destinations.values():
+            local = _rows_of(local, dim, split, split.group.position)
     return local
 
 
-def dims_that_stay_sharded(source: Layout, target: Layout) -> list[int]:
-    """Return the dimensions that :func:`redistribute` does not gather."""
+def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
+    """Map each dimension that :func:`redistribute` does not gather to where its ranks split next."""
     if source.exchange._communicator is not target.exchange._communicator:
-        return []
-    common = [dim for dim in source.splits if dim in target.splits]
-    return [dim for dim in common if source.splits[dim].group == target.splits[dim].group]
+        return {}
+    return {
+        dim: new_dim
+        for dim, old in source.splits.items()
+        for new_dim, new in target.splits.items()
+        if old.group == new.group and (new_dim == dim or new_dim not in source.splits)
+    }
 
 
 def sum_over(exchange: Exchange, local: Tensor, axes: Sequence[int]) -> Tensor:
@@ -90,6 +94,24 @@ def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> T
             sizes = counts[coordinates[:index]].reshape(group.shape[index], -1).sum(1).tolist()
             local = exchange.all_gather(local, dim, axis=axis, sizes=sizes)
     return _interleave(local, dim, split.owners, split.lengths)
+
+
+def _all_to_all(
+    exchange: Exchange, local: Tensor, dim: int, old: Split, new_dim: int, new: Split
+) -> Tensor:
+    """Collect all rows of ``dim``, and keep only this rank's rows of ``new_dim``."""
+    transfers = tuple(map(Transfer, old.group.ranks))
+    blocks = [_rows_of(local, new_dim, new, position) for position in range(len(transfers))]
+    expected = [_spec(blocks[new.group.position], dim, count) for count in old.counts]
+    plan = Plan("redistribute", transfers, transfers, f"dim={dim}, new_dim={new_dim}")
+    by_sender = torch.cat([*_run(exchange, plan, blocks, expected, local.device)], dim)
+    return _interleave(by_sender, dim, old.owners, old.lengths)
+
+
+def _rows_of(x: Tensor, dim: int, split: Split, position: int) -> Tensor:
+    """Select the rows of one rank from a tensor that has all of them."""
+    runs = split.owners == position
+    return _take(x, dim, split.bounds[:-1][runs], split.lengths[runs])
 
 
 def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Split) -> Tensor:
