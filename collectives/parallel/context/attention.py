@@ -1,141 +1,208 @@
-"""The attention implementation that ``context_parallel`` registers with transformers.
+"""Ring and Ulysses attention for the models of transformers.
 
-A sharded call passes a ``ShardedMask`` as the model's ``attention_mask``. The model hands it to the
-mask function, which adds the sliding window, and then to each layer. Because it is an ordinary
-layer argument, activation checkpointing replays it. Calls without one, and all
-calls of encoders, use SDPA.
+The attention function of a model is wrapped. A call with a ``LazyMask`` or a ``LocalMask`` belongs
+to a sharded call of the model, and all others pass through. Because the mask is an ordinary
+argument of a layer, activation checkpointing replays it.
 """
 
 from __future__ import annotations
 
-import sys
-from dataclasses import dataclass, replace
+from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor, nn
 
-from ...errors import ArgumentError
-from ...utils.compiler import disable_compile
+from ...nn.attention import Shards, zigzag
+from ...operations.ring import Route
 from ...utils.torch_internals import disable_subclass_functions
+from ..sharded import ShardedTensor, local_map
+from ..sharded.layout import Layout, Split, overlay
 from ..sharded.local import assemble, localize
+from .kernels import intercepted
+from .masks import LazyMask, MaskRecipe
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-    from torch import Tensor, nn
-
-    from ..sharded.layout import Layout
-
-IMPLEMENTATION = "collectives"
-_GENERAL_REMEDY = "pass embedding=model.get_input_embeddings(), which gathers where it has to"
-
-# Models pass these to the attention function, but they do not affect its result. As in SDPA, the
-# mask determines the sliding window. Any other option that is set is refused.
-_IGNORED_OPTIONS = (
-    "cache_position",
+# Models pass these arguments down to every layer. They describe the whole batch, and SDPA ignores
+# them.
+BATCH_ARGUMENTS = (
+    "cu_seq_lens_k",
+    "cu_seq_lens_q",
     "ignore_index",
     "labels",
     "logits_to_keep",
+    "max_length_k",
+    "max_length_q",
     "num_items_in_batch",
     "output_hidden_states",
-    "position_ids",
+    "output_router_logits",
     "return_dict",
+    "seq_idx",
     "shift_labels",
-    "sliding_window",
 )
+# As in SDPA, the mask determines the sliding window.
+_RING_OPTIONS = (*BATCH_ARGUMENTS, "is_causal", "position_ids", "scaling", "sliding_window")
+_SINKS = "s_aux"  # The name under which transformers passes one attention sink per head.
 
 
 @dataclass(frozen=True)
-class ShardedMask:
-    """A placeholder for the attention mask of ``size = (batch_size, seq_len)`` tokens.
+class AttentionCall:
+    """A model's own attention function, and its arguments apart from query, key, value and mask."""
 
-    ``attend(query, key, value, scale=, window_size=)`` computes attention for the local shard.
-    ``layout`` is that of the queries, or None inside a layer that runs on local tensors.
-    """
-
-    attend: Callable[..., Tensor]
-    size: tuple[int, ...]
-    layout: Layout | None = None
-    window_size: int | None = None
-    ndim = 4
+    function: Callable[..., Any]
+    module: nn.Module
+    options: dict[str, Any]
 
     @property
-    def shape(self) -> tuple[int, ...]:
-        """The shape of the equivalent mask tensor, which transformers reads."""
-        return (1, 1, self.size[1], self.size[1])
+    def is_independent_along_heads(self) -> bool:
+        """Whether it is known how each tensor among the options relates to the heads."""
+        tensors = {name for name, x in self.options.items() if isinstance(x, Tensor)}
+        return tensors <= {*BATCH_ARGUMENTS, "position_ids", _SINKS}
 
 
-def unsupported(name: str, reason: str, remedy: str = _GENERAL_REMEDY) -> ArgumentError:
-    """Return the error for a module or option whose result would change under sharding."""
-    return ArgumentError(f"context_parallel: cannot shard {name} exactly: {reason}; {remedy}")
+@dataclass(frozen=True)
+class LocalMask:
+    """Replaces the mask in a layer that runs on local tensors, and computes their attention."""
+
+    attend: Callable[[AttentionCall, Sequence[Tensor]], Tensor]
 
 
-def register() -> None:
-    """Register the attention and mask functions with transformers, if it is in use."""
-    if transformers := sys.modules.get("transformers"):
-        transformers.AttentionInterface.register(IMPLEMENTATION, _attention)
-        transformers.AttentionMaskInterface.register(IMPLEMENTATION, _create_mask)
+def intercept_attention(implementation: str, namespaces: Sequence[dict[str, Any]]) -> None:
+    """Wrap the function of an attention implementation. Each model defines "eager" for itself."""
+    from transformers import AttentionInterface
+
+    wrap = partial(intercepted, rule=_attention, applies=_has_sharded_mask)
+    if function := AttentionInterface().get(implementation):
+        AttentionInterface.register(implementation, wrap(function))
+    for namespace in namespaces:
+        if function := namespace.get("eager_attention_forward"):
+            namespace["eager_attention_forward"] = wrap(function)
 
 
-def use_implementation(model: Any) -> None:
-    """Make a model of transformers call the functions in this file."""
-    register()
-    model.set_attn_implementation(IMPLEMENTATION)
-
-
-@disable_compile
-def _create_mask(*, attention_mask: Any = None, **options: Any) -> Any:
-    from transformers.masking_utils import bidirectional_mask_function, sdpa_mask
-
-    if not isinstance(attention_mask, ShardedMask):
-        if attention_mask is not None and options["mask_function"] is bidirectional_mask_function:
-            # All rows are equal, and a mask of one row stays on the ring. Testing whether it can
-            # be skipped would synchronize with the host.
-            options.update(q_length=1, allow_is_bidirectional_skip=False)
-        return sdpa_mask(attention_mask=attention_mask, **options)
-    # Confirm that the model's mask is a causal band, on three rows and just above the diagonal.
-    (batch_size, seq_len), window_size = attention_mask.size, options.get("local_size")
-    samples, keys = (torch.arange(n, device="cpu") for n in (batch_size, seq_len))
-    allows = partial(options["mask_function"], samples[:, None, None], keys[0])
-    queries = keys[[0, seq_len // 2, -1], None]
-    band = (keys <= queries) & (queries - keys < (window_size or seq_len))
-    if (allows(queries, keys) != band).any() or allows(keys[:-1], keys[1:]).any():
-        raise unsupported("the attention mask", "it is neither causal nor a causal sliding window")
-    return replace(attention_mask, window_size=window_size)
+def _has_sharded_mask(*args: Any, **kwargs: Any) -> bool:
+    masks = [*args[4:], kwargs.get("attention_mask")]
+    return len(args) in (4, 5) and isinstance(masks[0], LazyMask | LocalMask)
 
 
 def _attention(
+    function: Callable[..., Any],
     module: nn.Module,
     query: Tensor,
     key: Tensor,
     value: Tensor,
-    attention_mask: Any,
+    attention_mask: LazyMask | LocalMask,
     **options: Any,
 ) -> Any:
-    from transformers import AttentionInterface
-
-    if not isinstance(attention_mask, ShardedMask):
-        return AttentionInterface()["sdpa"](module, query, key, value, attention_mask, **options)  # type: ignore[no-untyped-call]
-    name, scale = type(module).__name__, options.pop("scaling", None)
-    if options.pop("is_causal", getattr(module, "is_causal", True)) is False:
-        raise unsupported(name, "it is not causal")
-    if options.get("dropout"):
-        remedy = "load the model with attention_dropout=0 (attn_pdrop=0 for GPT-2)"
-        raise unsupported(name, "it uses attention dropout", remedy)
-    for option, setting in options.items():
-        is_set = bool(setting) if isinstance(setting, int | float) else setting is not None
-        if is_set and option not in _IGNORED_OPTIONS:
-            raise unsupported(name, f"ring attention does not support {option}")
-    attend = partial(attention_mask.attend, scale=scale, window_size=attention_mask.window_size)
-    if (layout := attention_mask.layout) is None:
-        output = attend(query, key, value)
-    else:
-        output = _attend_sharded(attend, layout, query, key, value)
-    return output.transpose(1, 2).contiguous(), None
-
-
-@disable_compile
-def _attend_sharded(attend: Callable[..., Tensor], layout: Layout, *qkv: Tensor) -> Tensor:
+    call, qkv = AttentionCall(function, module, options), (query, key, value)
+    if isinstance(attention_mask, LocalMask):
+        return attention_mask.attend(call, qkv), None
+    recipe = attention_mask.recipe
+    if attention_mask.is_edited:
+        return function(module, *qkv, recipe.dense, **options)
+    if not isinstance(query, ShardedTensor) or "output_attentions" in recipe.context.outputs:
+        return _run_original(call, qkv, recipe)
+    if not uses_ring(call, qkv, recipe):
+        return attend_by_heads(call, qkv, recipe), None
+    layout = recipe.context.layout(query.size(2), dim=-2)
     with disable_subclass_functions():
-        return assemble(attend(*(localize(x, layout) for x in qkv)), layout, qkv[0])
+        local = [localize(x, layout) for x in qkv]
+    output = attend_on_ring(call, local, recipe)
+    with disable_subclass_functions():
+        return assemble(output, layout.moved({-2: -3})), None
+
+
+def uses_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> bool:
+    """Choose the method. The ring reimplements SDPA, whereas Ulysses runs the model's function."""
+    context, name = recipe.context, type(call.module).__name__
+    unknown = [key for key, x in call.options.items() if key not in _RING_OPTIONS and _is_set(x)]
+    if recipe.implementation != "sdpa":
+        obstacle = f"{recipe.implementation} attention"
+    elif unknown:
+        obstacle = f"the option {unknown[0]}"
+    elif recipe.band is None or not _fits(call, qkv, recipe.band.is_causal):
+        obstacle = "a mask that is not a band"
+    else:
+        return True
+    if context.method == "ring":
+        raise context.invalid(
+            f"ring attention cannot reproduce {name}, which uses {obstacle}", 'pass method="auto"'
+        )
+    return False
+
+
+def _is_set(option: object) -> bool:
+    return bool(option) if isinstance(option, int | float) else option is not None
+
+
+def _fits(call: AttentionCall, qkv: Sequence[Tensor], is_causal: bool) -> bool:  # noqa: FBT001
+    """Return whether the module agrees with its mask, which SDPA would ignore if it is trivial."""
+    declared = call.options.get("is_causal")
+    declared = getattr(call.module, "is_causal", True) if declared is None else declared
+    return bool(declared) == is_causal and qkv[0].size(2) == qkv[1].size(2)
+
+
+def attend_on_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> Tensor:
+    """Attend with local tensors. With a second axis, each of its ranks takes some of the heads."""
+    context, band = recipe.context, recipe.band
+    assert band is not None
+    factors = context.layout(recipe.shape[2], dim=-2).splits[-2].factors()
+    ring, *others = sorted(factors, key=lambda split: split.group != context.ring_group)
+    size, ids = len(ring.group.ranks), band.document_ids
+    if ids is not None:
+        ids = torch.cat([zigzag(ids, position, size, dim=1) for position in range(size)], 1)
+    route = Route(ring.group.ranks, ring.group.position, periodic=True)
+    shards = Shards(context.exchange, route, ring.counts, True, ids, band.has_padding)  # noqa: FBT003
+    attend = partial(
+        shards.attend,
+        is_causal=band.is_causal,
+        window_size=band.window_size,
+        scale=call.options.get("scaling"),
+    )
+    if not others:
+        return attend(*qkv).transpose(1, 2).contiguous()
+
+    # The tokens of one position on the ring form a tensor that the second axis shards.
+    lengths, (ring_owners, owners) = overlay([ring, *others])
+    own = ring_owners == ring.group.position
+    layout = Layout(context.exchange, {-2: Split(others[0].group, owners[own], lengths[own])})
+    output = local_map(attend, in_dims=1, out_dims=1)(*(assemble(x, layout, x) for x in qkv))
+    with disable_subclass_functions():
+        return localize(output, layout).transpose(1, 2).contiguous()
+
+
+def attend_by_heads(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> Tensor:
+    """Attend with sharded tensors: each rank runs the model's function on some of the heads."""
+    has_few_heads = qkv[0].size(1) < len(recipe.context.group.ranks)
+    if not call.is_independent_along_heads or (
+        has_few_heads and recipe.implementation in ("sdpa", "eager")
+    ):
+        # The rules of sharded tensors keep the queries in place, and gather keys and values.
+        output: Tensor = _run_original(call, qkv, recipe)[0]
+        return output
+    all_sinks = call.options.get(_SINKS)
+
+    def attend(query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None) -> Any:
+        # The function also reads what depends on the number of heads from the module.
+        module, options = copy(call.module), call.options
+        vars(module)["num_key_value_groups"] = query.size(1) // key.size(1)
+        if sinks is not None:
+            options = options | {_SINKS: sinks}
+            names = [name for name, p in module.named_parameters(recurse=False) if p is all_sinks]
+            vars(module).update(dict.fromkeys(names, sinks))
+        local_call = AttentionCall(call.function, module, options)
+        return _run_original(local_call, (query, key, value), recipe)[0].transpose(1, 2)
+
+    output = local_map(attend, in_dims=(1, 1, 1, 0), out_dims=1)(*qkv, all_sinks)
+    return output.transpose(1, 2).contiguous()
+
+
+def _run_original(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> Any:
+    options = call.options
+    if recipe.original is None and recipe.is_causal and "is_causal" in options:
+        # Such a module derives the option from the absence of a mask, but it has seen the lazy one.
+        options = options | {"is_causal": True}
+    return call.function(call.module, *qkv, recipe.original, **options)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import warnings
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from ...engine.plan import find_axis
 from ...errors import ArgumentError
 from ...utils.compiler import disable_compile
+from ...utils.torch_internals import disable_subclass_functions
 from ..data import (
     check_fsdp_mesh,
     check_same_sample,
@@ -21,45 +23,57 @@ from ..data import (
     sample_weights,
     share_random_state,
 )
-from ..domain import shard
 from ..sharded import ShardedTensor
-from ..sharded.layout import Group, group_along
-from .attention import register, use_implementation
-from .decoder import convert_decoder
+from ..sharded.layout import Group, Layout, Split, group_along
+from ..sharded.local import relayout
+from .model import convert_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ...engine.plan import Axis
     from ...exchange import Exchange
+    from .layers import LayerForward
 
 M = TypeVar("M", bound=nn.Module)
+Method = Literal["auto", "ring", "ulysses"]
 
 _SAMPLE_SIZE = 4096  # Ranks compare this many elements of each floating-point tensor.
 
 
 def context_parallel(
-    model: M, exchange: Exchange, *, axis: Axis = None, embedding: nn.Module | None = None
+    model: M,
+    exchange: Exchange,
+    *,
+    axis: Axis | tuple[Axis, Axis] = None,
+    method: Method = "auto",
+    embedding: nn.Module | None = None,
 ) -> M:
     """Make a transformer shard each sequence across ranks, in place.
 
     All ranks along ``axis`` call the model with the same full batch (see
-    :func:`distributed_sampler`), and each computes one shard of the tokens, using ring attention.
+    :func:`distributed_sampler`), and each computes one shard of the tokens.
     Outputs with one row per token, such as ``logits`` and ``hidden_states``, are
     :class:`ShardedTensor` objects with the full shape. Whatever the ranks compute from them,
     including the model's own ``loss``, is what one process computes from the same batch. So are
     the parameters' gradients, once DDP or FSDP2 has averaged them over all ranks.
 
-    ``generate`` is not sharded. Parameters and ``state_dict`` keys do not change. Each call
-    synchronizes the device with the host once, and gives the ranks the same random state. The
-    first call of a transformers decoder also tests on a few tokens that it can be sharded.
+    ``generate`` is not sharded. Parameters, ``state_dict`` keys and the configuration do not
+    change. Each call gives the ranks the same random state, and synchronizes the device with the
+    host before the first layer. The first call of a transformers model also tests its layers on a
+    few tokens, to find out how each can be sharded.
 
     Args:
-        model: A decoder or encoder of transformers with any head, a PEFT model that wraps one, or
-            any other module if ``embedding`` is given.
+        model: A decoder, encoder or vision-language model of transformers with any head, a PEFT
+            model that wraps one, or any other module if ``embedding`` is given.
         exchange: An Exchange over the ranks that train the model. It is first used in forward.
         axis: The mesh axis along which sequences are sharded. It may be omitted if the topology
-            has only one axis.
+            has only one axis. With a pair of axes, keys and values travel around a ring along the
+            first, and the heads are divided along the second.
+        method: How a text model of transformers computes attention. "ring" passes keys and values
+            around the ranks. "ulysses" gives each rank all tokens of some heads, and runs the
+            model's own attention function. "auto" uses the ring wherever it can reproduce that
+            function: for SDPA without dropout, under a mask of padding, documents or a window.
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.
@@ -68,8 +82,8 @@ def context_parallel(
         ``model``.
 
     Raises:
-        ArgumentError: The model or a batch cannot be sharded exactly. The error is raised here or
-            in forward, and names the module or option.
+        ArgumentError: The arguments do not fit the model. In forward, ``method="ring"`` cannot
+            reproduce the model's attention.
         ExchangeMismatch: In forward, the ranks along ``axis`` hold different batches or weights.
 
     Example:
@@ -88,26 +102,30 @@ def context_parallel(
     base: Any = getattr(model, "get_base_model", lambda: model)()
     if hasattr(base, "context_parallel_state"):
         raise ArgumentError("context_parallel: the model is already converted; convert it once")
-    context = Context(base, exchange, axis)
-    if embedding is not None:
-        if embedding not in model.modules():
+    context = Context(base, exchange, axis, method)
+    if embedding is None:
+        if not hasattr(type(base), "can_generate") or base.config.is_encoder_decoder:
             raise ArgumentError(
-                f"context_parallel: expected a submodule of the model as embedding, got"
-                f" {embedding!r:.80}; pass the module itself, as in embedding=model.wte"
+                "context_parallel: expected a decoder or an encoder of transformers, got"
+                f" {type(base).__name__}; pass the module that embeds the tokens as embedding=, and"
+                " convert the model before wrapping it in DDP or compiling it"
             )
-        context.shard_output_of(embedding)
-    elif not hasattr(type(base), "can_generate") or base.config.is_encoder_decoder:
+        if context.text_model.main_input_name != "input_ids":
+            embedding = base.get_input_embeddings()
+    if embedding is None:
+        convert_model(model, context)
+    elif embedding not in model.modules():
         raise ArgumentError(
-            "context_parallel: expected a decoder or an encoder of transformers, got"
-            f" {type(base).__name__}; pass the module that embeds the tokens as embedding=, and"
-            " convert the model before wrapping it in DDP or compiling it"
+            f"context_parallel: expected a submodule of the model as embedding, got"
+            f" {embedding!r:.80}; pass the module itself, as in embedding=model.wte"
         )
-    elif base.can_generate() or any(getattr(m, "is_causal", None) for m in base.modules()):
-        convert_decoder(model, context)
+    elif method != "auto" or len(context.axes) > 1:
+        raise ArgumentError(
+            "context_parallel: only the text models of transformers support method= and two axes;"
+            " omit them, and use local_map to divide the heads of your own attention"
+        )
     else:
-        if base.config._attn_implementation == "sdpa":  # private transformers API
-            use_implementation(base)
-        context.shard_output_of(base.get_input_embeddings())
+        context.shard_output_of(embedding)
     if hasattr(base, "generate"):
         base.generate = partial(context.unsharded, own_method(base, "generate"))
     base.context_parallel_state = context
@@ -115,16 +133,46 @@ def context_parallel(
 
 
 class Context:
-    """The ranks that share the sequences of a model, and the checks that precede each call."""
+    """The ranks that share the sequences of a model, and the checks that precede each call.
 
-    def __init__(self, model: Any, exchange: Exchange, axis: Axis) -> None:
-        self.model, self.exchange, self.axis = model, exchange, axis
-        self.is_paused = self.was_called = False
+    Attributes:
+        layers: The replacements of ``forward`` in the layers of a transformers model.
+        sublayers: Those in the modules directly inside these layers.
+        outputs: The outputs from inside the layers that the latest call has asked for.
+    """
+
+    def __init__(
+        self, model: Any, exchange: Exchange, axis: Axis | tuple[Axis, Axis], method: Method
+    ) -> None:
+        self.model, self.exchange, self.axis, self.method = model, exchange, axis, method
+        self.axes = tuple(axis) if isinstance(axis, tuple | list) else (axis,)
+        if method not in get_args(Method):
+            raise ArgumentError(
+                f"context_parallel: method must be 'auto', 'ring' or 'ulysses', got {method!r}"
+            )
+        if len(self.axes) != 1 and (len(self.axes) != 2 or method != "auto"):
+            raise ArgumentError(
+                f"context_parallel: expected one axis, or two with method='auto', got {axis!r} with"
+                f" {method=}; pass axis=(ring_axis, ulysses_axis) to combine both methods"
+            )
+        self.is_paused = self.was_called = self.was_probed = False
+        self.layers: list[LayerForward] = []
+        self.sublayers: list[LayerForward] = []
+        self.outputs: set[str] = set()
         self._arguments: list[Any] = []
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        register()  # A spawned process unpickles the model without calling context_parallel.
+    @property
+    def text_model(self) -> Any:
+        """The part of a transformers model that contains the layers which process the tokens."""
+        backbone = self.model.base_model
+        inner = backbone.get_decoder()
+        return inner if hasattr(inner, "main_input_name") else backbone
+
+    @property
+    def is_decoder(self) -> bool:
+        """Whether a transformers model can keep a cache."""
+        is_causal = (getattr(m, "is_causal", None) for m in self.model.modules())
+        return bool(self.model.can_generate() or any(is_causal))
 
     def unsharded(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function in which the model does not communicate, such as ``generate``."""
@@ -134,17 +182,40 @@ class Context:
         finally:
             self.is_paused = previous
 
-    def shard(self, x: Tensor) -> Tensor:
-        """Shard dimension 1 of a tensor, unless it is too short to give each rank a token."""
-        if isinstance(x, ShardedTensor) or x.size(1) < len(self.group.ranks):
-            return x
-        return shard(x, self.exchange, {1: self.group.axes[0]}, zigzag=True, check=False)
+    @property
+    def ring_group(self) -> Group:
+        """The ranks along the first axis."""
+        return group_along(self.exchange, self._axis_indices()[0])
 
     @property
     def group(self) -> Group:
         """The ranks that share a sequence with this one."""
-        _, index = find_axis(self.exchange.topology, self.axis, "context_parallel")
-        return group_along(self.exchange, index)
+        return self.ring_group.along(self._axis_indices())
+
+    def _axis_indices(self) -> list[int]:
+        topology = self.exchange.topology
+        indices = [find_axis(topology, axis, "context_parallel")[1] for axis in self.axes]
+        if len(set(indices)) < len(indices):
+            raise self.invalid(f"axis={self.axis} names one axis twice", "pass two different axes")
+        return indices
+
+    def split(self, seq_len: int) -> Split | None:
+        """Return the owners of the tokens, or None if they are too few to give each rank one."""
+        split = _split_tokens(self.group, self.ring_group, seq_len)
+        return split if len(split.counts) > 1 and 0 not in split.counts else None
+
+    def layout(self, seq_len: int, dim: int) -> Layout:
+        """Return the layout of a tensor that has the tokens in a negative dimension."""
+        split = self.split(seq_len)
+        return Layout(self.exchange, {} if split is None else {dim: split})
+
+    def shard(self, x: Tensor, dim: int = 1) -> Tensor:
+        """Shard the dimension of a tensor that holds the tokens."""
+        layout = self.layout(x.size(dim), range(-x.dim(), 0)[dim])
+        if isinstance(x, ShardedTensor) or not layout.splits:
+            return x
+        with disable_subclass_functions():
+            return relayout(x, layout).clone()
 
     def shard_output_of(self, embedding: nn.Module) -> None:
         """Make the part of the model that follows ``embedding`` run on sharded tensors."""
@@ -190,31 +261,40 @@ class Context:
             )
         return self.shard(output)
 
-    def begin_call(self, batch: Sequence[Tensor]) -> list[Tensor]:
-        """Check that the ranks agree on batch and weights, and share their random state.
-
-        Returns:
-            The tensors on the CPU as int64. Of a floating-point tensor, only a sample is returned.
-        """
-        exchange, axis = self.exchange, self.axis
+    def begin_call(self, batch: Sequence[Tensor]) -> None:
+        """Check that the ranks agree on batch and weights, and share their random state."""
+        exchange, axes = self.exchange, self.axis
         if not self.was_called:
-            check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
+            for axis in self._axis_indices():
+                check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
             self.was_called = True
         parts = [_fingerprint(x) for x in (*batch, sample_weights(self.model))]
         # One concatenated copy costs only one synchronization.
         flat = torch.cat([x.flatten().to(parts[0].device) for x in parts]).cpu()
         copies = flat.split([x.numel() for x in parts])
         *values, weights = (x.view(like.shape) for x, like in zip(copies, parts, strict=True))
-        if not is_replicated([*values, weights], exchange, axis):
-            check_same_sample(values, exchange, axis, "context_parallel")
+        if not is_replicated([*values, weights], exchange, axes):
+            check_same_sample(values, exchange, axes, "context_parallel")
             raise different_weights(exchange, "context_parallel")
-        share_random_state(exchange, axis, exchange.device)
-        return values
+        share_random_state(exchange, axes, exchange.device)
 
     def invalid(self, problem: str, remedy: str) -> ArgumentError:
         """Return the error for a call that cannot be sharded."""
         here = self.exchange._communicator.here
         return ArgumentError(f"context_parallel: {problem} {here}; {remedy}")
+
+
+@lru_cache(maxsize=1024)
+def _split_tokens(group: Group, ring_group: Group, seq_len: int) -> Split:
+    """Deal the tokens around the ring in zigzag order, and divide each run along the other axis."""
+    ring = Split.even(ring_group, seq_len, zigzag=True)
+    if group == ring_group:
+        return ring
+    pieces = len(group.ranks) // len(ring_group.ranks)
+    lengths = np.diff(ring.lengths[:, None] * np.arange(pieces + 1) // pieces)
+    coordinates = np.broadcast_arrays(ring.owners[:, None], np.arange(pieces))
+    ordered = coordinates if ring_group.axes[0] == group.axes[0] else coordinates[::-1]
+    return Split(group, np.ravel_multi_index(ordered, group.shape).ravel(), lengths.ravel())
 
 
 def _fingerprint(x: Tensor) -> Tensor:

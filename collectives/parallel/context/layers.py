@@ -1,15 +1,20 @@
-"""Runs the layers of a transformers decoder on plain local tensors.
+"""Runs the layers of a transformers model, and the modules directly inside them.
 
-This saves the cost of dispatch, and keeps code such as the routing of experts from gathering. It is
-exact because the probe in ``checks`` has confirmed that only attention mixes tokens. A layer that
-contains any of the user's code runs on sharded tensors instead, so that code never sees a shard.
+By default they run on sharded tensors, which is always exact. ``probe`` finds two better ways:
 
-Inside a layer, gradients are multiplied by the number of ranks. The gradient of a parameter is
-then that multiple of a partial sum, so its mean over the ranks is exact.
+- A module in which only attention mixes tokens runs on plain **local** tensors. This saves the cost
+  of dispatch, and keeps the routing of experts from gathering. A module that contains any of the
+  user's code does not, so that code never sees a shard.
+- A module that mixes tokens in a way that gathers anyway runs on the **gathered** sequence under a
+  checkpoint, so that only its sharded input is saved for backward.
+
+Inside a local module, gradients are multiplied by the number of ranks. The gradient of a parameter
+is then that multiple of a partial sum, so its mean over the ranks is exact.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -17,32 +22,60 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import upcast
 from ..data import own_method
-from ..sharded.local import LinearMap, assemble, localize
+from ..sharded import ShardedTensor, gather
+from ..sharded.gather_debug import current_operation
+from ..sharded.local import LinearMap, assemble, localize, replicate
 from ..sharded.random import seed_shard
 from ..sharded.tensor import is_split, layout_of
-from .attention import ShardedMask, unsupported
+from .attention import (
+    BATCH_ARGUMENTS,
+    AttentionCall,
+    LocalMask,
+    attend_by_heads,
+    attend_on_ring,
+    uses_ring,
+)
 from .checks import is_stock
+from .kernels import has_sharded_argument
+from .masks import LazyMask, MaskRecipe
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from ..sharded.layout import Layout
+    from .convert import Context
 
 
-class LocalForward:
-    """Replaces a layer's ``forward``: unwraps its sharded arguments, and wraps its outputs."""
+class LayerForward:
+    """Replaces ``forward`` of a layer, or of a module directly inside one.
 
-    def __init__(self, layer: nn.Module, name: str, model: nn.Module) -> None:
-        self.layer, self.name, self.model = layer, name, model
-        self.__wrapped__ = own_method(layer, "forward")
+    Attributes:
+        local_arguments: If the module may run on local tensors, the arguments with one row per
+            token that the probe has tested, and for each whether it is a mask.
+        is_gathered: Whether the module runs on the gathered sequence.
+    """
+
+    def __init__(self, module: nn.Module, name: str, context: Context) -> None:
+        self.module, self.name, self.context = module, name, context
+        self.__wrapped__ = own_method(module, "forward")
+        self.local_arguments: dict[str, bool] | None = None
+        self.is_gathered = False
+        self._positional = list(inspect.signature(self.__wrapped__).parameters)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the layer, on local tensors if that is known to be exact."""
-        layout = self._local_layout([*args, *kwargs.values()])
+        """Run the module in the cheapest way that is known to be exact."""
+        if not has_sharded_argument(*args, **kwargs):
+            return self.__wrapped__(*args, **kwargs)
+        if self.is_gathered:
+            return self._run_gathered(args, kwargs)
+        layout = self._local_layout(self.by_name(args, kwargs))
         if layout is None:
             return self.__wrapped__(*args, **kwargs)
         args, kwargs, restore = self._enter(args, kwargs, layout)
@@ -52,75 +85,172 @@ class LocalForward:
             restore()
         return self._exit(output, layout)
 
+    def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name, with the positional ones first."""
+        names = [*self._positional, *map(str, range(len(args)))]
+        return {**dict(zip(names, args, strict=False)), **kwargs}
+
     @disable_compile
-    def _local_layout(self, arguments: list[Any]) -> Layout | None:
-        """Return the layout of the hidden states, or None if the layer must see whole tensors."""
-        mask = next((x for x in arguments if isinstance(x, ShardedMask)), None)
-        if mask is None or mask.layout is None:
+    def _local_layout(self, arguments: dict[str, Any]) -> Layout | None:
+        """Return the layout of the hidden states, or None if the module must see whole tensors."""
+        context, tested = self.context, self.local_arguments
+        hidden = next(x for x in arguments.values() if isinstance(x, ShardedTensor))
+        # transformers collects outputs such as router logits with hooks inside the layers.
+        if tested is None or context.outputs or hidden.dim() < 3:
             return None
-        # Layers that exchange tensors through a dictionary must all run in the same way.
-        scope = self.model if any(isinstance(x, Mapping) for x in arguments) else self.layer
-        if not is_stock(scope):
+        if (split := context.split(hidden.size(1))) is None:
             return None
-        split = mask.layout.splits[-2]
-        for x in internals.pytree.tree_leaves([x for x in arguments if not isinstance(x, Mapping)]):
-            if is_split(x) and list(layout_of(x).splits.values()) == [split]:
+        if any(is_mask and not _is_unedited(arguments.get(key)) for key, is_mask in tested.items()):
+            return None
+        scope = self.module
+        for name, argument in arguments.items():
+            if isinstance(argument, Mapping):
+                # Layers that exchange tensors through a dictionary must all run in the same way.
+                scope = context.text_model
+                if any(layer.local_arguments is None for layer in context.layers):
+                    return None
                 continue
-            if isinstance(x, Tensor) and (x.requires_grad or split.size in x.shape):
-                return None
-        return mask.layout
+            for x in () if name in BATCH_ARGUMENTS else internals.pytree.tree_leaves(argument):
+                if not isinstance(x, Tensor) or tested.get(name):
+                    continue
+                is_sharded = is_split(x) and list(layout_of(x).splits.values()) == [split]
+                has_positions = name == "position_ids" and x.shape[-1:] == (split.size,)
+                if name in tested and (is_sharded or has_positions):
+                    continue
+                if isinstance(x, ShardedTensor) or x.requires_grad or split.size in x.shape:
+                    return None
+        return context.layout(split.size, dim=-2) if is_stock(scope) else None
 
     @disable_compile
     def _enter(self, args: Any, kwargs: dict[str, Any], layout: Layout) -> Any:
+        arguments = self.by_name(args, kwargs)
+        positions = arguments.get("position_ids")
+
         def unwrap(x: Any) -> Any:
             if type(x) in (tuple, list):
                 return type(x)(map(unwrap, x))
-            if isinstance(x, ShardedMask):
-                return replace(x, layout=None)
-            if not is_split(x):
-                return x
-            return LinearMap.apply(
-                localize(x, layout_of(x)), Tensor.detach, lambda grad: grad / size
-            )  # type: ignore[no-untyped-call]
+            if isinstance(x, LazyMask):
+                return LocalMask(partial(_attend_locally, x.recipe, layout, positions))
+            if isinstance(x, Tensor) and x is positions:
+                return localize(x, layout.moved({-2: -1}))
+            return _to_local(x, layout_of(x)) if is_split(x) else x
 
-        size = len(layout.splits[-2].group.ranks)
         with internals.disable_subclass_functions():
-            args, kwargs = unwrap(args), {name: unwrap(x) for name, x in kwargs.items()}
+            local = {
+                key: x if key in BATCH_ARGUMENTS else unwrap(x) for key, x in arguments.items()
+            }
         # Only some ranks may reach the dropout of an expert.
-        draws = any(isinstance(m, nn.Dropout) and m.training and m.p for m in self.layer.modules())
-        return args, kwargs, seed_shard(layout, layout.exchange.device, draws=draws)
+        draws = any(isinstance(m, nn.Dropout) and m.training and m.p for m in self.module.modules())
+        restore = seed_shard(layout, layout.exchange.device, draws=draws)
+        return [*local.values()][: len(args)], {key: local[key] for key in kwargs}, restore
 
     @disable_compile
     def _exit(self, output: Any, layout: Layout) -> Any:
         if type(output) in (tuple, list):
             return type(output)(x if x is None else self._exit(x, layout) for x in output)
-        split = layout.splits[-2]
-        if not isinstance(output, Tensor) or output.dim() < 3 or output.size(1) != split.count:
-            raise unsupported(self.name, "it returns something other than one row per token")
         parameters = {
-            name: p for name, p in self.layer.named_parameters(self.name) if p.requires_grad
+            name: p for name, p in self.module.named_parameters(self.name) if p.requires_grad
         }
         if parameters and torch.is_grad_enabled() and not output.requires_grad:
             output = output.detach().requires_grad_()  # Other ranks may have used an expert.
-        backward = partial(_enter_backward, parameters, layout)
-        output = LinearMap.apply(output, Tensor.detach, backward)  # type: ignore[no-untyped-call]
-        with internals.disable_subclass_functions():
-            return assemble(output, layout.moved({-2: 1 - output.dim()}))
+        if output.requires_grad:
+            output = _with_backward(output, partial(_begin_backward, parameters, layout))
+        return _from_local(output, layout.moved({-2: 1 - output.dim()}))
+
+    @disable_compile
+    def _run_gathered(self, args: Any, kwargs: dict[str, Any]) -> Any:
+        hidden = next(x for x in (*args, *kwargs.values()) if isinstance(x, ShardedTensor))
+        leaves, spec = internals.pytree.tree_flatten((args, kwargs))
+        operation = f"{type(self.module).__name__}, which mixes tokens in an unknown way,"
+
+        def run(*leaves: Any) -> Any:
+            token = current_operation.set(operation)
+            try:
+                with internals.disable_subclass_functions():
+                    whole = [_gathered(x) if isinstance(x, ShardedTensor) else x for x in leaves]
+            finally:
+                current_operation.reset(token)
+            args, kwargs = internals.pytree.tree_unflatten(whole, spec)
+            return self.__wrapped__(*args, **kwargs)
+
+        def shard(x: Tensor) -> Tensor:
+            return self.context.shard(x) if x.shape[:2] == hidden.shape[:2] else x
+
+        # A second run would update the statistics of batch normalization twice.
+        if torch.is_grad_enabled() and not has_batch_norm(self.module):
+            output = checkpoint(run, *leaves, use_reentrant=False)
+        else:
+            output = run(*leaves)
+        return internals.pytree.tree_map_only(Tensor, shard, output)
 
 
-def _enter_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:
-    """Scale the gradient that enters a layer. Average its parameters' gradients if DDP will not."""
-    exchange, (axis,) = layout.exchange, layout.axes
-    size = len(layout.splits[-2].group.ranks)
+def has_batch_norm(module: nn.Module) -> bool:
+    """Return whether a module contains batch normalization, which mixes tokens only in training."""
+    return any(isinstance(m, nn.BatchNorm1d | nn.SyncBatchNorm) for m in module.modules())
+
+
+def _is_unedited(mask: object) -> bool:
+    return isinstance(mask, LazyMask) and not mask.is_edited
+
+
+def _gathered(x: ShardedTensor) -> Tensor:
+    return replicate(x, layout_of(x).only(())) if is_split(x) else gather(x)
+
+
+def _attend_locally(
+    recipe: MaskRecipe,
+    layout: Layout,
+    positions: Tensor | None,
+    call: AttentionCall,
+    qkv: Sequence[Tensor],
+) -> Tensor:
+    """Compute the attention of a module that runs on local tensors."""
+    if uses_ring(call, qkv, recipe):
+        return attend_on_ring(call, qkv, recipe)
+    if positions is not None and call.options.get("position_ids") is not None:
+        # Flash attention finds the documents of the whole sequence in them.
+        call = replace(call, options=call.options | {"position_ids": gather(positions)})
+    output = attend_by_heads(call, [_from_local(x, layout) for x in qkv], recipe)
+    with internals.disable_subclass_functions():
+        return _to_local(output, layout.moved({-2: -3})).clone()
+
+
+def _to_local(x: Tensor, layout: Layout) -> Tensor:
+    size = _number_of_ranks(layout)
+    return _with_backward(localize(x, layout), lambda grad: grad / size)
+
+
+def _from_local(x: Tensor, layout: Layout) -> Tensor:
+    size = _number_of_ranks(layout)
+    with internals.disable_subclass_functions():
+        return assemble(_with_backward(x, lambda grad: grad * size), layout, x)
+
+
+def _number_of_ranks(layout: Layout) -> int:
+    (split,) = layout.splits.values()
+    return len(split.group.ranks)
+
+
+def _with_backward(x: Tensor, backward: Callable[[Tensor], Tensor]) -> Tensor:
+    result: Tensor = LinearMap.apply(x, Tensor.detach, backward)  # type: ignore[no-untyped-call]
+    return result
+
+
+def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:
+    """Average the gradients of a local module's parameters, if DDP will not."""
+    exchange = layout.exchange
     refuse_create_graph("context_parallel", exchange)
 
     def average(name: str, grad: Tensor | None) -> Tensor | None:
         if grad is None:
             return None
-        # The key makes ranks that reach different parameters raise a mismatch.
-        return exchange.all_reduce({name: upcast(grad)}, axis=axis)[name].div(size).to(grad.dtype)
+        total = upcast(grad)
+        for axis in layout.axes:
+            # The key makes ranks that reach different parameters raise a mismatch.
+            total = exchange.all_reduce({name: total}, axis=axis)[name]
+        return total.div(_number_of_ranks(layout)).to(grad.dtype)
 
     if not internals.is_plain_backward():
         for name, parameter in parameters.items():
             internals.after_backward(parameter.register_hook(partial(average, name)).remove)
-    return grad * size
+    return grad

@@ -1,0 +1,162 @@
+"""Context parallelism for the text models of transformers.
+
+Only the tokens are sharded, where they enter the text model. In a vision-language model, that is
+after the images have been merged into them. The model keeps its own ``attention_mask`` and
+``position_ids``, and its attention implementation.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from dataclasses import fields
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from ...utils.compiler import disable_compile
+from ...utils.torch_internals import pytree
+from ..data import own_method
+from ..sharded import gather
+from .attention import intercept_attention
+from .checks import check_peft
+from .kernels import intercept_kernels
+from .layers import LayerForward
+from .masks import intercept_masks, running_context, sharded_call
+from .probe import probe
+
+if TYPE_CHECKING:
+    from .convert import Context
+
+_CACHE_NAMES = ("cache", "cache_params", "past_key_values", "state")
+_TOKEN_ARGUMENTS = ("input_ids", "inputs_embeds")
+_WHOLE_ARGUMENTS = ("attention_mask", "position_ids")
+_INNER_OUTPUTS = ("output_attentions", "output_router_logits")
+
+
+def convert_model(wrapper: nn.Module, context: Context) -> None:
+    """Replace ``forward`` of a model and of its layers. ``wrapper`` may be its PEFT wrapper."""
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    check_peft(wrapper)
+    model, text_model = context.model, context.text_model
+    # PEFT calls forward() directly, which would bypass a forward hook.
+    for module in {model, model.base_model, text_model}:
+        module.forward = _ShardedForward(context, module)
+
+    names = {module: name for name, module in text_model.named_modules()}
+    layers = [module for module in names if isinstance(module, GradientCheckpointingLayer)]
+    # Norms and projections need no help.
+    blocks = {child for layer in layers for child in layer.children() if any(child.children())}
+    sublayers = [module for module in names if module in blocks and module not in layers]
+    context.layers = [LayerForward(module, names[module], context) for module in layers]
+    context.sublayers = [LayerForward(module, names[module], context) for module in sublayers]
+    for forward in (*context.layers, *context.sublayers):
+        forward.module.forward = forward
+    for module in names.keys() - {module for layer in layers for module in layer.modules()}:
+        if "Rotary" in type(module).__name__:
+            module.register_forward_pre_hook(_shard_positions, with_kwargs=True)
+
+
+@disable_compile
+def _shard_positions(_module: nn.Module, *arguments: Any) -> Any:
+    """Make a rotary embedding compute only the rows of this rank's tokens."""
+    context = running_context()
+    if context is None or context.is_paused:
+        return None
+
+    def shard(x: Tensor) -> Tensor:
+        return x if x.is_floating_point() or x.dim() < 2 else context.shard(x, dim=-1)
+
+    return pytree.tree_map_only(Tensor, shard, arguments)
+
+
+class _MissingCache:
+    """Stands for the cache of a sharded call. None would restart the sequence without an error."""
+
+
+class _ShardedForward:
+    """Replaces ``forward`` of a model, its backbone and its text model. Any may be called first."""
+
+    def __init__(self, context: Context, module: nn.Module) -> None:
+        self.context, self.is_text_model = context, module is context.text_model
+        # generate() inspects the signature of forward, which inspect finds through __wrapped__.
+        self.__wrapped__ = own_method(module, "forward")
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        context = self.context
+        if context.is_paused:
+            return self.__wrapped__(*args, **kwargs)
+        if args:
+            kwargs.update(zip(inspect.signature(self.__wrapped__).parameters, args, strict=False))
+        if running_context() is context:
+            return self.__wrapped__(**self._shard(kwargs))
+
+        caches = [kwargs[name] for name in _CACHE_NAMES if kwargs.get(name) is not None]
+        if any(isinstance(cache, _MissingCache) for cache in caches):
+            remedy = "pass use_cache=True and no labels to the first call, or use generate()"
+            raise context.invalid("a sharded call does not fill the cache", remedy)
+        if caches or (kwargs.get("use_cache") and kwargs.get("labels") is None):
+            return context.unsharded(self.__wrapped__, **kwargs)
+        return self._call_sharded(kwargs)
+
+    def _call_sharded(self, kwargs: dict[str, Any]) -> Any:
+        replaced, uses_cache = self._begin(kwargs)
+        with sharded_call(self.context):
+            output = self.__wrapped__(**self._shard(kwargs | replaced))
+        if not uses_cache:
+            return output
+        names = [field.name for field in fields(output) if field.name in _CACHE_NAMES]
+        output = type(output)(**output, **dict.fromkeys(names[:1], _MissingCache()))
+        return output if self._option(kwargs, "return_dict") else output.to_tuple()
+
+    @disable_compile
+    def _shard(self, kwargs: dict[str, Any]) -> dict[str, Any]:
+        names = _TOKEN_ARGUMENTS if self.is_text_model else ()
+        tokens = {name: x for name in names if (x := kwargs.get(name)) is not None and x.dim() > 1}
+        return kwargs | {name: self.context.shard(x) for name, x in tokens.items()}
+
+    @disable_compile
+    def _begin(self, kwargs: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+        """Prepare a call. Return the arguments to replace, and whether it would create a cache."""
+        context, model = self.context, self.context.model
+        replaced = gather({key: kwargs[key] for key in _WHOLE_ARGUMENTS if key in kwargs})
+        batch = [x for _, x in sorted(kwargs.items()) if isinstance(x, Tensor) and x.dim()]
+        context.begin_call(batch)
+        context.outputs = {name for name in _INNER_OUTPUTS if self._option(kwargs, name)}
+        _intercept_functions(context.text_model)
+        if not context.was_probed and len(context.group.ranks) > 1:
+            check_peft(model)
+            context.unsharded(probe, context, batch[0].device if batch else model.device)
+            context.was_probed = True
+
+        if not (context.is_decoder and self._option(kwargs, "use_cache")):
+            return replaced, False
+        replaced["use_cache"] = False
+        # Activation checkpointing turns the cache off.
+        checkpoints = (getattr(m, "gradient_checkpointing", False) for m in model.modules())
+        if model.training and any(checkpoints):
+            return replaced, False
+        if replaced.get("position_ids") is not None and replaced.get("attention_mask") is None:
+            # With a cache, transformers does not look for packed documents. Nor does it with a mask.
+            tokens = next(kwargs[key] for key in _TOKEN_ARGUMENTS if kwargs.get(key) is not None)
+            replaced["attention_mask"] = torch.ones(tokens.shape[:2], device=tokens.device).long()
+        return replaced | {"return_dict": True}, True
+
+    def _option(self, kwargs: dict[str, Any], name: str) -> Any:
+        """Return an argument of the call, whose default is in the configuration."""
+        config = self.context.text_model.config
+        return getattr(config, name, None) if kwargs.get(name) is None else kwargs[name]
+
+
+def _intercept_functions(model: Any) -> None:
+    """Wrap the functions that mix tokens. A new process or implementation needs this again."""
+    implementation = model.config._attn_implementation  # private transformers API
+    classes = {base for cls in set(map(type, model.modules())) for base in cls.__mro__}
+    modules = {cls.__module__ for cls in classes if cls.__module__.startswith("transformers")}
+    namespaces = [vars(sys.modules[name]) for name in modules]
+    intercept_masks(implementation)
+    intercept_attention(implementation, namespaces)
+    for namespace in namespaces:
+        intercept_kernels(namespace)
