@@ -29,11 +29,25 @@ _SMALL_CONFIG = [
     (8, "head_dim v_head_dim qk_rope_head_dim qk_nope_head_dim rotary_dim"),
     (4, "num_experts num_local_experts n_routed_experts"),
     (1, "n_group topk_group first_k_dense_replace pad_token_id bos_token_id eos_token_id"),
-    (17, "sliding_window"),
+    (17, "sliding_window attention_chunk_size"),
+    (8, "linear_key_head_dim linear_value_head_dim state_size mamba_d_state ssm_state_size"),
+    (8, "chunk_size mamba_chunk_size index_head_dim index_topk"),
+    (2, "linear_num_key_heads n_groups index_n_heads"),
+    (4, "linear_num_value_heads"),
     (0.1, "initializer_range"),
     (True, "is_decoder use_sliding_window"),
     (False, "use_cache"),
 ]
+_HYBRID = {"layer_types": ["linear_attention", "full_attention"]}
+# With these, two layers include each kind of layer that the architecture has.
+_MODEL_CONFIGS: dict[str, dict[str, Any]] = {
+    "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1},
+    "llama4_text": {"no_rope_layers": [1, 0], "floor_scale": 30},
+    "mamba2": {"num_heads": 8},
+    "qwen3_5_text": _HYBRID,
+    "qwen3_next": _HYBRID,
+    "recurrent_gemma": {"block_types": ["recurrent", "attention"]},
+}
 
 
 def small_config(model_type: str, **overrides: Any) -> Any:
@@ -47,7 +61,7 @@ def small_config(model_type: str, **overrides: Any) -> Any:
     options |= {name: 0.0 for name in accepted if "dropout" in name or name.endswith("drop")}
     if "kv_lora_rank" in accepted:  # Latent attention has no grouped queries.
         options["num_key_value_heads"] = 4
-    return config_class(**options | overrides)
+    return config_class(**options | _MODEL_CONFIGS.get(model_type, {}) | overrides)
 
 
 def small_model(model_type: str = "llama", head: str = "ForCausalLM", **overrides: Any) -> Any:

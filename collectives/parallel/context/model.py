@@ -139,7 +139,7 @@ class _ShardedForward:
         if model.training and any(checkpoints):
             return replaced, False
         if replaced.get("position_ids") is not None and replaced.get("attention_mask") is None:
-            # With a cache, transformers does not look for packed documents. Nor does it with a mask.
+            # With a cache, transformers does not look for packed documents. Nor with this mask.
             tokens = next(kwargs[key] for key in _TOKEN_ARGUMENTS if kwargs.get(key) is not None)
             replaced["attention_mask"] = torch.ones(tokens.shape[:2], device=tokens.device).long()
         return replaced | {"return_dict": True}, True

@@ -56,7 +56,7 @@ def probe(context: Context, device: torch.device) -> None:
 
 
 def _holds(test: Callable[[], object]) -> bool:
-    """Return whether a test succeeds. Models fail in arbitrary ways on arguments they don't expect."""
+    """Return whether a test succeeds. Models fail in arbitrary ways on unusual arguments."""
     try:
         return test() is not False
     except (ExchangeError, torch.OutOfMemoryError):

@@ -132,7 +132,7 @@ def _run(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any])
 
 
 def _choose_split(mapped: Sequence[tuple[Tensor, int]], layout: Layout) -> Split | None:
-    """Divide the independent dimension into units, and these among the ranks if there are enough."""
+    """Divide the independent dimension into units, and these among the ranks if they suffice."""
     sizes = [x.size(dim) for x, dim in mapped]
     if not sizes or any(size and max(sizes) % size for size in sizes):
         problem = f"expected sizes along in_dims that divide the largest of them, got {sizes}"

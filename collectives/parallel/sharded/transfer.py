@@ -65,7 +65,7 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
 
 
 def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
-    """Map each dimension that :func:`redistribute` does not gather to where its ranks split next."""
+    """Map each dimension that :func:`redistribute` does not gather to the one that it becomes."""
     if source.exchange._communicator is not target.exchange._communicator:
         return {}
     return {
