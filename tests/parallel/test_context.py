@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pickle
 import re
-import warnings
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -26,19 +26,20 @@ from tests.support.language_models import (
     make_batch,
     relative_error,
     sharding_error,
-    small_config,
     small_model,
 )
+from tests.support.sharded import gather_debug_mode
 
 BATCHES = [make_batch(kind) for kind in ("plain", "padded", "packed")]
 HOW_TO = Path(__file__).parents[2] / "docs/howto/context_parallel.md"
 
 
 def documented_architectures() -> list[Any]:
-    """Return the model types in the how-to's table, each with the documented result."""
-    rows = re.findall(r"^\| (exact|refused: .*?) \| (.*) \|$", HOW_TO.read_text(), re.MULTILINE)
-    assert rows
-    quick = ("qwen2", "mistral", "gpt2", "gemma2", "bart")
+    """Return the model types in the how-to's table, each with how its tokens are mixed."""
+    pattern = r"^\| (ring|Ulysses|by heads|gathered) \| ([\w, ]*) \|$"
+    rows = re.findall(pattern, HOW_TO.read_text(), re.MULTILINE)
+    assert len(rows) > 3
+    quick = ("qwen2", "mistral", "gpt2", "bart", "bloom", "llama4_text")
     return [
         pytest.param(name, result, id=name, marks=() if name in quick else pytest.mark.matrix)
         for result, names in rows
@@ -53,15 +54,18 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
         # It does not scale its attention scores, which amplifies rounding errors in float32.
         model = small_model(model_type, initializer_range=0.02).double()
     model.train(model_type != "phimoe")  # In training mode, its router is random.
-    if result == "exact":
-        assert is_stock(model)  # Otherwise its layers would take the slower path.
+    assert is_stock(model)  # Otherwise its layers would take the slower path.
+    if result == "gathered":
+        with gather_debug_mode("warn", 2048), pytest.warns(GatherWarning, match="unknown way"):
+            assert sharding_error(model, BATCHES) < 1e-5
+        return
+    with gather_debug_mode("error", 2048):
         assert sharding_error(model, BATCHES) < 1e-5
-    else:
-        with pytest.raises(ArgumentError, match=result.removeprefix("refused: ").strip("`")):
-            sharding_error(model, BATCHES)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", GatherWarning)
-            assert sharding_error(model, BATCHES[:2], embedding=True) < 1e-5  # the error's remedy
+        if result == "ring":
+            assert sharding_error(model, BATCHES[:1], method="ring") < 1e-5
+        elif result == "Ulysses":
+            with pytest.raises(ArgumentError, match="ring attention cannot reproduce"):
+                sharding_error(model, BATCHES, method="ring")
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -125,31 +129,23 @@ def test_rotary_embeddings_that_depend_on_the_sequence_length(rope: dict[str, An
     assert sharding_error(model, BATCHES) < 1e-5
 
 
-def test_positions_derived_from_the_mask_must_be_explicit_with_padding() -> None:
-    model, (plain, padded, _) = small_model("opt"), BATCHES
-    with pytest.raises(ArgumentError, match="pass position_ids"):
-        sharding_error(model, [padded])
-    unpadded = plain | {"attention_mask": torch.ones(2, 41)}
+def test_positions_that_are_derived_from_the_mask_or_given_in_any_form() -> None:
+    plain, padded, packed = BATCHES
     explicit = padded | {"position_ids": padded["attention_mask"].cumsum(1)}
-    assert sharding_error(model, [plain, unpadded, explicit]) < 1e-5
+    assert sharding_error(small_model("opt"), [plain, padded, explicit]) < 1e-5
+    fractional = padded | {"position_ids": torch.arange(41)[None] / 4}
+    masked = packed | {"attention_mask": padded["attention_mask"]}
+    assert sharding_error(small_model(), [fractional, masked]) < 1e-5
 
 
-def test_packing_is_refused_if_the_model_does_not_separate_documents() -> None:
+def test_a_model_that_does_not_separate_documents() -> None:
     def force_mask(self: Any, input_ids: Tensor, attention_mask: Any = None, **kwargs: Any) -> Any:
-        mask = torch.ones_like(input_ids) if attention_mask is None else attention_mask
+        mask = torch.ones(input_ids.shape) if attention_mask is None else attention_mask
         return type(self).forward(self, input_ids, mask, **kwargs)
 
     model = small_model()
     model.model.forward = partial(force_mask, model.model)
-    with pytest.raises(ArgumentError, match="does not separate packed documents"):
-        sharding_error(model, [make_batch("packed")])
-
-
-@pytest.mark.matrix
-def test_multimodal_model_with_text_inputs() -> None:
-    vision = {"hidden_size": 24, "intermediate_size": 8, "num_hidden_layers": 1, "image_size": 256}
-    model = small_model("gemma3", text_config=small_config("gemma3_text"), vision_config=vision)
-    assert sharding_error(model, BATCHES) < 1e-5
+    assert sharding_error(model, [make_batch("packed")]) < 1e-5
 
 
 def test_data_parallel_replicas_may_differ_in_padding_and_length() -> None:
@@ -170,38 +166,46 @@ def test_data_parallel_replicas_may_differ_in_padding_and_length() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(
-    ("function", "message"),
+    "function",
     [
-        (lambda x: x + 0 * x.roll(1, 1), r"layers.1.mlp \(LlamaMLP\) exactly: it mixes tokens"),
-        (lambda x: x - 1e-6 * x.mean(1, keepdim=True), "mixes tokens"),
-        (lambda x: x * torch.arange(x.size(1))[:, None], "position_ids"),
-        (lambda x: x * (x.size(1) - 8), "position_ids"),
+        lambda x: x + x.roll(1, 1),
+        lambda x: x - x.mean(1, keepdim=True),
+        lambda x: x.cumsum(1) / 8,
+        lambda x: x * torch.arange(x.size(1))[:, None] / 8,
+        lambda x: x * (x.size(1) - 8) / 8,
     ],
 )
-def test_unknown_layers_are_refused(function: Any, message: str, dtype: torch.dtype) -> None:
+def test_probe_finds_library_code_that_must_not_run_on_local_tensors(
+    function: Any, dtype: torch.dtype
+) -> None:
     model = small_model().to(dtype)
     mlp = model.model.layers[1].mlp
     mlp.forward = partial(lambda self, x: function(type(self).forward(self, x)), mlp)
-    with pytest.raises(ArgumentError, match=message):
-        sharding_error(model, BATCHES)
+    with patch("collectives.parallel.context.layers.is_stock", return_value=True):
+        assert sharding_error(model, BATCHES[:1]) < (1e-5 if dtype == torch.float32 else 0.03)
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"attention_dropout": 0.1}, "LlamaAttention.*attention_dropout=0"),
-        ({"output_router_logits": True}, "output_router_logits"),
-        ({"is_causal": False}, "neither causal nor"),
-    ],
-)
-def test_unsupported_options_are_refused(options: dict[str, Any], message: str) -> None:
-    with pytest.raises(ArgumentError, match=message):
-        sharding_error(small_model(**options), BATCHES)
+def test_probe_leaves_no_trace_in_models_that_change_themselves() -> None:
+    rwkv = small_model("rwkv", rescale_every=1)  # It rescales its weights for evaluation.
+    options = {"block_size": 4, "num_random_blocks": 1, "is_decoder": False}
+    big_bird = small_model("big_bird", "ForMaskedLM", **options)  # Short inputs make it dense.
+    assert sharding_error(rwkv, BATCHES[:1]) < 1e-5
+    assert sharding_error(rwkv.eval(), BATCHES[:1]) < 1e-5
+    assert sharding_error(big_bird.eval(), [make_batch("plain", 40)]) < 1e-5
 
 
-def test_attention_dropout_is_accepted_with_an_embedding() -> None:
-    model = small_model(attention_dropout=1e-9)
-    assert sharding_error(model, BATCHES, embedding=True) < 1e-5
+def test_masks_that_are_not_causal_or_that_the_user_supplies_or_edits() -> None:
+    def hide_a_token(_layer: nn.Module, _args: object, kwargs: dict[str, Any]) -> None:
+        kwargs["attention_mask"][..., 20:, 15] = False
+
+    plain, padded, _ = BATCHES
+    dense = plain | {"attention_mask": torch.rand(2, 1, 41, 41) < 0.5}
+    batches: list[Any] = [dense, plain | {"is_causal": False}]
+    assert sharding_error(small_model(), batches) < 1e-5
+    assert sharding_error(small_model(is_causal=False), BATCHES) < 1e-5
+    model = small_model()
+    model.model.layers[0].register_forward_pre_hook(hide_a_token, with_kwargs=True)
+    assert sharding_error(model, [padded]) < 1e-5
 
 
 def test_custom_loss() -> None:
@@ -220,18 +224,23 @@ def test_other_arguments() -> None:
         {"inputs_embeds": torch.randn(2, 41, 32), "labels": plain["labels"]},
     ]
     assert sharding_error(small_model("gpt2"), batches) < 1e-5
-    dense = plain | {"attention_mask": torch.rand(2, 1, 41, 41) < 0.5}
-    assert sharding_error(small_model(), [dense], embedding=True) < 1e-5
+    assert sharding_error(small_model(), BATCHES, embedding=True) < 1e-5
 
 
-def test_router_logits_are_refused_as_an_argument() -> None:
-    batch: Any = BATCHES[0] | {"output_router_logits": True}
-    with pytest.raises(ArgumentError, match="output_router_logits"):
-        sharding_error(small_model("mixtral"), [batch])
+def test_outputs_from_inside_the_layers() -> None:
+    def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+        output = model(**batch, output_router_logits=True, output_attentions=True)
+        loss = output.loss + output.attentions[1][..., 3].sum() + output.router_logits[0][7, 1]
+        return loss.detach(), torch.autograd.grad(loss, model.get_input_embeddings().weight)[0]
+
+    model = small_model("mixtral")
+    model.set_attn_implementation("eager")
+    assert sharding_error(model, BATCHES[:2], 2, step) < 1e-5
+    assert sharding_error(small_model("mixtral", output_router_logits=True), BATCHES) < 1e-5
 
 
 def test_invalid_calls_are_rejected() -> None:
-    original, (plain, _, packed) = small_model(), BATCHES
+    original, plain = small_model(), BATCHES[0]
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
@@ -246,15 +255,17 @@ def test_invalid_calls_are_rejected() -> None:
         with pytest.raises(ArgumentError, match=r"expected Linear to return .* got \(3, 2\)"):
             context_parallel(linear, exchange, embedding=linear)(torch.ones(3, 2))
         cases: list[tuple[dict[str, Any], str]] = [
-            (plain | {"sinks": torch.zeros(4)}, "does not support sinks"),
-            (plain | {"is_causal": False}, "neither causal nor"),
-            (plain | {"position_ids": torch.arange(41)[None] / 4}, "must be integers"),
-            (plain | {"attention_mask": torch.ones(2, 1, 41, 41)}, "4-D mask"),
-            (packed | {"attention_mask": torch.ones(2, 41)}, "omit attention_mask"),
+            ({"method": "star"}, "method must be"),
+            ({"axis": (0, 1), "method": "ring"}, "two with method='auto'"),
+            ({"axis": (0, 1, 2)}, "expected one axis"),
         ]
-        for batch, message in cases:
+        for options, message in cases:
             with pytest.raises(ArgumentError, match=message):
-                model(**batch)
+                context_parallel(deepcopy(original), exchange, **options)
+        with pytest.raises(ArgumentError, match="use local_map"):
+            context_parallel(other := nn.Identity(), exchange, embedding=other, method="ulysses")
+        with pytest.raises(ArgumentError, match="names one axis twice"):
+            context_parallel(deepcopy(original), exchange, axis=(0, "ring"))(**plain)
         with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
             model(**{name: x.roll(exchange.rank, 0) for name, x in plain.items()})
         model(**plain).loss.backward()

@@ -230,7 +230,8 @@ def test_calls_can_be_backpropagated_separately() -> None:
 
 def test_unused_embedding_is_reported() -> None:
     model = small_model("bert", "", is_decoder=False)
-    context_parallel(model, Exchange(Ring, RawDDPAdapter(alone=True)))
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    context_parallel(model, exchange, embedding=model.get_input_embeddings())
     with pytest.warns(UserWarning, match="did not call its embedding"):
         model(inputs_embeds=torch.zeros(1, 4, 32))
 
@@ -355,11 +356,11 @@ def test_gradients_that_are_not_averaged_are_noticed_behind_a_replicated_head() 
     simulate(2, program)
 
 
-def test_packing_with_the_cache_enabled_is_refused() -> None:
+def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers() -> None:
     model, batch = small_model(use_cache=True), make_batch("packed")
-    with pytest.raises(ArgumentError, match="pass use_cache=False"):
-        sharding_error(model, [batch])
-    assert sharding_error(model, [batch | {"use_cache": False}]) < 1e-5  # type: ignore[list-item]
+    batches: list[Any] = [batch, batch | {"use_cache": False}]
+    assert model(**batches[0]).loss != model(**batches[1]).loss
+    assert sharding_error(model, batches) < 1e-5
 
 
 def test_double_backward_is_refused() -> None:
@@ -426,4 +427,5 @@ def test_on_an_accelerator() -> None:
         assert relative_error(exchange.all_reduce(gradient).cpu() / 3, expected_gradient) < 1e-4
         with accelerator.host_syncs() as syncs:
             job(model, tokens)[0].backward()
-        assert len(syncs) == 1, syncs
+        # One synchronization compares the batches, and one reads the mask of transformers.
+        assert len(syncs) == (1 if isinstance(model, NanoGPT) else 2), syncs

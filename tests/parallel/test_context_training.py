@@ -228,15 +228,19 @@ def test_one_nccl_kernel_at_a_time(wrapper: str, monkeypatch: pytest.MonkeyPatch
 
 
 @accelerator.ranks(3)
-def test_a_step_synchronizes_with_the_host_once() -> None:
+def test_a_step_synchronizes_with_the_host_only_before_the_first_layer() -> None:
     exchange, device = Exchange(topology, RawDDPAdapter()), accelerator.device()
     model = context_parallel(small_model("mistral").to(device), exchange, axis="context")
-    for kind in ("padded", "packed"):
+    without_layers = small_model("mistral", num_hidden_layers=0).to(device)
+    context_parallel(without_layers, exchange, axis="context")
+    # The batches are compared and the mask is read. transformers itself looks for documents.
+    for kind, expected in (("padded", 2), ("packed", 3)):
         batch = {name: x.to(device) for name, x in make_batch(kind).items()}
-        model(**batch).loss.backward()
-        with accelerator.host_syncs() as syncs:
-            model(**batch).loss.backward()
-        assert len(syncs) == 1, syncs
+        for module in (model, without_layers):
+            module(**batch).loss.backward()
+            with accelerator.host_syncs() as syncs:
+                module(**batch).loss.backward()
+            assert len(syncs) == expected, syncs
 
 
 @pytest.mark.matrix

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.parallel import context_parallel
 from collectives.testing import simulate
 
@@ -70,6 +70,28 @@ def small_model(model_type: str = "llama", head: str = "ForCausalLM", **override
     config = small_config(model_type, **overrides)
     torch.manual_seed(0)
     return getattr(transformers, f"AutoModel{head}").from_config(config)
+
+
+def small_gemma3() -> Any:
+    """Return a vision-language model whose images become four tokens each."""
+    vision = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
+    vision |= {"num_hidden_layers": 1, "image_size": 8, "patch_size": 2}
+    layer_types = ["sliding_attention", "sliding_attention", "full_attention"]
+    text = small_config("gemma3_text", num_hidden_layers=3, layer_types=layer_types)
+    options = {"mm_tokens_per_image": 4, "image_token_index": 2}
+    model = small_model("gemma3", text_config=text, vision_config=vision, **options)
+    nn.init.normal_(model.model.multi_modal_projector.mm_input_projection_weight)  # It was zero.
+    return model
+
+
+def with_images(batch: Batch) -> Batch:
+    """Put an image for ``small_gemma3`` into each sample, the first across two shards."""
+    tokens = batch["input_ids"].clone()
+    for row, sample in enumerate(tokens):
+        sample[9 + 4 * row : 13 + 4 * row] = 2
+    pixels = torch.randn(len(tokens), 3, 8, 8, generator=torch.Generator().manual_seed(0))
+    types = (tokens == 2).long()
+    return batch | {"input_ids": tokens, "token_type_ids": types, "pixel_values": pixels}
 
 
 class NanoGPT(nn.Module):
@@ -135,22 +157,24 @@ def relative_error(actual: Tensor, expected: Tensor) -> float:
 def sharding_error(
     model: Any,
     batches: list[Batch],
-    size: int = 2,
+    size: int | tuple[int, ...] = 2,
     step: Callable[[Any, Batch], tuple[Tensor, Tensor]] = loss_and_gradient,
     *,
     embedding: bool = False,
+    **options: Any,
 ) -> float:
-    """Return the largest relative error of loss and gradient on ``size`` simulated ranks."""
+    """Return the largest relative error of loss and gradient on a simulated ring or mesh."""
+    topology = Ring(size) if isinstance(size, int) else Mesh(size)
 
     def program(adapter: Adapter) -> list[tuple[Tensor, Tensor]]:
         sharded = deepcopy(model)
         module = sharded.get_input_embeddings() if embedding else None
-        context_parallel(sharded, Exchange(Ring, adapter), embedding=module)
+        context_parallel(sharded, Exchange(topology, adapter), embedding=module, **options)
         return [step(sharded, batch) for batch in batches]
 
     errors = []
-    for batch, *results in zip(batches, *simulate(size, program), strict=True):
-        loss, gradient = step(model, batch)
+    for batch, *results in zip(batches, *simulate(topology.size, program), strict=True):
+        loss, gradient = step(deepcopy(model), batch)
         losses, gradients = (torch.stack(x) for x in zip(*results, strict=True))
         errors += [relative_error(x, loss) for x in losses]
         errors.append(relative_error(gradients.mean(0), gradient))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from ...nn.attention import Shards, zigzag
+from ...nn.attention import Shards, autocast_inputs, zigzag
 from ...operations.ring import Route
 from ...utils.torch_internals import disable_subclass_functions
 from ..sharded import ShardedTensor, local_map
@@ -201,8 +201,8 @@ def attend_by_heads(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskReci
 
 
 def _run_original(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> Any:
-    options = call.options
-    if recipe.original is None and recipe.is_causal and "is_causal" in options:
+    options, mask = call.options, recipe.original(autocast_inputs(qkv[0])[0].dtype)
+    if mask is None and recipe.is_causal and "is_causal" in options:
         # Such a module derives the option from the absence of a mask, but it has seen the lazy one.
         options = options | {"is_causal": True}
-    return call.function(call.module, *qkv, recipe.original, **options)
+    return call.function(call.module, *qkv, mask, **options)

@@ -41,7 +41,7 @@ def intercepted(
         return function
     eager_rule = disable_compile(rule)
 
-    @wraps(function)
+    @wraps(function, updated=())  # With the kernels package, it is an nn.Module.
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if applies(*args, **kwargs):
             return eager_rule(function, *args, **kwargs)

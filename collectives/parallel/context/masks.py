@@ -88,14 +88,20 @@ class MaskRecipe:
         self.dtype = options["dtype"] if self.implementation == "eager" else torch.bool
         self.device = options["device"]
         self.is_causal = bool(options.get("allow_is_causal_skip", True))
+        self._originals: dict[torch.dtype, Any] = {}
         # This synchronizes with the device, which costs least before the first layer.
         may_use_ring = self.implementation == "sdpa" and context.method != "ulysses"
         self.band = _find_band(**options) if may_use_ring else None
 
-    @cached_property
-    def original(self) -> Any:
-        """What the unconverted model passes to its attention function. It may be None."""
-        return self._create(**self._options)
+    def original(self, dtype: torch.dtype) -> Any:
+        """Return the mask of the unconverted model, which may be None, for queries of ``dtype``."""
+        if dtype not in self._originals:
+            mask = self._create(**self._options)
+            if self.implementation == "sdpa" and mask is not None and mask.dtype == torch.bool:
+                # SDPA would make this conversion, and save its result, in each layer.
+                mask = torch.zeros_like(mask, dtype=dtype).masked_fill_(~mask, -torch.inf)
+            self._originals[dtype] = mask
+        return self._originals[dtype]
 
     @cached_property
     def dense(self) -> Tensor:
