@@ -91,7 +91,7 @@ def test_memory_and_computation_are_divided(name: str) -> None:
     def flops(model: Any) -> int:
         with FlopCounterMode(display=False) as counter:
             model(**batch)
-        return counter.get_total_flops()
+        return int(counter.get_total_flops())
 
     assert flops(model) < 0.6 * flops(original)
 

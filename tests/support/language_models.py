@@ -78,7 +78,7 @@ def small_gemma3() -> Any:
     vision |= {"num_hidden_layers": 1, "image_size": 8, "patch_size": 2}
     layer_types = ["sliding_attention", "sliding_attention", "full_attention"]
     text = small_config("gemma3_text", num_hidden_layers=3, layer_types=layer_types)
-    options = {"mm_tokens_per_image": 4, "image_token_index": 2}
+    options: dict[str, Any] = {"mm_tokens_per_image": 4, "image_token_index": 2}
     model = small_model("gemma3", text_config=text, vision_config=vision, **options)
     nn.init.normal_(model.model.multi_modal_projector.mm_input_projection_weight)  # It was zero.
     return model

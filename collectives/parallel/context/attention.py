@@ -76,7 +76,7 @@ def intercept_attention(implementation: str, namespaces: Sequence[dict[str, Any]
     from transformers import AttentionInterface
 
     wrap = partial(intercepted, rule=_attention, applies=_has_sharded_mask)
-    if function := AttentionInterface().get(implementation):
+    if function := AttentionInterface().get(implementation):  # type: ignore[no-untyped-call]
         AttentionInterface.register(implementation, wrap(function))
     for namespace in namespaces:
         if function := namespace.get("eager_attention_forward"):

@@ -131,8 +131,8 @@ class LayerForward:
                 return type(x)(map(unwrap, x))
             if isinstance(x, LazyMask):
                 return LocalMask(partial(_attend_locally, x.recipe, layout, positions))
-            if isinstance(x, Tensor) and x is positions:
-                return localize(x, layout.moved({-2: -1}))
+            if isinstance(positions, Tensor) and x is positions:
+                return localize(positions, layout.moved({-2: -1}))
             return _to_local(x, layout_of(x)) if is_split(x) else x
 
         with internals.disable_subclass_functions():

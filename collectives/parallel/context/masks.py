@@ -52,7 +52,7 @@ def intercept_masks(implementation: str) -> None:
     """Wrap the mask function of an attention implementation, such as "sdpa"."""
     from transformers import AttentionMaskInterface
 
-    if function := AttentionMaskInterface().get(implementation):
+    if function := AttentionMaskInterface().get(implementation):  # type: ignore[no-untyped-call]
         wrapper = intercepted(function, _create_mask, lambda *_, **__: bool(_running))
         AttentionMaskInterface.register(implementation, wrapper)
 
@@ -150,7 +150,7 @@ class LazyMask(Tensor):
 
 def _find_band(
     *,
-    mask_function: Callable[..., Tensor],
+    mask_function: Callable[..., Any],
     attention_mask: Tensor | None,
     batch_size: int,
     q_length: int,

@@ -67,9 +67,13 @@ def test_second_derivatives() -> None:
 @sizes
 def test_each_rank_gets_its_share_and_the_result_moves_back(size: int) -> None:
     def program(split: Any) -> int:
-        shapes = []
-        x = split()
-        y = local_map(lambda x: shapes.append(x.shape) or x.transpose(1, 2), 1, 2)(x)  # type: ignore[func-returns-value]
+        x, shapes = split(), []
+
+        def transpose(x: Tensor) -> Tensor:
+            shapes.append(x.shape)
+            return x.transpose(1, 2)
+
+        y = local_map(transpose, 1, 2)(x)
         assert to_local(y).equal(to_local(x).transpose(1, 2))
         ((_, heads, tokens, _),) = shapes
         assert tokens == 13
