@@ -35,7 +35,7 @@ PUBLIC_NAMES = {
         zigzag
     """,
     "collectives.parallel": """
-        ShardedTensor context_parallel distributed_sampler domain_parallel gather
+        ShardedTensor context_parallel distributed_sampler domain_parallel gather local_map
         set_gather_debug_mode shard to_local
     """,
     "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",

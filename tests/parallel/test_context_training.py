@@ -6,6 +6,7 @@ import os
 import pickle
 import subprocess
 import sys
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,15 @@ from collectives import Exchange, Mesh
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.parallel import ShardedTensor, context_parallel, distributed_sampler
 from tests.support import accelerator, cuda_emulator
-from tests.support.language_models import Batch, make_batch, relative_error, small_model
+from tests.support.language_models import (
+    Batch,
+    loss_and_gradient,
+    make_batch,
+    relative_error,
+    small_gemma3,
+    small_model,
+    with_images,
+)
 from tests.support.lightnings import GroupEnvironment
 
 pytestmark = pytest.mark.filterwarnings(
@@ -61,13 +70,13 @@ def train(model: Any, loader: Any, accumulate: int = 1) -> None:
                 optimizer.zero_grad()
 
 
+def weights(model: Any) -> torch.Tensor:
+    full = [p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters()]
+    return torch.cat([p.detach().cpu().flatten() for p in full])
+
+
 def check_trained(model: Any, accumulate: int = 1) -> Any:
     """Compare the weight updates with those of a single process, and return its model."""
-
-    def weights(model: Any) -> torch.Tensor:
-        full = [p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters()]
-        return torch.cat([p.detach().cpu().flatten() for p in full])
-
     reference = small_model()
     initial = weights(reference)
     # Each data-parallel replica averages the loss over its own labels.
@@ -178,6 +187,41 @@ def test_fabric(world_size: int) -> None:
     check_trained(model)
     with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
         train(model, fabric.setup_dataloaders(DataLoader(DATASET)))
+
+
+@pytest.mark.parametrize(
+    ("runtime", "name"),
+    [
+        pytest.param(runtime, name, marks=() if name == quick else pytest.mark.matrix)
+        for runtime, quick in (("lightning", "gemma3"), ("fabric", "mamba2"), ("fsdp2", "gpt_oss"))
+        for name in ("qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3")
+    ],
+)
+@pytest.mark.ranks(2, timeout=120)
+def test_ulysses_hybrid_and_vision_language_models(runtime: str, name: str) -> None:
+    original = small_gemma3() if name == "gemma3" else small_model(name)
+    batch = with_images(BATCH) if name == "gemma3" else BATCH
+    model, loader = deepcopy(original), DataLoader([batch] * 2, batch_size=None)  # type: ignore[arg-type, var-annotated]
+    if runtime == "lightning":
+        module = FineTune()
+        module.model = context_parallel(model, module.exchange, axis="context")
+        module.train_dataloader = lambda: loader  # type: ignore[method-assign]
+        options = {"use_distributed_sampler": False, "limit_val_batches": 0, "max_steps": 1}
+        make_trainer(2, **options).fit(module)
+    else:
+        if runtime == "fabric":
+            fabric = Fabric("cpu", strategy="ddp", devices=2, plugins=[GroupEnvironment()])
+            fabric.launch()
+            exchange = Exchange(topology, FabricAdapter(fabric))
+            wrapped = fabric.setup(context_parallel(model, exchange, axis="context"))
+        else:
+            wrapped = context_parallel(model, Exchange(topology, RawDDPAdapter()), axis="context")
+            for part in (*model.get_decoder().layers, model):
+                fully_shard(part)
+        wrapped(**batch).loss.backward()
+        torch.optim.SGD(model.parameters(), lr=0.5).step()
+    _, gradient = loss_and_gradient(original, batch)
+    assert relative_error(weights(original) - weights(model), 0.5 * gradient) < 1e-4
 
 
 @pytest.mark.ranks(4, timeout=120)

@@ -75,7 +75,7 @@ def small_model(model_type: str = "llama", head: str = "ForCausalLM", **override
 def small_gemma3() -> Any:
     """Return a vision-language model whose images become four tokens each."""
     vision = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
-    vision |= {"num_hidden_layers": 1, "image_size": 8, "patch_size": 2}
+    vision |= {"num_hidden_layers": 1, "image_size": 8, "patch_size": 2, "vision_use_head": False}
     layer_types = ["sliding_attention", "sliding_attention", "full_attention"]
     text = small_config("gemma3_text", num_hidden_layers=3, layer_types=layer_types)
     options: dict[str, Any] = {"mm_tokens_per_image": 4, "image_token_index": 2}
