@@ -210,7 +210,9 @@ def test_ulysses_hybrid_and_vision_language_models(runtime: str, name: str) -> N
         make_trainer(2, **options).fit(module)
     else:
         if runtime == "fabric":
-            fabric = Fabric("cpu", strategy="ddp", devices=2, plugins=[GroupEnvironment()])
+            fabric = Fabric(
+                accelerator="cpu", strategy="ddp", devices=2, plugins=GroupEnvironment()
+            )
             fabric.launch()
             exchange = Exchange(topology, FabricAdapter(fabric))
             wrapped = fabric.setup(context_parallel(model, exchange, axis="context"))

@@ -8,7 +8,6 @@ and image blocks thus follow the model's own code, and the ring reads them from 
 from __future__ import annotations
 
 import threading
-from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,7 +20,7 @@ from ...utils.torch_internals import make_wrapper_subclass, pytree, tensor_versi
 from .kernels import intercepted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from .convert import Context
 
@@ -29,17 +28,13 @@ if TYPE_CHECKING:
 _running: dict[int, Context] = {}
 
 
-@contextmanager
-def sharded_call(context: Context) -> Iterator[None]:
-    """Make the masks of a model lazy."""
-    thread, previous = threading.get_ident(), running_context()
-    _running[thread] = context
-    try:
-        yield
-    finally:
-        del _running[thread]
-        if previous is not None:
-            _running[thread] = previous
+@disable_compile
+def set_running_context(context: Context | None) -> Context | None:
+    """Make the masks of a model lazy in this thread, and return the previous setting."""
+    previous = _running.pop(threading.get_ident(), None)
+    if context is not None:
+        _running[threading.get_ident()] = context
+    return previous
 
 
 @disable_compile

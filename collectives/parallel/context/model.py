@@ -23,7 +23,7 @@ from .attention import intercept_attention
 from .checks import check_peft
 from .kernels import intercept_kernels
 from .layers import LayerForward
-from .masks import intercept_masks, running_context, sharded_call
+from .masks import intercept_masks, running_context, set_running_context
 from .probe import probe
 
 if TYPE_CHECKING:
@@ -103,8 +103,11 @@ class _ShardedForward:
 
     def _call_sharded(self, kwargs: dict[str, Any]) -> Any:
         replaced, uses_cache = self._begin(kwargs)
-        with sharded_call(self.context):
+        previous = set_running_context(self.context)
+        try:
             output = self.__wrapped__(**self._shard(kwargs | replaced))
+        finally:
+            set_running_context(previous)
         if not uses_cache:
             return output
         names = [field.name for field in fields(output) if field.name in _CACHE_NAMES]

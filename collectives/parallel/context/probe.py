@@ -20,7 +20,7 @@ from ..sharded.gather_debug import recorded_gathers
 from .attention import AttentionCall, LocalMask
 from .checks import user_hooks
 from .layers import LayerForward, has_batch_norm
-from .masks import LazyMask, sharded_call
+from .masks import LazyMask, set_running_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -48,10 +48,11 @@ def probe(context: Context, device: torch.device) -> None:
     tokens = (7 * torch.arange(seq_len, device=device)[None] + 11) % model.config.vocab_size
     # A different token on each rank also exposes tensor parallelism along the same axis.
     examiner = _Examiner(context, seq_len, context.group.position % 8 + 1)
-    with _probing(model, device), sharded_call(context), ExitStack() as hooks:
+    with _probing(model, device), ExitStack() as stack:
+        stack.callback(set_running_context, set_running_context(context))
         for forward in (*context.layers, *context.sublayers):
             hook = partial(examiner.examine, forward)
-            hooks.enter_context(forward.module.register_forward_pre_hook(hook, with_kwargs=True))
+            stack.enter_context(forward.module.register_forward_pre_hook(hook, with_kwargs=True))
         _holds(lambda: model(input_ids=tokens, use_cache=False))
 
 
