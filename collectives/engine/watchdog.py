@@ -8,7 +8,7 @@ asks it, through these keys of the store:
 ``status/<rank>``  What a rank is doing. It is written after a second without progress.
 ``left/<rank>``    A rank that waits for this one, which has left or has closed an Exchange.
 ``cycle/<rank>``   A rank that waits for this one, in what looks like a cycle.
-``stream/<rank>``  A rank that holds back a payload for which this rank's stream waits.
+``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
 ``cause``          Why the group has failed. The first rank to write it wins.
 
 A store whose host is suspended blocks its clients indefinitely, so other threads access it only
@@ -46,6 +46,7 @@ WATCHDOG_THREAD = "collectives-watchdog"
 _READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
 _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
 _MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
+_MAX_HOLDERS = 8  # The most ranks that are remembered to hold back payloads from one rank.
 _MAX_TEXT_LENGTH = 300
 
 # All durations are in seconds.
@@ -333,14 +334,19 @@ class Watchdog:
 
         A rank that waits for an envelope holds back its payloads, and tells the peers concerned. A
         rank that is told so counts as waiting, because it may be blocked in a device sync.
+
+        A peer may also be told by ranks for which it has posted nothing, and only it knows which
+        those are. Their entries must therefore not replace the others. An entry that is lost to a
+        concurrent update is written again by the next poll.
         """
-        key = f"stream/{self._rank}"
         if wait is not None and wait.peer is not None:
             held_back = [] if wait.payload else list(wait.label.sequence_numbers.items())
             for peer, number in held_back[:_MAX_HELD_BACK]:
-                self._store.set(f"stream/{peer}", json.dumps([self._rank, number]))
-        elif self._store.check([key]):
-            peer, number = json.loads(self._store.get(key))
+                others = [entry for entry in self._get_holders(peer) if entry[0] != self._rank]
+                holders = [(self._rank, number), *others]
+                self._store.set(f"stream/{peer}", json.dumps(holders[:_MAX_HOLDERS]))
+            return status
+        for peer, number in self._get_holders(self._rank):
             if self._progress.payloads.get(peer, 0) >= number:
                 return status._replace(
                     peer=peer, sequence_number=number, payload=True, in_stream=True
@@ -479,6 +485,13 @@ class Watchdog:
             return Status()
         exchange, description, *others = json.loads(self._store.get(key))
         return Status(exchange, Description(*description), *others)
+
+    def _get_holders(self, rank: int) -> list[tuple[int, int]]:
+        """Return who holds back payloads from ``rank``, with sequence numbers, latest first."""
+        key = f"stream/{rank}"
+        if not self._store.check([key]):
+            return []
+        return [(holder, number) for holder, number in json.loads(self._store.get(key))]
 
     def _set_cause(self, cause: Cause) -> Cause:
         return self._acknowledge(self._store.compare_set("cause", "", json.dumps(cause)))

@@ -44,8 +44,12 @@ if TYPE_CHECKING:
 # network problems at startup and keeps working if the store goes away later.
 MAX_FULL_MESH_SIZE = 32
 
+# Seconds between the closing notice and the close. This must cover a round trip on a busy host, and
+# it delays every error, including Ctrl-C.
+_CLOSE_DELAY = 0.2
+
 # Messages with the same tag are matched by order. No message is ever sent with the last one.
-_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _PROBE_TAG = range(0x7FFFFFF0, 0x7FFFFFF4)
+_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _NOTICE_TAG, _PROBE_TAG = range(0x7FFFFFF0, 0x7FFFFFF5)
 _LENGTH = struct.Struct("<I")  # gloo accepts a short message, but does not report its length.
 
 
@@ -60,6 +64,9 @@ class HostTransport:
         self._same_host: same_host.SameHost | None = None
         self._unconnected = set(range(self.size)) - {self.rank}
         self._mailboxes: dict[int, _Mailbox] = {}
+        # gloo's thread sets a peer's byte when its closing notice arrives, so no wait is needed.
+        self._notices = bytearray(self.size)
+        self._notice_receives: list[_GlooWork] = []
         self._connecting = False
         self._aborted = False
 
@@ -101,7 +108,8 @@ class HostTransport:
         except (RuntimeError, ValueError) as error:
             raise self.connection_error(error) from error
         if not lazy:
-            self._unconnected.clear()
+            for peer in sorted(self._unconnected):
+                self._mark_connected(backend, peer)
         if len(local_ranks) > 1:
             self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
         self._backend = backend
@@ -135,6 +143,13 @@ class HostTransport:
         except RuntimeError as error:
             raise self.connection_error(error) from error
         self._connecting = False
+        self._mark_connected(self._backend, peer)
+
+    def _mark_connected(self, backend: Any, peer: int) -> None:
+        """Record the connection to ``peer``, and post the receive for its closing notice."""
+        notice = torch.frombuffer(self._notices, dtype=torch.uint8, count=1, offset=peer)
+        message = Message(notice, peer, receive=True)
+        self._notice_receives.append(_GlooWork(backend, message, _NOTICE_TAG))
         self._unconnected.remove(peer)
 
     def is_disconnected(self, peer: int) -> bool:
@@ -158,7 +173,8 @@ class HostTransport:
         if peer not in self._mailboxes:
             capacity = MAX_HEADER_BYTES + eager_limit(self.size)
             self._mailboxes[peer] = _Mailbox(self._backend, peer, capacity)
-        self._mailboxes[peer].send(parts)
+        if not (self._aborted or self._notices[peer]):
+            self._mailboxes[peer].send(parts)
 
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
         """Return the next envelope from ``peer``."""
@@ -206,7 +222,13 @@ class HostTransport:
         return self._group() in process_groups()
 
     def abort(self, error: Exception) -> None:
-        """Close all connections, which fails the waits on both ends."""
+        """Close all connections, which fails the waits on both ends.
+
+        gloo completes a send once the kernel has the data, and discards unread data when it closes.
+        Only one rank of a pair would then have both envelopes, and post a payload that the other
+        never posts. The peers are therefore told to send no more envelopes, and those in flight get
+        time to arrive. The same-host sockets need neither, because they lose nothing.
+        """
         del error  # The peers read it from the store.
         self._aborted = True
         backend, sockets = self._backend, self._same_host
@@ -214,6 +236,18 @@ class HostTransport:
             sockets.abort()
         if backend is None or self._connecting:  # gloo holds a lock while it connects
             return
+        notice = torch.ones(1, dtype=torch.uint8, device="cpu")
+        sends = [
+            _GlooWork(backend, Message(notice, peer, receive=False), _NOTICE_TAG)
+            for peer in list(self._mailboxes)
+        ]
+        try:
+            if any(send.is_posted for send in sends):
+                time.sleep(_CLOSE_DELAY)
+        finally:  # A signal handler may raise.
+            self._disconnect(backend)
+
+    def _disconnect(self, backend: Any) -> None:
         # gloo's abort() does not wake waiting threads, but a timed-out receive closes every pair.
         for peer in set(range(self.size)) - self._unconnected - {self.rank}:
             with suppress(RuntimeError):
@@ -225,7 +259,7 @@ class HostTransport:
         # A posted receive keeps gloo's connections open, and gloo may write to its buffer until
         # they are closed. The buffers are therefore freed last.
         buffers = [mailbox.inbox for mailbox in self._mailboxes.values()]
-        self._mailboxes = {}
+        self._mailboxes, self._notice_receives = {}, []
         buffers.clear()
 
 
@@ -252,6 +286,8 @@ class _Mailbox:
 
     def receive(self, deadline: float) -> bytes:
         """Wait for both envelopes, and return the incoming one."""
+        if not self._works:  # The outgoing one was withheld, because one end is about to close.
+            raise ConnectionLostError(self._message.peer)
         for work in self._works:
             work.wait(deadline)
         (length,) = _LENGTH.unpack_from(self.inbox)
@@ -270,14 +306,19 @@ class _GlooWork:
         self.peer, self._done = message.peer, False
         post = backend.recv if message.receive else backend.send
         try:
-            self._work = post([message.tensor], message.peer, tag)
+            self._work: Any = post([message.tensor], message.peer, tag)
         except RuntimeError:
             self._work = None
+
+    @property
+    def is_posted(self) -> bool:
+        """Whether gloo has accepted the message, which it does unless the connection is closed."""
+        return self._work is not None
 
     def wait(self, deadline: float) -> None:
         if self._done:  # gloo would block in a second wait.
             return
-        if self._work is None:
+        if not self.is_posted:
             raise ConnectionLostError(self.peer)
         seconds = max(0.001, deadline - time.monotonic())  # gloo treats 0 as no timeout.
         try:

@@ -131,6 +131,20 @@ def test_cycle_through_a_stream(posted: bool) -> None:
     assert errors == (set() if posted else {"ExchangeMismatch"})
 
 
+@pytest.mark.parametrize(("holder", "stranger"), [(1, 2), (2, 1)])
+def test_stream_is_told_by_a_rank_that_it_does_not_wait_for(holder: int, stranger: int) -> None:
+    """Both ranks hold back a payload from rank 0, whose stream waits for only one of them."""
+    job = Job(3, has_streams=True)
+    job.progress[0].envelopes[holder] = job.progress[0].payloads[holder] = 1
+    job.block(stranger, 0)
+    job.block(holder, stranger)
+    progress = job.progress[holder]
+    assert progress.latest is not None
+    progress.latest.sequence_numbers[0] = progress.envelopes[0] = 1
+    job.run(5)
+    assert {cause.error_type for cause in job.causes.values()} == {"ExchangeMismatch"}
+
+
 @pytest.mark.parametrize("sent", [False, True])
 def test_rank_that_has_left_fails_only_the_waits_that_it_has_not_served(sent: bool) -> None:
     job = Job(2)
