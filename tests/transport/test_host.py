@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -119,6 +120,65 @@ def test_abort_fails_both_ends_and_spares_the_user_group(rank: int, ranks_per_ho
     total = torch.ones(1)
     dist.all_reduce(total)
     assert total == 2
+
+
+@pytest.mark.parametrize("max_full_mesh_size", [2, 1], ids=["eager", "lazy"])
+@pytest.mark.ranks(2)
+def test_no_envelope_is_sent_to_a_rank_that_is_about_to_close(
+    rank: int, max_full_mesh_size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 could discard it unread, while rank 1 would have both and post its payload."""
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", max_full_mesh_size)
+    transport, post_probe = open_transport(1), host._post_probe
+    transport.barrier(20)
+
+    def close_after_rank_1(backend: object, peer: int) -> object:
+        transport.barrier(20)  # This shares the connection, so it cannot overtake the notice.
+        transport.barrier(20)
+        return post_probe(backend, peer)
+
+    if rank == 0:
+        transport.send_envelope(1, b"0", [], "")
+        monkeypatch.setattr(host, "_post_probe", close_after_rank_1)
+        transport.abort(PeerLost())
+    else:
+        transport.barrier(20)
+        transport.send_envelope(0, b"1", [], "")
+    with pytest.raises(ConnectionLostError):
+        transport.receive_envelope(1 - rank, after(), "")
+    if rank == 1:
+        with suppress(ConnectionLostError):  # Rank 0 closes as soon as it has passed this.
+            transport.barrier(20)
+
+
+@pytest.mark.ranks(2)
+def test_envelope_in_flight_arrives_before_the_close(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 1 sends before rank 0 aborts, but the network delivers only while rank 0 lingers."""
+    transport, send = open_transport(1), host._Mailbox.send
+
+    def send_slowly(mailbox: host._Mailbox, parts: list[bytes]) -> None:
+        transport.barrier(20)
+        transport.barrier(20)
+        send(mailbox, parts)
+
+    def linger(_: float) -> None:
+        transport.barrier(20)
+        transport.barrier(20)  # This cannot overtake the envelope.
+
+    if rank == 0:
+        transport.send_envelope(1, b"0", [], "")
+        transport.barrier(20)
+        monkeypatch.setattr(host, "time", mock.Mock(wraps=time, sleep=linger))
+        transport.abort(PeerLost())
+        assert transport.receive_envelope(1, 0, "") == b"1"
+    else:
+        monkeypatch.setattr(host._Mailbox, "send", send_slowly)
+        transport.send_envelope(0, b"1", [], "")
+        assert transport.receive_envelope(0, after(), "") == b"0"
+        with suppress(ConnectionLostError):  # Rank 0 closes as soon as it has passed this.
+            transport.barrier(20)
 
 
 @pytest.mark.ranks(2)
