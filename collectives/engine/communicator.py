@@ -398,6 +398,8 @@ class Communicator:
 
     def release(self, reason: str, *, at_exit: bool = False) -> None:
         """Free all threads and sockets. The next exchange on the group gets a new communicator."""
+        if at_exit and isinstance(self._device_transport, DeviceTransport):
+            self._device_transport.wait_for_last()
         if not self._release_lock.acquire(blocking=False):
             return
         self.state = State.CLOSED

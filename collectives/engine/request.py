@@ -371,7 +371,7 @@ class Request:
                 self._receive_envelope(peer, deadline=0)
         if messages := [message for message in self._messages if message.peer in self._matched]:
             with suppress(RuntimeError):
-                self._post(partial(transport.post, messages, self.label), _LAST_POST_TIMEOUT)
+                self._post(partial(transport.post_last, messages, self.label), _LAST_POST_TIMEOUT)
 
 
 def _absence_bits(tensors: Sequence[Tensor | None], indices: Sequence[int]) -> int:

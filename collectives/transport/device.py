@@ -6,8 +6,10 @@ envelopes on the host before it posts anything here. Nothing in this module abor
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections import Counter, defaultdict
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -27,6 +29,7 @@ T = TypeVar("T")
 
 MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches.
 _GROUP_DESCRIPTION = "torch-collectives"
+_EXIT_TIMEOUT = 1.0  # Seconds that an exiting process waits for the payload of a failed exchange.
 
 # torch 2.13 renamed these two functions and deprecated the old names.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -49,13 +52,14 @@ class DeviceTransport:
         if group is dist.group.WORLD:
             group = _duplicate_default_group(timeout)
         self._group = weakref.ref(group)
+        self._last_works: Sequence[_StreamWork] = ()
         # The first operation on an NCCL group must involve all of its ranks.
         dist.all_reduce(torch.zeros(1, device=device), group=group)
 
-    def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
+    def post(self, messages: Sequence[Message], label: object) -> Sequence[_StreamWork]:
         """Post the messages with ``batch_isend_irecv``."""
         del label
-        works: list[Work] = []
+        works: list[_StreamWork] = []
         nonempty = [message for message in messages if message.tensor.numel()]
         for batch in split_into_batches(nonempty, self._rank, self._size):
             operations = [
@@ -71,6 +75,22 @@ class DeviceTransport:
             with torch.accelerator.device_index(self._device.index):
                 works += map(_StreamWork, dist.batch_isend_irecv(operations))
         return works
+
+    def post_last(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
+        """Post the messages of a failed exchange, for which no stream of this rank will wait."""
+        self._last_works = self.post(messages, label)
+        return self._last_works
+
+    def wait_for_last(self) -> None:
+        """Give the messages of :meth:`post_last` time to complete before the process exits.
+
+        This polls, because a wait could not be ended if the peer never posts its side.
+        """
+        deadline = time.monotonic() + _EXIT_TIMEOUT
+        with suppress(RuntimeError):  # The device itself may have failed.
+            for work in self._last_works:
+                while not work.is_completed() and time.monotonic() < deadline:
+                    time.sleep(0.005)
 
     def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
         """Post a native collective on contiguous tensors, without modifying ``source``.
@@ -187,6 +207,9 @@ class _StreamWork:
     def wait(self, deadline: float) -> None:
         del deadline  # Passing a timeout would make NCCL block the host.
         self._work.wait()
+
+    def is_completed(self) -> bool:
+        return bool(self._work.is_completed())
 
 
 class _Copy:

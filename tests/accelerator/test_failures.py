@@ -9,6 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +20,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
+from collectives.transport import device
 from tests.support import accelerator
 
 
@@ -145,6 +148,41 @@ def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.Monke
     assert y.tolist() == [2 - rank] * 2
     with pytest.raises(ExchangeError, match="the disk is full"):
         ring.shift(data())
+
+
+@accelerator.ranks(3)
+def test_failed_rank_delivers_its_last_payload_before_it_exits(
+    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 1 agrees with rank 0 and fails because of rank 2. Rank 0 posts only as rank 1 exits."""
+    chain, post = Exchange(Ring(3, periodic=False), RawDDPAdapter()), dist.batch_isend_irecv
+    chain.shift(data()).tolist()
+    dist.barrier()
+    matched, exiting = tmp_path / "matched", tmp_path / "exiting"
+
+    def wait_for(flag: Path) -> None:
+        while not flag.exists():
+            time.sleep(0.01)
+
+    def post_late(batch: list[dist.P2POp]) -> list[dist.Work]:
+        matched.touch()
+        wait_for(exiting)
+        return post(batch)
+
+    if rank == 0:
+        monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
+        chain.shift(data()).tolist()
+    elif rank == 1:
+        with pytest.raises(PeerLost, match="the disk is full"):
+            chain.shift(data())
+        monkeypatch.setattr(device, "_EXIT_TIMEOUT", 60)
+        monkeypatch.setattr(device, "time", mock.Mock(wraps=time, sleep=lambda _: exiting.touch()))
+        chain._communicator.release("exited", at_exit=True)
+        assert exiting.exists()
+    else:
+        wait_for(matched)
+        chain.abort("the disk is full")
+    check_default_group_works()
 
 
 # The first use of each of these functions blocks the host until NCCL has connected to the peers.
