@@ -69,6 +69,7 @@ class HostTransport:
         self._notice_receives: list[_GlooWork] = []
         self._connecting = False
         self._aborted = False
+        self._close_at: float | None = None
 
     @property
     def group(self) -> ProcessGroup:
@@ -243,7 +244,9 @@ class HostTransport:
         ]
         try:
             if any(send.is_posted for send in sends):
-                time.sleep(_CLOSE_DELAY)
+                # A thread that another one's abort has woken must not wait all over again.
+                self._close_at = self._close_at or time.monotonic() + _CLOSE_DELAY
+                time.sleep(max(0.0, self._close_at - time.monotonic()))
         finally:  # A signal handler may raise.
             self._disconnect(backend)
 
