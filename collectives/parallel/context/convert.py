@@ -26,6 +26,7 @@ from ..sharded import ShardedTensor
 from ..sharded.layout import Group, group_along
 from .attention import register, use_implementation
 from .decoder import convert_decoder
+from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -197,6 +198,7 @@ class Context:
             The tensors on the CPU as int64. Of a floating-point tensor, only a sample is returned.
         """
         exchange, axis = self.exchange, self.axis
+        intercept_trl_head()  # TRL may have been imported since the conversion.
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
             self.was_called = True

@@ -9,6 +9,7 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
 from ...utils.precision import upcast
+from .layout import Layout
 from .local import assemble, localize, replicate
 from .pointwise import elementwise
 from .reductions import sum_or_mean
@@ -66,11 +67,46 @@ def _classification_loss(
     losses = func(localize(x, layout), local_target, weight=weight, reduction="none", **options)
     if reduction != "mean" or not has_labels:
         return _reduce(assemble(losses, rows), reduction)
-    # The mean is weighted by the classes of the labels that are not ignored.
-    valid = local_target != options["ignore_index"]
-    weights = valid if weight is None else weight[local_target.long() * valid] * valid
+    return _mean_over_labels(losses, local_target, weight, options["ignore_index"], layout)
+
+
+def _mean_over_labels(
+    losses: Tensor, labels: Tensor, weight: Tensor | None, ignore_index: int, layout: Layout
+) -> Tensor:
+    """Divide the sum of all ranks' losses by the class weights of the labels that count."""
+    valid = labels != ignore_index
+    weights = valid if weight is None else weight[labels.long() * valid] * valid
     total = upcast(losses).sum()
     sums = torch.stack([total, weights.sum(dtype=total.dtype)])
     total, count = assemble(sums, layout.only(()), total=layout.axes).unbind()
     # If all labels are ignored, torch's loss is NaN too, and its gradient is zero.
     return (total / count).to(losses.dtype)
+
+
+@function_rule(getattr(F, "linear_cross_entropy", None))  # Older versions of torch lack it.
+def _linear_cross_entropy(
+    func: Function, x: Tensor, linear_weight: Tensor, target: Tensor, **options: Any
+) -> Tensor:
+    reduction = options.pop("reduction")
+    _check_reduction(reduction, options)
+    require(x.dim() == 2 and target.shape[:1] == x.shape[:1])
+    layout = layout_of(x)
+    require(-1 not in layout.splits)
+    options |= {name: replicate(options[name], layout) for name in ("linear_bias", "weight")}
+    local_target = localize(target, layout.moved({-2: -target.dim()}))
+    # The chunked sum saves a matrix product, but would round each rank's part in half precision.
+    is_summed = options["options"] is not None and reduction != "none" and x.dtype.itemsize > 2
+    is_summed = is_summed and not target.is_floating_point()
+    losses = func(
+        localize(x, layout),
+        replicate(linear_weight, layout),
+        local_target,
+        reduction="sum" if is_summed else "none",
+        **options,
+    )
+    if reduction == "mean" and not target.is_floating_point():
+        ignored = -100 if options["ignore_index"] is None else options["ignore_index"]
+        return _mean_over_labels(losses, local_target, options["weight"], ignored, layout)
+    if is_summed:
+        return assemble(losses, layout.only(()), total=layout.axes)
+    return _reduce(assemble(losses, layout.moved({-2: -losses.dim()})), reduction)
