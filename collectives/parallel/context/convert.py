@@ -26,6 +26,7 @@ from ..sharded import ShardedTensor
 from ..sharded.layout import Group, group_along
 from .attention import register, use_implementation
 from .decoder import convert_decoder
+from .fused_loss import fuse_loss
 from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
@@ -40,7 +41,12 @@ _SAMPLE_SIZE = 4096  # Ranks compare this many elements of each floating-point t
 
 
 def context_parallel(
-    model: M, exchange: Exchange, *, axis: Axis = None, embedding: nn.Module | None = None
+    model: M,
+    exchange: Exchange,
+    *,
+    axis: Axis = None,
+    embedding: nn.Module | None = None,
+    fused_loss: bool = False,
 ) -> M:
     """Make a transformer shard each sequence across ranks, in place.
 
@@ -64,6 +70,9 @@ def context_parallel(
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.
+        fused_loss: Whether a call with ``labels`` in training mode computes the loss in chunks of
+            tokens, and returns None as ``logits``. The loss and its gradients do not change. A
+            model that needs the logits for more than a cross-entropy is refused in forward.
 
     Returns:
         ``model``.
@@ -90,6 +99,8 @@ def context_parallel(
     if hasattr(base, "context_parallel_state"):
         raise ArgumentError("context_parallel: the model is already converted; convert it once")
     context = Context(base, exchange, axis)
+    if fused_loss:
+        fuse_loss(base, context)
     if embedding is not None:
         if embedding not in model.modules():
             raise ArgumentError(

@@ -1,0 +1,401 @@
+"""With fused_loss=True, the loss is that of one process, or the call is refused."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inherit the import.
+from lightning.fabric import Fabric
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.profiler import profile
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring
+from collectives.errors import ArgumentError
+from collectives.parallel import context_parallel, gather
+from collectives.testing import simulate
+from tests.parallel.test_context_training import (
+    FineTune,
+    check_trained,
+    make_loader,
+    make_trainer,
+    topology,
+    train,
+)
+from tests.support import accelerator
+from tests.support.language_models import (
+    NanoGPT,
+    loss_and_gradient,
+    make_batch,
+    relative_error,
+    small_model,
+)
+from tests.support.lightnings import GroupEnvironment
+from tests.support.sharded import gather_debug_mode
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"
+)
+
+BATCH = make_batch("padded")
+HEADS = {"linear": "llama", "scaled": "cohere"}  # Only the first can use linear_cross_entropy.
+
+
+def fused(model: Any, adapter: Adapter) -> Any:
+    return context_parallel(deepcopy(model), Exchange(Ring, adapter), fused_loss=True)
+
+
+def fused_error(
+    model: Any, batch: Any = BATCH, shape: tuple[int, ...] = (2,), step: Any = loss_and_gradient
+) -> float:
+    """Return the largest relative error of the loss and the gradient."""
+
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Mesh(shape, periodic=True), adapter)
+        converted = context_parallel(deepcopy(model), exchange, axis=0, fused_loss=True)
+        results = step(converted, batch)
+        assert converted(**batch).logits is None
+        return results
+
+    losses, gradients = zip(*simulate(Mesh(shape).size, program), strict=True)
+    loss, gradient = step(model, batch)
+    assert {x.dtype for x in losses} == {loss.dtype}
+    errors = [relative_error(x, loss) for x in losses]
+    errors.append(relative_error(torch.stack(gradients).float().mean(0), gradient.float()))
+    return float(torch.tensor(errors).max())
+
+
+@pytest.mark.parametrize("head", HEADS)
+@pytest.mark.parametrize("shape", [(1,), (2,), (3,), (2, 2)], ids=str)
+def test_loss_and_gradients(head: str, shape: tuple[int, ...]) -> None:
+    model = small_model(HEADS[head], tie_word_embeddings=True)
+    with gather_debug_mode("error"):
+        for kind in ("padded", "prompt"):  # In the second, only one rank has labels.
+            assert fused_error(model, make_batch(kind), shape) < 1e-5
+    assert fused_error(model, make_batch("plain", 2), shape) < 1e-5  # Too short for 3 ranks.
+
+
+MODELS: dict[str, Callable[[], Any]] = {
+    "capped": lambda: small_model("gemma3_text", final_logit_softcapping=0.5),
+    "divided": lambda: small_model("granite", logits_scaling=3.0),
+    "bias": lambda: small_model("phi"),
+    "masked": lambda: small_model("bert", "ForMaskedLM", is_decoder=False),
+    "float64": lambda: small_model().double(),
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_architectures(name: str) -> None:
+    assert fused_error(MODELS[name]()) < 1e-5
+
+
+@pytest.mark.parametrize("head", HEADS)
+def test_arguments_of_the_loss(head: str) -> None:
+    model, tokens = small_model(HEADS[head]), BATCH["input_ids"]
+    for options in (
+        {"num_items_in_batch": torch.tensor(7)},
+        {"shift_labels": tokens.flip(1)},
+        {"labels": tokens % 4, "ignore_index": 2},
+    ):
+        assert fused_error(model, BATCH | options) < 1e-5
+
+
+@pytest.mark.parametrize("head", HEADS)
+@pytest.mark.parametrize("options", [{}, {"num_items_in_batch": 3}], ids=["mean", "sum"])
+def test_batch_without_labels(head: str, options: Any) -> None:
+    model = small_model(HEADS[head])
+    batch = BATCH | options | {"labels": torch.full_like(BATCH["labels"], -100)}
+    results = simulate(2, lambda adapter: loss_and_gradient(fused(model, adapter), batch))
+    torch.testing.assert_close(results, [loss_and_gradient(model, batch)] * 2, equal_nan=True)
+
+
+def masked_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
+    """The loss of several vision-language models."""
+    mask = labels[:, 1:] >= 0
+    shifted = logits.float()[..., :-1, :][mask].contiguous()
+    return nn.CrossEntropyLoss()(shifted.view(-1, 128), labels[:, 1:][mask])
+
+
+def smoothed_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
+    weight = torch.linspace(1, 2, 128)
+    return F.cross_entropy(logits.flatten(0, 1), labels.flatten(), weight, label_smoothing=0.1)
+
+
+def weighted_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
+    rows = (1 - logits[..., :100]).reshape(-1, 100)
+    losses = F.cross_entropy(rows, labels.flatten() % 100, reduction="none")
+    return (losses * torch.arange(len(losses))).mean()
+
+
+@pytest.mark.parametrize("function", [masked_loss, smoothed_loss, weighted_loss])
+def test_custom_loss_function(function: Any) -> None:
+    model = small_model()
+    model.loss_function = function
+    with gather_debug_mode("error"):
+        assert fused_error(model, shape=(3,)) < 1e-5
+
+
+def test_hook_with_a_learned_temperature() -> None:
+    model = small_model()
+    model.lm_head.temperature = nn.Parameter(torch.tensor(0.5))
+    model.lm_head.register_forward_hook(lambda head, _, y: y * torch.sigmoid(y / head.temperature))
+    assert fused_error(model) < 1e-5
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"target_modules": ["q_proj"]},
+        {"target_modules": ["q_proj", "lm_head"]},
+        {"target_modules": ["q_proj"], "modules_to_save": ["lm_head"]},
+    ],
+    ids=["frozen head", "LoRA on the head", "copy of the head"],
+)
+def test_peft(options: Any) -> None:
+    peft = pytest.importorskip("peft")
+    model = peft.get_peft_model(small_model(), peft.LoraConfig(init_lora_weights=False, **options))
+    assert fused_error(model) < 1e-5
+
+
+def test_head_that_is_replaced_after_the_conversion() -> None:
+    model, head = small_model(), nn.Linear(32, 128)
+
+    def step(model: Any, batch: Any) -> Any:
+        model(**batch)
+        assert "forward" not in vars(model.lm_head)
+        model.set_output_embeddings(deepcopy(head))
+        return loss_and_gradient(model, batch)
+
+    assert fused_error(model, step=step) < 1e-5
+
+
+@pytest.mark.parametrize("head", HEADS)
+@pytest.mark.parametrize("autocast", [False, True], ids=["bf16", "autocast"])
+def test_half_precision_is_as_accurate_as_one_process(head: str, autocast: bool) -> None:
+    model, batch = small_model(HEADS[head], num_hidden_layers=0), make_batch("plain", 2000)
+    model.lm_head.weight = nn.Parameter(model.lm_head.weight.bfloat16().float())
+    model.model.requires_grad_(False)
+    _, exact = loss_and_gradient(model, batch)
+    model = model if autocast else model.bfloat16()
+
+    def step(model: Any) -> tuple[Tensor, Tensor]:
+        with torch.autocast("cpu", enabled=autocast):
+            loss = model(**batch).loss
+        loss.backward()
+        return loss.detach(), model.lm_head.weight.grad.flatten().float()
+
+    losses, gradients = zip(*simulate(2, lambda adapter: step(fused(model, adapter))), strict=True)
+    loss, gradient = step(model)
+    torch.testing.assert_close(losses[0], loss)
+    assert relative_error(sum(gradients) / 2, exact) < 1.5 * relative_error(gradient, exact)
+
+
+class ReverseGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, copy: bool) -> Tensor:
+        return 1 * x if copy else x
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        return -grad, None
+
+
+REFUSED: dict[str, Callable[[Tensor, Tensor], Any]] = {
+    "z-loss": lambda _, y: y.logsumexp(-1),
+    "in place": lambda _, y: y.mul_(2),
+    "one class": lambda _, y: y[:, :, 0],
+    "two classes": lambda _, y: y[..., [0, 1]],
+    "flattened classes": lambda _, y: y.flatten(),
+    "factor per token": lambda x, y: y * x[..., :1],
+    "sharded left operand": lambda x, y: x[..., :1] * y,
+    "tensor hook": lambda _, y: y.register_hook(torch.neg),
+    "retained gradient": lambda _, y: y.retain_grad(),
+    "detached": lambda _, y: y.data,
+    "identity Function": lambda _, y: ReverseGradient.apply(y, False),
+    "Function": lambda _, y: ReverseGradient.apply(y, True),
+    "probabilities": lambda _, y: F.cross_entropy(y[0], torch.ones(y.shape[1:])),
+}
+
+
+def assert_refused(model: Any, step: Any = loss_and_gradient) -> None:
+    def program(adapter: Adapter) -> None:
+        with pytest.raises(ArgumentError, match=r"cannot fuse the loss.*rank.*fused_loss=False"):
+            step(fused(model, adapter), BATCH)
+
+    simulate(2, program)
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_other_uses_of_the_logits_are_refused(name: str) -> None:
+    def hook(_: nn.Module, args: Any, logits: Tensor) -> None:
+        REFUSED[name](args[0], logits)
+
+    model = small_model()
+    model.lm_head.register_forward_hook(hook)
+    assert_refused(model)
+
+
+def test_backward_hook_is_refused() -> None:
+    model = small_model()
+    model.lm_head.register_full_backward_pre_hook(lambda _, grads: (-grads[0],))
+    assert_refused(model)
+
+
+@pytest.mark.parametrize("head", HEADS)
+def test_double_backward_is_refused(head: str) -> None:
+    def step(model: Any, batch: Any) -> None:
+        torch.autograd.grad(model(**batch).loss, model.lm_head.weight, create_graph=True)
+
+    assert_refused(small_model(HEADS[head]), step)
+
+
+def test_head_without_a_linear_function_is_refused() -> None:
+    class Head(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            return x @ self.weight.T
+
+    model = small_model()
+    model.lm_head = Head(32, 128)
+    assert_refused(model)
+
+
+def test_model_without_a_head_is_refused() -> None:
+    for model in (NanoGPT(), small_model(head="ForSequenceClassification")):
+        with pytest.raises(ArgumentError, match="fused_loss=True expects"):
+            simulate(1, partial(fused, model))
+
+
+def test_only_training_calls_with_labels_lose_their_logits() -> None:
+    model, tokens = small_model(), BATCH["input_ids"]
+    expected = model(tokens, labels=tokens)
+    generated = model.generate(tokens, max_new_tokens=2)
+
+    def program(adapter: Adapter) -> None:
+        converted = fused(model, adapter)
+        assert converted(tokens, None, None, None, None, tokens).logits is None
+        loss, *others = converted(tokens, labels=tokens, return_dict=False)
+        assert not any(isinstance(x, Tensor) for x in others)
+        torch.testing.assert_close(loss, expected.loss)
+        with torch.no_grad():
+            torch.testing.assert_close(converted(tokens, labels=tokens).loss, expected.loss)
+        torch.testing.assert_close(gather(converted(tokens).logits), expected.logits)
+        assert converted.generate(tokens, max_new_tokens=2).equal(generated)
+        logits = converted.eval()(tokens, labels=tokens).logits
+        torch.testing.assert_close(gather(logits), expected.logits)
+
+    simulate(2, program)
+
+
+@pytest.mark.ranks(2)
+def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
+    exchange, batch = Exchange(Ring, RawDDPAdapter()), make_batch("plain", 128)
+
+    def largest_allocation(head: str, *, fused_loss: bool) -> int:
+        model = small_model(HEADS[head], vocab_size=2**12)
+        context_parallel(model, exchange, fused_loss=fused_loss)
+        with profile(profile_memory=True, acc_events=True) as profiler:
+            model(**batch).loss.backward()
+        return max(event.self_cpu_memory_usage for event in profiler.events())
+
+    weight_bytes = 2**12 * 32 * 4
+    for head in HEADS:
+        assert largest_allocation(head, fused_loss=True) < 1.1 * weight_bytes
+        assert largest_allocation(head, fused_loss=False) >= 4 * weight_bytes
+
+
+def converted_for_training(exchange: Exchange) -> Any:
+    return context_parallel(small_model(), exchange, axis="context", fused_loss=True)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_copies() -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    original = converted_for_training(exchange)
+    for model in (deepcopy(original), pickle.loads(pickle.dumps(original))):
+        train(DistributedDataParallel(model, find_unused_parameters=True), make_loader(exchange))
+        check_trained(model)
+        assert model(**BATCH).logits is None
+
+
+@pytest.mark.parametrize("owner", ["root", "head", "head and norm"])
+@pytest.mark.ranks(2, timeout=120)
+def test_fsdp2(owner: str) -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    for uses_loop in (False, True):
+        model = converted_for_training(exchange)
+        if uses_loop:
+            model.lm_head.register_forward_hook(lambda _head, _args, logits: 1 * logits)
+        heads = {"head": [model.lm_head], "head and norm": [[model.model.norm, model.lm_head]]}
+        for module in (*model.model.layers, *heads.get(owner, ()), model):
+            fully_shard(module)
+        train(model, make_loader(exchange))
+        check_trained(model)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_weight_that_fsdp2_frees_before_the_loss_is_refused() -> None:
+    model = small_model("bert", "ForMaskedLM", is_decoder=False, tie_word_embeddings=False)
+    context_parallel(model, Exchange(Ring, RawDDPAdapter()), fused_loss=True)
+    for module in (model.cls, model):
+        fully_shard(module)
+    with pytest.raises(ArgumentError, match="freed before the loss"):
+        model(**BATCH)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_lightning(world_size: int) -> None:
+    module = FineTune()
+    module.exchange = Exchange(topology, LightningAdapter(module))
+    module.model = converted_for_training(module.exchange)
+    make_trainer(world_size).fit(module)
+    check_trained(module.model)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_fabric(world_size: int) -> None:
+    fabric = Fabric(
+        accelerator="cpu", devices=world_size, strategy="ddp", plugins=[GroupEnvironment()]
+    )
+    fabric.launch()
+    exchange = Exchange(topology, FabricAdapter(fabric))
+    model = fabric.setup(converted_for_training(exchange))
+    train(model, fabric.setup_dataloaders(make_loader(exchange)))
+    check_trained(model)
+
+
+@accelerator.ranks(2)
+def test_no_further_synchronization_on_an_accelerator() -> None:
+    exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
+    batch = {name: x.to(device) for name, x in BATCH.items()}
+    for model_type in HEADS.values():
+        model = small_model(model_type)
+        expected, _ = loss_and_gradient(model, BATCH)
+        context_parallel(model.to(device), exchange, fused_loss=True)
+        loss_and_gradient(model, batch)
+        with accelerator.host_syncs() as syncs:
+            loss, _ = loss_and_gradient(model, batch)
+        assert len(syncs) == 1, syncs
+        torch.testing.assert_close(loss.cpu(), expected)
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(2, timeout=240)
+def test_compiled_model() -> None:
+    exchange = Exchange(topology, RawDDPAdapter())
+    model = converted_for_training(exchange)
+    compiled = torch.compile(model, backend="aot_eager")
+    train(DistributedDataParallel(compiled), make_loader(exchange))
+    check_trained(model)
+    assert compiled(**BATCH).logits is None
+    assert compiled.eval()(**BATCH).logits is not None
