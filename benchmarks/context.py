@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.functional import linear_cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -17,10 +20,29 @@ from collectives import Exchange, Ring
 from collectives.nn import ring_attention, zigzag
 from collectives.parallel import context_parallel
 
-from .harness import format_table, run_ranks
+from .harness import BLUE, ORANGE, format_table, run_ranks, save_plot
 
-SEQ_LEN = 8192
+SEQ_LENS = (4096, 16384)
+RANKS = (2, 4)
+ATTENTION_SEQ_LEN = 8192
 DOCUMENT_LENGTHS = (3000, 50)
+CHUNK_SIZE = 256
+
+
+class Job(NamedTuple):
+    """A training step. ``method`` is "plain" or "chunked" for one process without the library."""
+
+    method: str
+    ranks: int
+    seq_len: int
+
+
+class Result(NamedTuple):
+    """The peak memory that a step adds in MiB, and its times in seconds, on the worst rank."""
+
+    memory: float
+    time: float
+    cpu_time: float
 
 
 def _memory_mib(field: str) -> float:
@@ -28,37 +50,59 @@ def _memory_mib(field: str) -> float:
     return int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / 1024
 
 
-def _measure_step(exchange: Exchange, num_layers: int) -> list[float]:
-    """Return the peak memory that a step adds in MiB, and its wall and CPU time in seconds."""
+def _make_model() -> Any:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     config = LlamaConfig(
-        num_hidden_layers=num_layers,
-        vocab_size=49152 * num_layers // 30,
+        num_hidden_layers=2,
+        vocab_size=49152,
         hidden_size=576,
         intermediate_size=1536,
         num_attention_heads=9,
         num_key_value_heads=3,
-        max_position_embeddings=SEQ_LEN,
+        max_position_embeddings=max(SEQ_LENS),
         tie_word_embeddings=True,
         use_cache=False,
     )
     torch.manual_seed(0)
     model: Any = LlamaForCausalLM(config)
-    if exchange.size > 1:
-        model = DistributedDataParallel(context_parallel(model, exchange))
-    tokens = torch.randint(config.vocab_size, (1, SEQ_LEN))
+    model.activation_checkpointing_enable()
+    return model
+
+
+def _measure_step(job: Job) -> Result:
+    model = _make_model()
+    if job.ranks > 1:
+        exchange = Exchange(Ring, RawDDPAdapter())
+        context_parallel(model, exchange, fused_loss=True)
+        model = DistributedDataParallel(model)
+
+    def loss(tokens: Tensor) -> Any:
+        if job.method != "chunked":
+            return model(input_ids=tokens, labels=tokens).loss
+        hidden = model.model(input_ids=tokens).last_hidden_state[0, :-1]
+        options = nn.LinearCrossEntropyOptions(batch_chunk_size=CHUNK_SIZE)
+        return linear_cross_entropy(hidden, model.lm_head.weight, tokens[0, 1:], options=options)
+
+    tokens = torch.randint(49152, (1, job.seq_len))
     for _ in range(2):  # Allocate the gradients. DDP rebuilds its buckets in the second step.
-        model(input_ids=tokens[:, :16], labels=tokens[:, :16]).loss.backward()
+        loss(tokens[:, :16]).backward()
     dist.barrier()
+    Path("/proc/self/clear_refs").write_text("5")  # Forget the peak of the steps above.
     memory, wall, cpu = _memory_mib("VmRSS"), time.perf_counter(), time.process_time()
-    model(input_ids=tokens, labels=tokens).loss.backward()
-    return [_memory_mib("VmHWM") - memory, time.perf_counter() - wall, time.process_time() - cpu]
+    loss(tokens).backward()
+    wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+    return Result(_memory_mib("VmHWM") - memory, wall, cpu)
+
+
+def measure(job: Job) -> Result:
+    """Run a job in new processes, whose allocators hold nothing from other jobs."""
+    return Result(*map(max, zip(*run_ranks(job.ranks, _measure_step, job), strict=True)))
 
 
 def _measure_attention(exchange: Exchange, document_length: int | None) -> list[float]:
     """Return the wall and CPU time of ring attention's forward and backward pass, in seconds."""
-    positions = zigzag(torch.arange(SEQ_LEN)[None], exchange.rank, exchange.size, dim=1)
+    positions = zigzag(torch.arange(ATTENTION_SEQ_LEN)[None], exchange.rank, exchange.size, dim=1)
     ids = None if document_length is None else positions // document_length
     q, k, v = torch.randn(3, 1, 3, positions.size(1), 64, requires_grad=True)
     dist.barrier()

@@ -29,13 +29,13 @@ def head_loss(x: Tensor, case: str, reduction: str) -> Tensor:
     """Derive the weights from ``x``, so that its gradient includes theirs."""
     weight, labels = x.mean((0, 2, 3))[:, None] + noise(4, 4).to(x), LABELS
     chunked = torch.nn.LinearCrossEntropyOptions(batch_chunk_size=4)
-    options: dict[str, Any] = {
+    cases: dict[str, dict[str, Any]] = {
         "chunked": {"options": chunked, "linear_bias": weight[0]},
         "class weights": {"options": chunked, "weight": noise(4).abs().to(x)},
         "ignore_index": {"options": chunked, "ignore_index": 0},
         "empty shards": {"options": chunked},
         "smoothing": {"label_smoothing": 0.1, "weight": noise(4).abs().to(x)},
-    }.get(case, {})
+    }
     if case == "empty shards":
         x, labels = x[:, :, 5:], labels[:, 5:]
     rows, labels = x.movedim(1, 3).reshape(-1, 4), labels.flatten()
@@ -45,7 +45,7 @@ def head_loss(x: Tensor, case: str, reduction: str) -> Tensor:
         labels = rows.softmax(1)
     elif case == "several losses per row":
         weight, labels = torch.stack([weight, -weight], 1), torch.stack([labels, labels.flip(0)], 1)
-    return F.linear_cross_entropy(rows, weight, labels, reduction=reduction, **options)
+    return F.linear_cross_entropy(rows, weight, labels, reduction=reduction, **cases.get(case, {}))
 
 
 @needs_linear_cross_entropy
@@ -117,7 +117,7 @@ def test_trl_head_divides_the_compute() -> None:
     def count_operations(model: Any) -> int:
         with FlopCounterMode(display=False) as counter:
             trl_step(model, batch)
-        return counter.get_total_flops()
+        return int(counter.get_total_flops())
 
     def program(adapter: Adapter) -> int:
         # TRL's trainers add their head to a model that is already converted.

@@ -8,6 +8,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -15,8 +16,10 @@ import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inh
 from lightning.fabric import Fabric
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.profiler import profile
+from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -25,14 +28,6 @@ from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError
 from collectives.parallel import context_parallel, gather
 from collectives.testing import simulate
-from tests.parallel.test_context_training import (
-    FineTune,
-    check_trained,
-    make_loader,
-    make_trainer,
-    topology,
-    train,
-)
 from tests.support import accelerator
 from tests.support.language_models import (
     NanoGPT,
@@ -124,7 +119,7 @@ def masked_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
     """The loss of several vision-language models."""
     mask = labels[:, 1:] >= 0
     shifted = logits.float()[..., :-1, :][mask].contiguous()
-    return nn.CrossEntropyLoss()(shifted.view(-1, 128), labels[:, 1:][mask])
+    return F.cross_entropy(shifted.view(-1, 128), labels[:, 1:][mask])
 
 
 def smoothed_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
@@ -203,13 +198,15 @@ def test_half_precision_is_as_accurate_as_one_process(head: str, autocast: bool)
 
 class ReverseGradient(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, copy: bool) -> Tensor:
+    def forward(_: Any, x: Tensor, copy: bool) -> Tensor:
         return 1 * x if copy else x
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
+    def backward(_: Any, grad: Tensor) -> Any:
         return -grad, None
 
+
+reverse_gradient: Any = ReverseGradient.apply
 
 REFUSED: dict[str, Callable[[Tensor, Tensor], Any]] = {
     "z-loss": lambda _, y: y.logsumexp(-1),
@@ -222,8 +219,8 @@ REFUSED: dict[str, Callable[[Tensor, Tensor], Any]] = {
     "tensor hook": lambda _, y: y.register_hook(torch.neg),
     "retained gradient": lambda _, y: y.retain_grad(),
     "detached": lambda _, y: y.data,
-    "identity Function": lambda _, y: ReverseGradient.apply(y, False),
-    "Function": lambda _, y: ReverseGradient.apply(y, True),
+    "identity Function": lambda _, y: reverse_gradient(y, False),
+    "Function": lambda _, y: reverse_gradient(y, True),
     "probabilities": lambda _, y: F.cross_entropy(y[0], torch.ones(y.shape[1:])),
 }
 
@@ -306,7 +303,7 @@ def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
         context_parallel(model, exchange, fused_loss=fused_loss)
         with profile(profile_memory=True, acc_events=True) as profiler:
             model(**batch).loss.backward()
-        return max(event.self_cpu_memory_usage for event in profiler.events())
+        return max(int(event.self_cpu_memory_usage) for event in profiler.events())
 
     weight_bytes = 2**12 * 32 * 4
     for head in HEADS:
@@ -314,16 +311,30 @@ def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
         assert largest_allocation(head, fused_loss=False) >= 4 * weight_bytes
 
 
-def converted_for_training(exchange: Exchange) -> Any:
-    return context_parallel(small_model(), exchange, axis="context", fused_loss=True)
+def converted_for_training(adapter: Adapter) -> Any:
+    return fused(small_model(), adapter)
+
+
+def train(model: Any) -> None:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for _ in range(2):
+        model(**BATCH).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def check_trained(model: Any) -> None:
+    reference = small_model()
+    train(reference)
+    weights = [p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters()]
+    torch.testing.assert_close(weights, list(reference.parameters()))
 
 
 @pytest.mark.ranks(2, timeout=120)
 def test_copies() -> None:
-    exchange = Exchange(topology, RawDDPAdapter())
-    original = converted_for_training(exchange)
+    original = converted_for_training(RawDDPAdapter())
     for model in (deepcopy(original), pickle.loads(pickle.dumps(original))):
-        train(DistributedDataParallel(model, find_unused_parameters=True), make_loader(exchange))
+        train(DistributedDataParallel(model, find_unused_parameters=True))
         check_trained(model)
         assert model(**BATCH).logits is None
 
@@ -331,15 +342,14 @@ def test_copies() -> None:
 @pytest.mark.parametrize("owner", ["root", "head", "head and norm"])
 @pytest.mark.ranks(2, timeout=120)
 def test_fsdp2(owner: str) -> None:
-    exchange = Exchange(topology, RawDDPAdapter())
     for uses_loop in (False, True):
-        model = converted_for_training(exchange)
+        model = converted_for_training(RawDDPAdapter())
         if uses_loop:
             model.lm_head.register_forward_hook(lambda _head, _args, logits: 1 * logits)
         heads = {"head": [model.lm_head], "head and norm": [[model.model.norm, model.lm_head]]}
         for module in (*model.model.layers, *heads.get(owner, ()), model):
             fully_shard(module)
-        train(model, make_loader(exchange))
+        train(model)
         check_trained(model)
 
 
@@ -355,10 +365,21 @@ def test_weight_that_fsdp2_frees_before_the_loss_is_refused() -> None:
 
 @pytest.mark.ranks(2, timeout=120)
 def test_lightning(world_size: int) -> None:
-    module = FineTune()
-    module.exchange = Exchange(topology, LightningAdapter(module))
-    module.model = converted_for_training(module.exchange)
-    make_trainer(world_size).fit(module)
+    class FineTune(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.model = converted_for_training(LightningAdapter(self))
+
+        def training_step(self, _: Tensor) -> Any:
+            return self.model(**BATCH).loss
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=0.5)
+
+    module, steps = FineTune(), torch.arange(2 * world_size)
+    options: Any = {"accelerator": "cpu", "strategy": "ddp", "plugins": [GroupEnvironment()]}
+    trainer = pl.Trainer(devices=world_size, max_epochs=1, barebones=True, **options)
+    trainer.fit(module, DataLoader(TensorDataset(steps)))
     check_trained(module.model)
 
 
@@ -368,9 +389,8 @@ def test_fabric(world_size: int) -> None:
         accelerator="cpu", devices=world_size, strategy="ddp", plugins=[GroupEnvironment()]
     )
     fabric.launch()
-    exchange = Exchange(topology, FabricAdapter(fabric))
-    model = fabric.setup(converted_for_training(exchange))
-    train(model, fabric.setup_dataloaders(make_loader(exchange)))
+    model = fabric.setup(converted_for_training(FabricAdapter(fabric)))
+    train(model)
     check_trained(model)
 
 
@@ -392,10 +412,9 @@ def test_no_further_synchronization_on_an_accelerator() -> None:
 @pytest.mark.matrix
 @pytest.mark.ranks(2, timeout=240)
 def test_compiled_model() -> None:
-    exchange = Exchange(topology, RawDDPAdapter())
-    model = converted_for_training(exchange)
-    compiled = torch.compile(model, backend="aot_eager")
-    train(DistributedDataParallel(compiled), make_loader(exchange))
+    model = converted_for_training(RawDDPAdapter())
+    compiled: Any = torch.compile(model, backend="aot_eager")
+    train(DistributedDataParallel(compiled))
     check_trained(model)
     assert compiled(**BATCH).logits is None
     assert compiled.eval()(**BATCH).logits is not None

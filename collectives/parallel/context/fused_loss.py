@@ -25,17 +25,14 @@ from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import HALF_DTYPES, upcast
 from ..data import own_method
-from ..sharded.local import assemble, gather, localize, replicate
-from ..sharded.tensor import is_split, layout_of
+from ..sharded import gather, local_map
 
 if TYPE_CHECKING:
     from .convert import Context
 
-# Functions that compute each token's row from that row and from tensors that all tokens share.
-_ROW_FUNCTIONS = frozenset(
-    "add sub mul div true_divide neg tanh sigmoid clamp clip to float double clone"
-    " __rsub__ __rdiv__".split()
-)
+# The names of the functions that deferred logits support, besides indexing and cross_entropy.
+_CONVERSIONS = ("to", "float", "double", "clone")
+_ARITHMETIC = ("add", "sub", "__rsub__", "mul", "div", "neg", "tanh", "sigmoid", "clamp")
 _RESHAPES = ("view", "reshape", "flatten", "contiguous")
 _METADATA = ("__get__", "__len__", "size", "dim", "numel", "is_floating_point", "is_complex")
 
@@ -191,7 +188,7 @@ class _DeferredLogits(Tensor):
         logits, result = _first_deferred(args, kwargs), None
         if torch.is_grad_enabled() != logits.requires_grad:
             raise _refusal(logits.record.context, f"{name} reads the logits in another grad mode")
-        if name in _ROW_FUNCTIONS:
+        if name in _CONVERSIONS or name in _ARITHMETIC:
             result = _map_rows(func, args, kwargs)
         elif name in _RESHAPES:
             result = _reshape(func, *args, **kwargs)
@@ -246,9 +243,8 @@ def _map_rows(func: Any, args: Any, kwargs: dict[str, Any]) -> Tensor | None:
     empty = [x.record.empty if isinstance(x, _DeferredLogits) else gather(x) for x in args]
     record.empty = function(*empty).detach()
     result = _DeferredLogits(record)
-    is_conversion = func.__name__ in ("to", "float", "double", "clone")
-    is_same = is_conversion and (result.dtype, result.device) == (logits.dtype, logits.device)
-    return logits if is_same else result
+    is_same = (result.dtype, result.device) == (logits.dtype, logits.device)
+    return logits if is_same and func.__name__ in _CONVERSIONS else result
 
 
 def _reshape(func: Any, logits: _DeferredLogits, *args: Any, **kwargs: Any) -> Tensor | None:
@@ -259,7 +255,7 @@ def _reshape(func: Any, logits: _DeferredLogits, *args: Any, **kwargs: Any) -> T
     return _DeferredLogits(replace(logits.record, rows=rows))
 
 
-def _index(logits: _DeferredLogits, index: Any) -> Tensor | None:
+def _index(logits: Tensor, index: Any) -> Tensor | None:
     """Select tokens, as in ``logits[:, :-1]``, or classes, as in ``logits[..., :vocab_size]``."""
     if not isinstance(logits, _DeferredLogits) or isinstance(index, list):
         return None
@@ -286,7 +282,7 @@ def _cross_entropy(logits: _DeferredLogits, labels: Tensor, **options: Any) -> T
     is_plain = record.is_linear and not options["label_smoothing"] and labels.dtype == torch.int64
     # In half precision, torch's function would round the loss, which models compute in float32.
     if is_plain and logits.dtype not in HALF_DTYPES and hasattr(F, "linear_cross_entropy"):
-        weight, bias = (*record.shared, None)[:2]
+        weight, bias = record.shared[0], next(iter(record.shared[1:]), None)
         options["options"] = nn.LinearCrossEntropyOptions(batch_chunk_size=chunk_size)
         options["reduction"] = "sum" if reduction == "mean" else reduction
         losses = F.linear_cross_entropy(record.rows[0], weight, labels, linear_bias=bias, **options)
@@ -318,12 +314,9 @@ def _token_losses(record: _Record, labels: Tensor, chunk_size: int, options: Any
         return cross_entropy(compute(iter(rows[1:]), iter(shared)), rows[0])
 
     in_chunks = partial(_InChunks.apply, chunk_losses, chunk_size, len(rows))
-    if not is_split(rows[1]):
-        return in_chunks(*gather([*rows, *shared]))
-    layout = layout_of(rows[1]).only([-2])
-    rows = [localize(x, layout.moved({-2: -x.dim()})) for x in rows]
-    losses = in_chunks(*rows, *(replicate(x, layout) for x in shared))
-    return assemble(losses, layout.moved({-2: -1}))
+    in_dims = (*[0] * len(rows), *[None] * len(shared))
+    losses: Tensor = local_map(in_chunks, in_dims, out_dims=0)(*rows, *shared)
+    return losses
 
 
 class _InChunks(torch.autograd.Function):

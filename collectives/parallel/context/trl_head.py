@@ -12,39 +12,34 @@ from typing import Any
 
 from torch import Tensor
 
-from ...utils.compiler import disable_compile
-from ..sharded.local import assemble, gather, localize, replicate
-from ..sharded.tensor import is_split, layout_of
+from ..sharded import gather, local_map
+from .kernels import intercepted
 
-_PER_TOKEN = {"hidden", "targets", "support_ids", "score_ids"}
-_WHOLE = {"weight", "bias"}
+_TOKEN_DIMS = {
+    "hidden": 0,
+    "weight": None,
+    "bias": None,
+    "targets": 0,
+    "support_ids": 0,
+    "score_ids": 0,
+}
 
 
 def intercept_trl_head() -> None:
     """Wrap the function if TRL is imported. Calls without a sharded tensor are not affected."""
     function = getattr(sys.modules.get("trl.kernels"), "ChunkedLogProbFunction", None)
     if function is not None and "apply" not in vars(function):
-        function.apply = classmethod(_apply)
+        function.apply = classmethod(intercepted(function.apply.__func__, _split_by_tokens))
 
 
-@disable_compile
-def _apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
-    owner = sys.modules["trl.kernels"].ChunkedLogProbFunction
-    apply = super(owner, cls).apply
-    if kwargs or not is_split(args[0]) or set(layout_of(args[0]).splits) != {-2}:
-        return apply(*args, **kwargs)
-    named = inspect.signature(cls.forward).bind(None, *args).arguments
+def _split_by_tokens(apply: Any, cls: Any, *args: Any, **kwargs: Any) -> Any:
+    _, *names = inspect.signature(cls.forward).parameters
+    arguments = dict(zip(names, args, strict=False))
     # Another version of TRL may have tensors of which we do not know how to divide them.
-    if any(isinstance(named[name], Tensor) for name in named.keys() - _PER_TOKEN - _WHOLE):
-        return apply(*args)
-    layout = layout_of(args[0])
-    local = [
-        localize(x, layout.moved({-2: -x.dim()}))
-        if name in _PER_TOKEN and x is not None
-        else replicate(x, layout)
-        for name, x in list(named.items())[1:]
-    ]
+    if kwargs or any(
+        isinstance(arguments[name], Tensor) for name in arguments.keys() - _TOKEN_DIMS
+    ):
+        return apply(cls, *args, **kwargs)
+    in_dims = (None, *map(_TOKEN_DIMS.get, arguments))
     # The results are a few numbers per token, which TRL scatters into plain tensors on a GPU.
-    return tuple(
-        y if y is None else gather(assemble(y, layout.moved({-2: -y.dim()}))) for y in apply(*local)
-    )
+    return gather(local_map(apply, in_dims, out_dims=0)(cls, *args))
