@@ -12,7 +12,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
-import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inherit the import.
+import transformers.models.llama.modeling_llama  # Forked ranks inherit the import.
 from lightning.fabric import Fabric
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -26,7 +26,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError
-from collectives.parallel import context_parallel, gather
+from collectives.parallel import context_parallel, gather, shard
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.language_models import (
@@ -34,6 +34,7 @@ from tests.support.language_models import (
     loss_and_gradient,
     make_batch,
     relative_error,
+    small_config,
     small_model,
 )
 from tests.support.lightnings import GroupEnvironment
@@ -82,9 +83,10 @@ def test_loss_and_gradients(head: str, shape: tuple[int, ...]) -> None:
 
 
 MODELS: dict[str, Callable[[], Any]] = {
-    "capped": lambda: small_model("gemma3_text", final_logit_softcapping=0.5),
+    "capped": lambda: small_model("gemma2", final_logit_softcapping=0.5),
     "divided": lambda: small_model("granite", logits_scaling=3.0),
     "bias": lambda: small_model("phi"),
+    "router loss": lambda: small_model("mixtral", output_router_logits=True),
     "masked": lambda: small_model("bert", "ForMaskedLM", is_decoder=False),
     "float64": lambda: small_model().double(),
 }
@@ -93,6 +95,20 @@ MODELS: dict[str, Callable[[], Any]] = {
 @pytest.mark.parametrize("name", MODELS)
 def test_architectures(name: str) -> None:
     assert fused_error(MODELS[name]()) < 1e-5
+
+
+@pytest.mark.parametrize("model_type", ["gemma3", "llava"])
+def test_vision_language_model(model_type: str) -> None:
+    vision = {"hidden_size": 16, "intermediate_size": 16, "image_size": 8, "patch_size": 4}
+    vision |= {"num_hidden_layers": 2, "num_attention_heads": 2}
+    text = small_config("gemma3_text" if model_type == "gemma3" else "llama")
+    options = {"text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
+    config = transformers.CONFIG_MAPPING[model_type](image_token_index=2, **options)
+    model = transformers.AutoModelForImageTextToText.from_config(config)
+    batch = make_batch("padded") | {"pixel_values": torch.randn(2, 3, 8, 8)}
+    batch["input_ids"][:, 19:23] = 2
+    batch["token_type_ids"] = (batch["input_ids"] == 2).long()
+    assert fused_error(model, batch) < 1e-5
 
 
 @pytest.mark.parametrize("head", HEADS)
@@ -309,6 +325,19 @@ def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
     for head in HEADS:
         assert largest_allocation(head, fused_loss=True) < 1.1 * weight_bytes
         assert largest_allocation(head, fused_loss=False) >= 4 * weight_bytes
+
+
+def test_gradient_of_the_embedding_is_not_copied() -> None:
+    def program(adapter: Adapter) -> bool:
+        weight, addresses = nn.Parameter(torch.ones(128, 4)), []
+        tokens = shard(BATCH["input_ids"], Exchange(Ring, adapter), {1: 0})
+        output: Any = F.embedding(tokens, weight)
+        lookup = output.grad_fn.next_functions[0][0]
+        lookup.register_hook(lambda grads, _: addresses.append(grads[0].data_ptr()))
+        output.sum().backward()
+        return weight.grad is not None and addresses == [weight.grad.data_ptr()]
+
+    assert all(simulate(2, program))
 
 
 def converted_for_training(adapter: Adapter) -> Any:

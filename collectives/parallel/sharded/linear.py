@@ -32,7 +32,8 @@ def _embedding(func: Function, indices: Tensor, weight: Tensor, **options: Any) 
     # These options depend on which indices occur on any rank.
     require(not any(options[name] for name in ("max_norm", "scale_grad_by_freq", "sparse")))
     require(not layout.has_empty_shards())  # torch's double backward fails without indices.
-    y = func(localize(indices, layout), replicate(weight, layout), **options)
+    # With a large vocabulary, a copy of this gradient would be the peak of a step's memory.
+    y = func(localize(indices, layout), replicate(weight, layout, owns_grad=True), **options)
     return assemble(y, _with_last_dim(layout))
 
 

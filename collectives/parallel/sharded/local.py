@@ -76,12 +76,15 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
     return _localize(x, own, shared)
 
 
-def replicate(x: T, layout: Layout) -> T:
-    """Return all of ``x``, such as a weight, for use with this rank's rows under ``layout``."""
+def replicate(x: T, layout: Layout, *, owns_grad: bool = False) -> T:
+    """Return all of ``x``, such as a weight, for use with this rank's rows under ``layout``.
+
+    ``owns_grad`` promises that the gradient of the result is a new tensor that may be overwritten.
+    """
     if not isinstance(x, Tensor):
         return x
     _report(x, layout.only(()))
-    return cast("T", _localize(x, layout.only(()), layout.axes))
+    return cast("T", _localize(x, layout.only(()), layout.axes, owns_grad=owns_grad))
 
 
 def assemble(
@@ -112,7 +115,9 @@ def _report(x: Tensor, layout: Layout) -> None:
         report_gather(x._shard.local, source.without(kept))
 
 
-def _localize(x: Tensor, layout: Layout, shared: Sequence[int]) -> Tensor:
+def _localize(
+    x: Tensor, layout: Layout, shared: Sequence[int], *, owns_grad: bool = False
+) -> Tensor:
     """Return the rows of ``x``, whose gradient is summed over the ``shared`` mesh axes."""
     if not _is_recorded(x, layout):
         return _read(x, layout)
@@ -127,7 +132,8 @@ def _localize(x: Tensor, layout: Layout, shared: Sequence[int]) -> Tensor:
         if is_weight and internals.is_plain_backward():
             # DDP or FSDP averages this gradient anyway, which completes the sum.
             mesh = cast("Cartesian", layout.exchange.topology)
-            return grad * math.prod(mesh.shape[axis] for axis in shared)
+            count = math.prod(mesh.shape[axis] for axis in shared)
+            return grad.mul_(count) if owns_grad else grad * count
         return relayout(_assemble(grad, layout, order, shared), source)
 
     def forward(x: Tensor) -> Tensor:
