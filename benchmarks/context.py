@@ -29,7 +29,7 @@ RANKS = (2, 4)
 ATTENTION_SEQ_LEN = 8192
 DOCUMENT_LENGTHS = (3000, 50)
 CHUNK_SIZE = 256
-MAX_PLAIN_SEQ_LEN = 8192  # Twice as many tokens would need about 10 GiB.
+MAX_PLAIN_SEQ_LEN = 8192  # Twice as many tokens would take 10 GiB and two more minutes.
 LABELS = {
     "plain": "plain loss",
     "chunked": "chunked loss",
@@ -39,7 +39,7 @@ LABELS = {
 
 
 class Job(NamedTuple):
-    """A training step. ``method`` is "plain" or "chunked" for one process without the library."""
+    """A training step. ``method`` is that of ``context_parallel``, or "plain" or "chunked"."""
 
     method: Any
     ranks: int
@@ -205,14 +205,16 @@ def report() -> str:
     return (
         "One forward and backward pass in float32, with activation checkpointing. The model has 2"
         " of the 30 layers of SmolLM2-135M, its real vocabulary of 49,152 tokens, and random"
-        " weights. Memory is the peak that the step adds to the weights and their gradients. The"
+        " weights. Memory is the peak that the step adds to the weights and their gradients, with"
+        " glibc set to return freed tensors to the system, which slows all rows somewhat. The"
         " ranks use `fused_loss=True` and DDP, are single-threaded, and share"
         f" {os.cpu_count()} cores.\n\n"
         "The baseline is the best single process that we know: it computes the loss with"
         f" `F.linear_cross_entropy` in chunks of {CHUNK_SIZE} tokens. Ratios compare with it at the"
         ' same length, except under "chunked at 1/n". That column gives its memory for as many'
         " tokens as one rank holds, and how many times that much the rank needs. The plain process"
-        f" is run up to {MAX_PLAIN_SEQ_LEN:,} tokens.\n\n"
+        f" is run up to {MAX_PLAIN_SEQ_LEN:,} tokens. Ulysses attention cannot divide this model's"
+        " 9 heads evenly between 2 ranks.\n\n"
         f"{_step_table(results)}\n\n"
         "![Memory per rank against sequence length](images/context.svg)\n\n"
         "Ring attention skips the blocks between packed documents. This is its forward and backward"
