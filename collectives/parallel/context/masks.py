@@ -8,7 +8,6 @@ and image blocks thus follow the model's own code, and the ring reads them from 
 from __future__ import annotations
 
 import threading
-from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,7 +20,7 @@ from ...utils.torch_internals import make_wrapper_subclass, pytree, tensor_versi
 from .kernels import intercepted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from .convert import Context
 
@@ -29,17 +28,13 @@ if TYPE_CHECKING:
 _running: dict[int, Context] = {}
 
 
-@contextmanager
-def sharded_call(context: Context) -> Iterator[None]:
-    """Make the masks of a model lazy."""
-    thread, previous = threading.get_ident(), running_context()
-    _running[thread] = context
-    try:
-        yield
-    finally:
-        del _running[thread]
-        if previous is not None:
-            _running[thread] = previous
+@disable_compile
+def set_running_context(context: Context | None) -> Context | None:
+    """Make the masks of a model lazy in this thread, and return the previous setting."""
+    previous = _running.pop(threading.get_ident(), None)
+    if context is not None:
+        _running[threading.get_ident()] = context
+    return previous
 
 
 @disable_compile
@@ -52,7 +47,7 @@ def intercept_masks(implementation: str) -> None:
     """Wrap the mask function of an attention implementation, such as "sdpa"."""
     from transformers import AttentionMaskInterface
 
-    if function := AttentionMaskInterface().get(implementation):
+    if function := AttentionMaskInterface().get(implementation):  # type: ignore[no-untyped-call]
         wrapper = intercepted(function, _create_mask, lambda *_, **__: bool(_running))
         AttentionMaskInterface.register(implementation, wrapper)
 
@@ -88,14 +83,20 @@ class MaskRecipe:
         self.dtype = options["dtype"] if self.implementation == "eager" else torch.bool
         self.device = options["device"]
         self.is_causal = bool(options.get("allow_is_causal_skip", True))
+        self._originals: dict[torch.dtype, Any] = {}
         # This synchronizes with the device, which costs least before the first layer.
         may_use_ring = self.implementation == "sdpa" and context.method != "ulysses"
         self.band = _find_band(**options) if may_use_ring else None
 
-    @cached_property
-    def original(self) -> Any:
-        """What the unconverted model passes to its attention function. It may be None."""
-        return self._create(**self._options)
+    def original(self, dtype: torch.dtype) -> Any:
+        """Return the mask of the unconverted model, which may be None, for queries of ``dtype``."""
+        if dtype not in self._originals:
+            mask = self._create(**self._options)
+            if self.implementation == "sdpa" and mask is not None and mask.dtype == torch.bool:
+                # SDPA would make this conversion, and save its result, in each layer.
+                mask = torch.zeros_like(mask, dtype=dtype).masked_fill_(~mask, -torch.inf)
+            self._originals[dtype] = mask
+        return self._originals[dtype]
 
     @cached_property
     def dense(self) -> Tensor:
@@ -144,7 +145,7 @@ class LazyMask(Tensor):
 
 def _find_band(
     *,
-    mask_function: Callable[..., Tensor],
+    mask_function: Callable[..., Any],
     attention_mask: Tensor | None,
     batch_size: int,
     q_length: int,
