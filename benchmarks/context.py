@@ -209,7 +209,7 @@ def report() -> str:
         " glibc set to return freed tensors to the system, which slows all rows somewhat. The"
         " ranks use `fused_loss=True` and DDP, are single-threaded, and share"
         f" {os.cpu_count()} cores.\n\n"
-        "The baseline is the best single process that we know: it computes the loss with"
+        "The baseline is a single process that computes the loss with"
         f" `F.linear_cross_entropy` in chunks of {CHUNK_SIZE} tokens. Ratios compare with it at the"
         ' same length, except under "chunked at 1/n". That column gives its memory for as many'
         " tokens as one rank holds, and how many times that much the rank needs. The plain process"

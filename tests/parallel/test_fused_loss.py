@@ -102,9 +102,10 @@ def test_vision_language_model(model_type: str) -> None:
     vision = {"hidden_size": 16, "intermediate_size": 16, "image_size": 8, "patch_size": 4}
     vision |= {"num_hidden_layers": 2, "num_attention_heads": 2}
     text = small_config("gemma3_text" if model_type == "gemma3" else "llama")
-    options = {"text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
-    config = transformers.CONFIG_MAPPING[model_type](image_token_index=2, **options)
-    model = transformers.AutoModelForImageTextToText.from_config(config)
+    options: Any = {"text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
+    config = transformers.CONFIG_MAPPING[model_type](**options | {"image_token_index": 2})
+    auto_model: Any = transformers.AutoModelForImageTextToText
+    model = auto_model.from_config(config)
     batch = make_batch("padded") | {"pixel_values": torch.randn(2, 3, 8, 8)}
     batch["input_ids"][:, 19:23] = 2
     batch["token_type_ids"] = (batch["input_ids"] == 2).long()
