@@ -26,7 +26,9 @@ from ..data import (
 from ..sharded import ShardedTensor
 from ..sharded.layout import Group, Layout, Split, group_along
 from ..sharded.local import relayout
+from .fused_loss import fuse_loss
 from .model import convert_model
+from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -48,6 +50,7 @@ def context_parallel(
     axis: Axis | tuple[Axis, Axis] = None,
     method: Method = "auto",
     embedding: nn.Module | None = None,
+    fused_loss: bool = False,
 ) -> M:
     """Make a transformer shard each sequence across ranks, in place.
 
@@ -77,6 +80,9 @@ def context_parallel(
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.
+        fused_loss: Whether a call with ``labels`` in training mode computes the loss in chunks of
+            tokens, and returns None as ``logits``. The loss and its gradients do not change. A
+            model that needs the logits for more than a cross-entropy is refused in forward.
 
     Returns:
         ``model``.
@@ -103,6 +109,8 @@ def context_parallel(
     if hasattr(base, "context_parallel_state"):
         raise ArgumentError("context_parallel: the model is already converted; convert it once")
     context = Context(base, exchange, axis, method)
+    if fused_loss:
+        fuse_loss(base, context)
     if embedding is None:
         if not hasattr(type(base), "can_generate") or base.config.is_encoder_decoder:
             raise ArgumentError(
@@ -264,6 +272,7 @@ class Context:
     def begin_call(self, batch: Sequence[Tensor]) -> None:
         """Check that the ranks agree on batch and weights, and share their random state."""
         exchange, axes = self.exchange, self.axis
+        intercept_trl_head()  # TRL may have been imported since the conversion.
         if not self.was_called:
             for axis in self._axis_indices():
                 check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
