@@ -140,8 +140,9 @@ def check_same_sample(
             sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"
         raise ExchangeMismatch(
             f"{operation}: the ranks that split a sample hold different samples"
-            f" {exchange._communicator.here}; {sampler} to every DataLoader. For random"
-            " augmentations in its workers, also pass"
+            f" {exchange._communicator.here}. With a Trainer of transformers or TRL, create the"
+            f" Exchange with HFTrainerAdapter(trainer, replicate={axes!r}). Otherwise, {sampler} to"
+            " every DataLoader. For random augmentations in its workers, also pass"
             " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
             " Lightning's seed_everything(), which seeds the workers of each rank differently."
             " Without workers, seed torch, NumPy and random identically on these ranks"

@@ -1,0 +1,509 @@
+"""Tests that a Trainer with context parallelism equals one with a process for each replica."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import random
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+import transformers.models.llama.modeling_llama
+from torch.nn.functional import cross_entropy
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import Dataset, IterableDataset
+
+from adapters.hf_trainer import HFTrainerAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Mesh, Ring
+from collectives.errors import ArgumentError, ContextError, ExchangeMismatch, TopologyError
+from collectives.parallel import ShardedTensor, context_parallel, to_local
+from tests.support import accelerator
+from tests.support.docs import ROOT, run_command
+from tests.support.language_models import relative_error, small_model
+
+trl = pytest.importorskip("trl")
+accelerate = pytest.importorskip("accelerate")
+datasets = pytest.importorskip("datasets")
+peft = pytest.importorskip("peft")
+tokenizers = pytest.importorskip("tokenizers")
+# These packages import their classes on first use. Forked ranks inherit them.
+TRAINERS = {name: getattr(trl, f"{name}Trainer") for name in ("SFT", "DPO", "KTO", "Reward")}
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
+    "ignore:This DataLoader will create",  # more workers than cores
+)
+
+Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.
+TIMINGS = ("runtime", "per_second", "preparation_time")
+
+
+# ---- Jobs ----------------------------------------------------------------------------------------
+
+
+def options(folder: Path, **overrides: Any) -> dict[str, Any]:
+    """Neither batches nor accumulation divide the 11 training and 7 evaluation samples."""
+    return {
+        "output_dir": str(folder),
+        "per_device_train_batch_size": 2,
+        "per_device_eval_batch_size": 3,
+        "gradient_accumulation_steps": 2,
+        "num_train_epochs": 2,
+        "optim": "sgd",
+        "learning_rate": 0.1,
+        "logging_steps": 1,
+        "eval_strategy": "epoch",
+        "save_strategy": "no",
+        "include_num_input_tokens_seen": "all",
+        "disable_tqdm": True,
+        "use_cpu": True,
+        "bf16": False,
+    } | overrides
+
+
+def samples(count: int, length: int | None = None) -> list[dict[str, Any]]:
+    generator = torch.Generator().manual_seed(count)
+    lengths = [length or 8 + 5 * index % 13 for index in range(count)]
+    return [{"input_ids": torch.randint(2, 128, (n,), generator=generator)} for n in lengths]
+
+
+def collate(rows: list[dict[str, Any]]) -> dict[str, Any]:
+    tokens = pad_sequence([row["input_ids"] for row in rows], batch_first=True, padding_value=1)
+    labels = tokens.masked_fill((tokens == 1) | (tokens % 4 == 0), -100)
+    return {"input_ids": tokens, "attention_mask": (tokens != 1).long(), "labels": labels}
+
+
+class Stream(IterableDataset[Any]):
+    def __init__(self, count: int) -> None:
+        self.rows = samples(count, length=13)  # Accelerate concatenates the batches of a stream.
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.rows)
+
+
+class Augmented(Dataset[Any]):
+    def __init__(self, count: int) -> None:
+        self.rows = samples(count)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, index: int) -> Any:
+        shift = random.randrange(8) if torch.utils.data.get_worker_info() else 0
+        return {"input_ids": self.rows[index]["input_ids"].roll(shift)}
+
+
+def metrics(prediction: Any) -> dict[str, float]:
+    """Return values that depend on the number and the order of the samples."""
+    logits, labels = map(torch.as_tensor, (prediction.predictions, prediction.label_ids))
+    weights = torch.arange(len(logits))[:, None] * (labels != -100)
+    scores = logits.amax(2) if logits.dim() == 3 else logits
+    return {"rows": len(logits), "score": (scores * weights).mean().item()}
+
+
+def summed_loss(outputs: Any, labels: Any, num_items_in_batch: Any) -> Any:
+    logits = outputs.logits[:, :-1].flatten(0, 1)
+    return cross_entropy(logits, labels[:, 1:].flatten(), reduction="sum") / num_items_in_batch
+
+
+def plain(folder: Path, data: Any = samples, trainer: Any = None, **overrides: Any) -> Any:
+    return transformers.Trainer(
+        small_model(),
+        transformers.TrainingArguments(**options(folder, **overrides)),
+        collate,
+        data(11),
+        data(7),
+        **{"compute_metrics": metrics} | (trainer or {}),
+    )
+
+
+def classifier(folder: Path) -> Any:
+    model = small_model("bert", "ForSequenceClassification", is_decoder=False)
+    rows = [row | {"labels": index % 2} for index, row in enumerate(samples(11, length=13))]
+    arguments = transformers.TrainingArguments(**options(folder))
+    return transformers.Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:7])
+
+
+def tokenizer() -> Any:
+    vocabulary = {str(index): index for index in range(128)}
+    backend = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "2"))
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=backend, pad_token="0", eos_token="1"
+    )
+
+
+def texts(name: str, count: int) -> Any:
+    rows = []
+    for index, sample in enumerate(samples(count)):
+        words = [f" {token}" for token in sample["input_ids"].tolist()]
+        prompt, good, bad = ("".join(x) + " " for x in (words[:4], words[4:], words[:2:-2]))
+        if name == "SFT":
+            rows.append({"prompt": prompt, "completion": good})
+        elif name == "KTO":
+            rows.append({"prompt": prompt, "completion": good, "label": index % 2 == 0})
+        else:
+            rows.append({"prompt": prompt, "chosen": good, "rejected": bad})
+    return datasets.Dataset.from_list(rows)
+
+
+def from_trl(name: str, folder: Path, trainer: Any = None, **overrides: Any) -> Any:
+    trainer = dict(trainer or {})
+    if name == "Reward":
+        model = small_model(head="ForSequenceClassification", num_labels=1, pad_token_id=0)
+        overrides["include_num_input_tokens_seen"] = "no"
+    else:
+        model = small_model(pad_token_id=0)
+    if name in ("DPO", "KTO") and "peft_config" not in trainer:
+        trainer["ref_model"] = small_model(pad_token_id=0, initializer_range=0.09)
+    return TRAINERS[name](
+        model,
+        args=getattr(trl, f"{name}Config")(**options(folder, **overrides)),
+        train_dataset=texts(name, 11),
+        eval_dataset=texts(name, 7),
+        processing_class=tokenizer(),
+        **trainer,
+    )
+
+
+def lora(name: str, folder: Path) -> Any:
+    config = peft.LoraConfig(task_type="CAUSAL_LM", init_lora_weights=False)
+    return from_trl(name, folder, {"peft_config": config})
+
+
+def on_the_fly(folder: Path) -> Any:
+    """Reduce the logits before they are gathered, as one would with a real vocabulary."""
+
+    def preprocess(logits: Any, _labels: Any) -> Any:
+        return logits.amax(2)
+
+    return plain(folder, trainer={"preprocess_logits_for_metrics": preprocess})
+
+
+JOBS: dict[str, Job] = {
+    "plain": plain,
+    "local_token_counts": partial(plain, average_tokens_across_devices=False),
+    "label_smoothing": partial(plain, label_smoothing_factor=0.1),
+    "compute_loss_func": partial(plain, trainer={"compute_loss_func": summed_loss}),
+    "preprocess_logits": on_the_fly,
+    "stream": partial(plain, data=Stream, max_steps=4),
+    "group_by_length": partial(plain, train_sampling_strategy="group_by_length"),
+    "workers": partial(plain, data=Augmented, dataloader_num_workers=1, eval_strategy="no"),
+    "sft": partial(from_trl, "SFT"),
+    "dpo": partial(from_trl, "DPO"),
+}
+MORE_JOBS: dict[str, Job] = {
+    "undispatched_stream": partial(
+        plain, data=Stream, max_steps=4, accelerator_config={"dispatch_batches": False}
+    ),
+    "split_batches": partial(
+        plain, per_device_eval_batch_size=4, accelerator_config={"split_batches": True}
+    ),
+    "drop_last": partial(plain, dataloader_drop_last=True),
+    "classifier": classifier,
+    "sft_packing": partial(from_trl, "SFT", packing=True, max_length=32),
+    "sft_label_smoothing": partial(from_trl, "SFT", label_smoothing_factor=0.1),
+    "sft_metrics": partial(from_trl, "SFT", trainer={"compute_metrics": metrics}),
+    "sft_lora": partial(lora, "SFT"),
+    "dpo_lora": partial(lora, "DPO"),
+    "kto": partial(from_trl, "KTO"),
+    "reward": partial(from_trl, "Reward"),
+}
+
+
+# ---- The comparison ------------------------------------------------------------------------------
+
+
+def reset_accelerate(rank: int, size: int) -> None:
+    """Accelerate reads the variables of torchrun once, even if a process group already exists."""
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank if size > 1 else -1))
+    os.environ.update(WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size), MASTER_ADDR="localhost")
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    accelerate.state.GradientState._reset_state()
+
+
+@contextmanager
+def launch(store: Path, rank: int, size: int) -> Iterator[None]:
+    """Run a block as one rank of a new job. A job of one process has no process group."""
+    reset_accelerate(rank, size)
+    if size > 1:
+        dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=size)
+    yield
+    if size > 1:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+def convert(trainer: Any, mesh: Mesh | None = None, replicate: Any = "context") -> list[float]:
+    """Convert a Trainer. The returned list receives this rank's share of each call's tokens."""
+    if mesh is None:
+        exchange, axis = Exchange(Ring, HFTrainerAdapter(trainer, replicate="ring")), None
+    else:
+        exchange, axis = Exchange(mesh, HFTrainerAdapter(trainer, replicate=replicate)), "context"
+    shares: list[float] = []
+
+    def record(_module: Any, _args: Any, output: Any) -> None:
+        hidden = output[0] if isinstance(output, tuple) else output
+        assert isinstance(hidden, ShardedTensor)
+        shares.append(to_local(hidden).numel() / hidden.numel())
+
+    for model in filter(None, [trainer.model, getattr(trainer, "ref_model", None)]):
+        context_parallel(model, exchange, axis=axis)
+        names = ("model.norm", "encoder.layer.1")
+        (last,) = (module for name, module in model.named_modules() if name.endswith(names))
+        last.register_forward_hook(record)
+    return shares
+
+
+def weights(model: Any) -> torch.Tensor:
+    whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
+    return torch.cat([p.detach().cpu().flatten() for p in whole])
+
+
+def run(trainer: Any, **arguments: Any) -> dict[str, Any]:
+    """Train and predict, and return everything that a user can see, except for timings."""
+    initial = weights(trainer.model)
+    trainer.train(**arguments)
+    result = {
+        "logs": [
+            {name: value for name, value in entry.items() if not name.endswith(TIMINGS)}
+            for entry in trainer.state.log_history
+        ],
+        "batch_size": trainer.get_total_train_batch_size(trainer.args),
+        "update": weights(trainer.model) - initial,
+    }
+    if type(trainer) is transformers.Trainer:
+        result["predictions"] = trainer.predict(trainer.eval_dataset)[:2]
+    return result
+
+
+def assert_same(actual: dict[str, Any], expected: dict[str, Any], tolerance: float = 1e-4) -> None:
+    assert relative_error(actual.pop("update"), expected.pop("update")) < tolerance
+    for entry, expected_entry in zip(actual.pop("logs"), expected.pop("logs"), strict=True):
+        assert entry == pytest.approx(expected_entry, rel=tolerance, abs=tolerance / 10)
+    torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
+
+
+def compare(
+    job: Job,
+    folder: Path,
+    rank: int,
+    size: int,
+    mesh: Mesh | None = None,
+    program: Callable[[Any], dict[str, Any]] = run,
+    tolerance: float = 1e-4,
+) -> None:
+    """Run a job on as many plain processes as there are replicas, and then on all ranks."""
+    datasets.disable_progress_bars()
+    replicas = 1 if mesh is None else mesh.shape[mesh.axes.index("data")]
+    if rank < replicas:
+        with launch(folder / "plain_store", rank, replicas):
+            torch.save(program(job(folder / "plain")), folder / f"{rank}.pt")
+    with launch(folder / "store", rank, size):
+        trainer = job(folder / "sharded")
+        shares = convert(trainer, mesh)
+        actual = program(trainer)
+        replica = trainer.accelerator.process_index
+    assert_same(actual, torch.load(folder / f"{replica}.pt", weights_only=False), tolerance)
+    assert sum(shares) / len(shares) == pytest.approx(replicas / size, abs=0.07)
+
+
+def mesh_for(world_size: int) -> Mesh | None:
+    return Mesh((2, 2), axes=("data", "context"), periodic=True) if world_size == 4 else None
+
+
+def ranks(*sizes: int, timeout: float = 120) -> Any:
+    return pytest.mark.ranks(*sizes, timeout=timeout, backend=None)
+
+
+# ---- Training, evaluation and prediction ---------------------------------------------------------
+
+
+@pytest.mark.parametrize("job", JOBS)
+@ranks(2)
+def test_equals_one_process(job: str, rank: int, world_size: int, tmp_path: Path) -> None:
+    compare(JOBS[job], tmp_path, rank, world_size)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", JOBS | MORE_JOBS)
+@ranks(3, 4)
+def test_equals_one_process_per_replica(
+    job: str, rank: int, world_size: int, tmp_path: Path
+) -> None:
+    compare((JOBS | MORE_JOBS)[job], tmp_path, rank, world_size, mesh_for(world_size))
+
+
+@pytest.mark.parametrize("job", ["plain", pytest.param("stream", marks=pytest.mark.matrix)])
+@ranks(4)
+def test_replicas_need_not_be_adjacent(job: str, rank: int, tmp_path: Path) -> None:
+    compare(JOBS[job], tmp_path, rank, 4, Mesh((2, 2), axes=("context", "data"), periodic=True))
+
+
+@pytest.mark.matrix
+@ranks(2)
+def test_bf16(rank: int, tmp_path: Path) -> None:
+    compare(partial(from_trl, "SFT", bf16=True), tmp_path, rank, 2, tolerance=0.05)
+
+
+def check_resuming(name: str, folder: Path, rank: int, size: int) -> None:
+    def resume(trainer: Any) -> dict[str, Any]:
+        trainer.train()
+        uninterrupted = weights(trainer.model)
+        trainer.accelerator.wait_for_everyone()
+        checkpoint = f"{trainer.args.output_dir}/checkpoint-1"  # in the middle of an epoch
+        saved = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
+        trainer.model.load_state_dict(small_model().state_dict())
+        result = run(trainer, resume_from_checkpoint=checkpoint)
+        torch.testing.assert_close(weights(trainer.model), uninterrupted)
+        return result | {"saved": weights(saved)}
+
+    job = partial(JOBS[name], save_strategy="steps", save_steps=1)  # type: ignore[call-arg]
+    compare(job, folder, rank, size, mesh_for(size), resume)
+
+
+@pytest.mark.parametrize("job", ["plain", "stream"])
+@ranks(2)
+def test_resuming(job: str, rank: int, tmp_path: Path) -> None:
+    check_resuming(job, tmp_path, rank, 2)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", ["plain", "stream", "sft"])
+@ranks(3, 4)
+def test_resuming_on_more_ranks(job: str, rank: int, world_size: int, tmp_path: Path) -> None:
+    check_resuming(job, tmp_path, rank, world_size)
+
+
+@ranks(4)
+def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
+    with launch(tmp_path / "store", rank, 4):
+        trainer = plain(tmp_path)
+        mesh = Mesh((2, 2, 1), axes=("context", "data", "heads"), periodic=True)
+        convert(trainer, mesh, replicate=("context", "heads"))
+        view, replica = trainer.accelerator, rank % 2
+        assert (view.process_index, view.num_processes) == (replica, 2)
+        assert (view.is_main_process, view.is_last_process) == (rank == 0, rank == 3)
+        x = torch.tensor(replica + 1.0)
+        assert view.gather({"x": x})["x"].tolist() == [1, 2]
+        assert [view.reduce(x, op).item() for op in ("sum", "mean", "max")] == [3, 1.5, 2]
+        with view.split_between_processes(list("abc")) as letters:
+            assert view.gather_for_metrics(letters) == list("abc")
+
+
+@ranks(2)
+def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
+    rank: int, tmp_path: Path
+) -> None:
+    with launch(tmp_path / "store", rank, 2):
+        first = plain(tmp_path)
+        context_parallel(first.model, Exchange(Ring, HFTrainerAdapter(first, replicate="ring")))
+        expected = first.evaluate()["eval_loss"]
+        for model in (first.model, deepcopy(first.model), pickle.loads(pickle.dumps(first.model))):
+            second = transformers.Trainer(model, first.args, collate, eval_dataset=samples(7))
+            HFTrainerAdapter(second, replicate="ring")
+            assert second.evaluate()["eval_loss"] == expected
+
+
+# ---- Errors --------------------------------------------------------------------------------------
+
+
+@ranks(2)
+def test_a_forgotten_line_raises(rank: int, tmp_path: Path) -> None:
+    with launch(tmp_path / "store", rank, 2):
+        trainer = plain(tmp_path)
+        HFTrainerAdapter(trainer, replicate="ring")
+        for stage in (trainer.train, trainer.evaluate):
+            with pytest.raises(ArgumentError, match=r"Call context_parallel\(trainer.model"):
+                stage()
+
+        trainer = plain(tmp_path)
+        context_parallel(trainer.model, Exchange(Ring, HFTrainerAdapter(trainer)))
+        for stage in (trainer.train, trainer.evaluate):
+            with pytest.raises(ExchangeMismatch, match=r"HFTrainerAdapter\(trainer, replicate="):
+                stage()
+
+
+@ranks(2)
+def test_model_init_must_convert_the_model(rank: int, tmp_path: Path) -> None:
+    with launch(tmp_path / "store", rank, 2):
+        arguments = transformers.TrainingArguments(**options(tmp_path, max_steps=1))
+        data = samples(4)
+        trainer = transformers.Trainer(
+            None, arguments, collate, data, data, model_init=lambda: small_model()
+        )
+        exchange = Exchange(Ring, HFTrainerAdapter(trainer, replicate="ring"))
+        context_parallel(trainer.model, exchange)
+        with pytest.raises(ArgumentError, match="convert the model in model_init"):
+            trainer.train()
+        trainer.model_init = lambda: context_parallel(small_model(), exchange)
+        assert trainer.train().global_step == 1
+
+
+@ranks(2)
+def test_what_cannot_be_exact_raises(
+    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(trainer: Any, message: str) -> None:
+        with pytest.raises(ArgumentError, match=rf"{message}.* \(rank {rank} of 2\)"):
+            HFTrainerAdapter(trainer, replicate="ring")
+
+    with launch(tmp_path / "store", rank, 2):
+        refuse(plain(tmp_path, train_sampling_strategy="batch_rebalance"), "batch_rebalance")
+        grpo = trl.GRPOTrainer(
+            small_model(),
+            lambda completions, **_: [0.0] * len(completions),
+            trl.GRPOConfig(**options(tmp_path, eval_strategy="no", num_generations=2)),
+            texts("SFT", 4),
+            processing_class=tokenizer(),
+        )
+        refuse(grpo, "GRPOTrainer generates")
+
+        trainer = plain(tmp_path)
+        state = trainer.accelerator.state
+        # Accelerate sets these up only on GPUs.
+        for owner, name, value, message in [
+            (state, "distributed_type", accelerate.DistributedType.DEEPSPEED, "got DEEPSPEED"),
+            (state, "parallelism_config", accelerate.ParallelismConfig(cp_size=2), "parallelism"),
+            (trainer.args, "_n_gpu", 2, "DataParallel"),
+        ]:
+            with monkeypatch.context() as patch:
+                patch.setattr(owner, name, value)
+                refuse(trainer, message)
+        adapter = HFTrainerAdapter(trainer, replicate="context")
+        refuse(trainer, "already replicates")
+        context_parallel(trainer.model, Exchange(Ring, adapter))
+        with pytest.raises(TopologyError, match=r"HFTrainerAdapter: axis must be one of \('ring'"):
+            trainer.train()
+
+        trainer = plain(tmp_path)
+        HFTrainerAdapter(trainer, replicate="ring")
+        context_parallel(trainer.model, Exchange(Ring, RawDDPAdapter(alone=True)))
+        with pytest.raises(ArgumentError, match="Exchange over all ranks"):
+            trainer.train()
+
+
+@ranks(2)
+def test_independent_processes_raise(rank: int, tmp_path: Path) -> None:
+    """This is what a Trainer does under torchrun if it has neither a GPU nor ``use_cpu``."""
+    reset_accelerate(0, 1)
+    trainer = plain(tmp_path)
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", MASTER_PORT="1")
+    with pytest.raises(ContextError, match="use_cpu=True"):
+        HFTrainerAdapter(trainer, replicate="ring")
+
+
+def test_another_object_raises() -> None:
+    with pytest.raises(ArgumentError, match="expected a Trainer of transformers"):
+        HFTrainerAdapter(transformers.Trainer)  # type: ignore[arg-type]
