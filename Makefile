@@ -31,6 +31,7 @@ EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentat
 examples: export OMP_NUM_THREADS = 1
 examples: .venv-cuda/third-party ## Run the examples, which download three small pretrained models
 	.venv-cuda/bin/torchrun --standalone --nproc-per-node 2 examples/exchange_torchrun.py
+	.venv-cuda/bin/torchrun --standalone --nproc-per-node 2 examples/sft.py
 	set -ex; for name in $(EXAMPLES); do .venv-cuda/bin/python examples/$$name.py; done
 
 test: .venv ## Run the test suite on CPUs (ARGS="-k ring" selects tests)

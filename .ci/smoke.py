@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 import adapters.fabric
+import adapters.hf_trainer
 import adapters.lightning
 import adapters.raw_ddp
 import collectives

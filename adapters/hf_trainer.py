@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -27,7 +27,7 @@ from collectives.utils.torch_internals import pytree
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from collectives import Context, Exchange
+    from collectives import Context, Exchange, Mesh
     from collectives.engine.plan import Axis
 
 _HINT = (
@@ -145,8 +145,8 @@ class _Replicas(NamedTuple):
     is_first: bool  # Whether this is the first rank of its replica.
 
 
-def _find_replicas(trainer: Any, replicate: Sequence[Axis]) -> _Replicas:
-    """Read the mesh from the model, because an Exchange contacts its adapter only on first use."""
+def _find_exchange(trainer: Any) -> Any:
+    """Ask the model, because an Exchange contacts its adapter only after data has been loaded."""
     state = getattr(trainer.model, "context_parallel_state", None)
     if state is None:
         raise _invalid(
@@ -154,13 +154,17 @@ def _find_replicas(trainer: Any, replicate: Sequence[Axis]) -> _Replicas:
             "replicate= expects a converted model, or else the ranks would repeat the same work",
             "Call context_parallel(trainer.model, exchange), or convert the model in model_init",
         )
-    exchange, mesh = state.exchange, state.exchange.topology
+    return state.exchange
+
+
+def _find_replicas(trainer: Any, replicate: Sequence[Axis], exchange: Exchange[Mesh]) -> _Replicas:
     if exchange.size != trainer.args.world_size:
         raise _invalid(
             trainer,
             f"expected the model to use an Exchange over all ranks, got one over {exchange.size}",
             "Create the Exchange with this adapter, and a Mesh if there are several replicas",
         )
+    mesh = exchange.topology
     replicated = [mesh.axis_index(axis, "HFTrainerAdapter") for axis in replicate]
     axes = [axis for axis, size in enumerate(mesh.shape) if axis not in replicated and size > 1]
     sampler = distributed_sampler((), exchange, replicate=replicated)
@@ -173,7 +177,9 @@ def _replicate(trainer: Any, axes: Sequence[Axis]) -> None:
     accelerator, args = trainer.accelerator, trainer.args
     # The Trainer has handed out references to this object, so it cannot be replaced.
     accelerator.__class__ = type("ReplicaAccelerator", (_ReplicaAccelerator, type(accelerator)), {})
-    accelerator.replicas = partial(_find_replicas, trainer, axes)
+    # The cache keeps num_processes readable after the process group has been destroyed.
+    find_replicas = lru_cache(maxsize=1)(partial(_find_replicas, trainer, axes))
+    accelerator.replicas = lambda: find_replicas(_find_exchange(trainer))
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=args.eval_use_gather_object
     )
@@ -214,7 +220,10 @@ class _ReplicaAccelerator:
         loader = super().prepare_data_loader(*args, **kwargs)  # type: ignore[misc]
         # The Trainer seeds workers by rank, but a replica needs the same random augmentations.
         seed = loader.worker_init_fn
-        if isinstance(seed, partial) and seed.func is sys.modules["transformers.trainer"].seed_worker:
+        if (
+            isinstance(seed, partial)
+            and seed.func is sys.modules["transformers.trainer"].seed_worker
+        ):
             loader.base_dataloader.worker_init_fn = partial(seed, rank=self.process_index)
         return self.redirect(loader)
 
@@ -245,28 +254,31 @@ class _ReplicaAccelerator:
         # This method of PartialState reads only attributes that an Accelerator has as well.
         return sys.modules["accelerate"].PartialState.split_between_processes(self, *args, **kwargs)
 
-    @torch.no_grad()
     def gather(self, tensor: Any) -> Any:
         replicas, tensor = self.replicas(), gather(tensor)
-        for axis in reversed(replicas.axes):
-            tensor = pytree.tree_map_only(Tensor, torch.atleast_1d, tensor)
-            tensor = replicas.exchange.all_gather(tensor, axis=axis)
+        for axis in reversed(replicas.axes):  # Replicas are numbered in row-major order.
+            with torch.no_grad():
+                rows = pytree.tree_map(torch.atleast_1d, tensor)
+                tensor = replicas.exchange.all_gather(rows, axis=axis)
         return tensor
 
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:  # noqa: FBT001, FBT002
-        gather_and_truncate = super().gather_for_metrics  # type: ignore[misc]
-        has_objects = not all(isinstance(x, Tensor) for x in pytree.tree_leaves(input_data))
-        if isinstance(input_data, Tensor) or not (has_objects or use_gather_object):
-            return gather_and_truncate(input_data)  # This calls self.gather.
-        # Accelerate concatenates the lists of all ranks, so one rank speaks for each replica.
-        objects = gather(input_data)
-        return gather_and_truncate(objects if self.replicas().is_first else [], True)  # noqa: FBT003
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        # This method drops the samples that pad the last batch. For tensors, it calls self.gather.
+        original = super().gather_for_metrics  # type: ignore[misc]
+        replicas, data = self.replicas(), gather(input_data)
+        has_objects = not all(isinstance(x, Tensor) for x in pytree.tree_leaves(data))
+        if replicas.size == 1:
+            return data if has_objects else original(data)
+        if has_objects or use_gather_object:
+            # Accelerate concatenates the lists of all ranks, so one rank speaks for each replica.
+            return original(data if replicas.is_first else [], use_gather_object=True)
+        return original(data)
 
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:  # noqa: ARG002 - Only XLA applies it.
-        replicas, tensor = self.replicas(), gather(tensor)
-        tensor = pytree.tree_map_only(Tensor, torch.clone, tensor)
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        # Like accelerate, this returns a copy, and ignores `scale`, which is meant for XLA.
+        op: Any = reduction if reduction in ("mean", "max") else "sum"
+        replicas, tensor = self.replicas(), pytree.tree_map(torch.clone, gather(tensor))
         for axis in replicas.axes:
-            op: Any = reduction if reduction in ("mean", "max") else "sum"
             with torch.no_grad():
                 tensor = replicas.exchange.all_reduce(tensor, op, axis=axis)
         return tensor

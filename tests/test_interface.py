@@ -18,6 +18,7 @@ from tests.support.docs import ROOT
 
 PUBLIC_NAMES = {
     "adapters.fabric": "FabricAdapter",
+    "adapters.hf_trainer": "HFTrainerAdapter",
     "adapters.lightning": "LightningAdapter",
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": "Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps",

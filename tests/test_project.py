@@ -54,10 +54,10 @@ def test_docstring_examples(module: ModuleType) -> None:
 def test_no_framework_is_imported() -> None:
     program = """
 import sys, collectives.nn, collectives.parallel, collectives.testing
-import adapters.fabric, adapters.lightning, adapters.raw_ddp
+import adapters.fabric, adapters.hf_trainer, adapters.lightning, adapters.raw_ddp
 roots = {name.split(".")[0] for name in sys.modules}
 assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytest"}, roots
-assert "transformers" not in roots
+assert not roots & {"accelerate", "transformers", "trl"}, roots
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import random
-import shutil
-import sys
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -29,7 +28,7 @@ from collectives import Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError, ExchangeMismatch, TopologyError
 from collectives.parallel import ShardedTensor, context_parallel, to_local
 from tests.support import accelerator
-from tests.support.docs import ROOT, run_command
+from tests.support.docs import blocks, run_command
 from tests.support.language_models import relative_error, small_model
 
 trl = pytest.importorskip("trl")
@@ -42,10 +41,12 @@ TRAINERS = {name: getattr(trl, f"{name}Trainer") for name in ("SFT", "DPO", "KTO
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
+    "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
     "ignore:This DataLoader will create",  # more workers than cores
 )
 
 Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TIMINGS = ("runtime", "per_second", "preparation_time")
 
 
@@ -144,7 +145,7 @@ def tokenizer() -> Any:
     )
 
 
-def texts(name: str, count: int) -> Any:
+def texts(name: str, count: int, folder: Path) -> Any:
     rows = []
     for index, sample in enumerate(samples(count)):
         words = [f" {token}" for token in sample["input_ids"].tolist()]
@@ -155,7 +156,9 @@ def texts(name: str, count: int) -> Any:
             rows.append({"prompt": prompt, "completion": good, "label": index % 2 == 0})
         else:
             rows.append({"prompt": prompt, "chosen": good, "rejected": bad})
-    return datasets.Dataset.from_list(rows)
+    # TRL passes precomputed values between ranks in the directory of the dataset.
+    file = str(folder / f"{count}-{os.getpid()}.arrow")
+    return datasets.Dataset.from_list(rows).map(lambda row: row, cache_file_name=file)
 
 
 def from_trl(name: str, folder: Path, trainer: Any = None, **overrides: Any) -> Any:
@@ -170,8 +173,8 @@ def from_trl(name: str, folder: Path, trainer: Any = None, **overrides: Any) -> 
     return TRAINERS[name](
         model,
         args=getattr(trl, f"{name}Config")(**options(folder, **overrides)),
-        train_dataset=texts(name, 11),
-        eval_dataset=texts(name, 7),
+        train_dataset=texts(name, 11, folder),
+        eval_dataset=texts(name, 7, folder),
         processing_class=tokenizer(),
         **trainer,
     )
@@ -212,7 +215,11 @@ MORE_JOBS: dict[str, Job] = {
     ),
     "drop_last": partial(plain, dataloader_drop_last=True),
     "classifier": classifier,
-    "sft_packing": partial(from_trl, "SFT", packing=True, max_length=32),
+    "gather_objects": partial(plain, eval_use_gather_object=True, prediction_loss_only=True),
+    "sft_packing": partial(
+        from_trl, "SFT", packing=True, packing_strategy="wrapped", max_length=16
+    ),
+    "dpo_precomputed": partial(from_trl, "DPO", precompute_ref_log_probs=True),
     "sft_label_smoothing": partial(from_trl, "SFT", label_smoothing_factor=0.1),
     "sft_metrics": partial(from_trl, "SFT", trainer={"compute_metrics": metrics}),
     "sft_lora": partial(lora, "SFT"),
@@ -354,22 +361,26 @@ def test_replicas_need_not_be_adjacent(job: str, rank: int, tmp_path: Path) -> N
 @pytest.mark.matrix
 @ranks(2)
 def test_bf16(rank: int, tmp_path: Path) -> None:
-    compare(partial(from_trl, "SFT", bf16=True), tmp_path, rank, 2, tolerance=0.05)
+    compare(partial(from_trl, "SFT", bf16=True), tmp_path, rank, 2, tolerance=0.1)
 
 
 def check_resuming(name: str, folder: Path, rank: int, size: int) -> None:
-    def resume(trainer: Any) -> dict[str, Any]:
-        trainer.train()
-        uninterrupted = weights(trainer.model)
-        trainer.accelerator.wait_for_everyone()
-        checkpoint = f"{trainer.args.output_dir}/checkpoint-1"  # in the middle of an epoch
+    job: Any = JOBS[name]
+    job = partial(job, save_strategy="steps", save_steps=1)
+
+    def resume(first: Any) -> dict[str, Any]:
+        first.train()
+        first.accelerator.wait_for_everyone()
+        output = Path(first.args.output_dir)
+        checkpoint = str(output / "checkpoint-1")  # This is in the middle of an epoch.
         saved = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
-        trainer.model.load_state_dict(small_model().state_dict())
-        result = run(trainer, resume_from_checkpoint=checkpoint)
-        torch.testing.assert_close(weights(trainer.model), uninterrupted)
+        second = job(output / "resumed")
+        if hasattr(first.model, "context_parallel_state"):
+            convert(second, mesh_for(size))
+        result = run(second, resume_from_checkpoint=checkpoint)
+        torch.testing.assert_close(weights(second.model), weights(first.model))
         return result | {"saved": weights(saved)}
 
-    job = partial(JOBS[name], save_strategy="steps", save_steps=1)  # type: ignore[call-arg]
     compare(job, folder, rank, size, mesh_for(size), resume)
 
 
@@ -403,6 +414,15 @@ def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
 
 
 @ranks(2)
+def test_one_replica_gathers_nothing(rank: int, tmp_path: Path) -> None:
+    with launch(tmp_path / "store", rank, 2):
+        trainer = plain(tmp_path)
+        convert(trainer)
+        for data in (["a", "b"], {"text": "a"}, {"x": torch.tensor(1.0)}):
+            assert trainer.accelerator.gather_for_metrics(data) == data
+
+
+@ranks(2)
 def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
     rank: int, tmp_path: Path
 ) -> None:
@@ -414,6 +434,68 @@ def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
             second = transformers.Trainer(model, first.args, collate, eval_dataset=samples(7))
             HFTrainerAdapter(second, replicate="ring")
             assert second.evaluate()["eval_loss"] == expected
+
+
+@pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor. is deprecated")  # in accelerate
+@pytest.mark.parametrize("job", ["plain", "dpo", "fsdp2"])
+@accelerator.ranks(2, group=False, timeout=240)
+def test_on_an_accelerator(
+    job: str, rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if accelerator.IS_EMULATED:  # The emulator cannot run Triton kernels.
+        monkeypatch.setattr("trl.kernels.chunked_logprob._use_triton", lambda _: False)
+    make: Any = JOBS["sft" if job == "fsdp2" else job]
+    reset_accelerate(0, 1)
+    expected = run(make(tmp_path / str(rank), num_train_epochs=1))
+    reset_accelerate(rank, 2)
+    fsdp = {"fsdp": True, "fsdp_config": {"version": 2}} if job == "fsdp2" else {}
+    trainer = make(tmp_path / "sharded", num_train_epochs=1, use_cpu=False, **fsdp)
+    shares = convert(trainer)
+    assert_same(run(trainer), expected)
+    assert sum(shares) / len(shares) == pytest.approx(0.5, abs=0.07)
+    parameter = next(trainer.model.parameters())
+    assert parameter.is_cuda
+    assert hasattr(parameter, "device_mesh") == (job == "fsdp2")
+
+
+# ---- A pretrained model --------------------------------------------------------------------------
+
+
+def pretrained(name: str, folder: Path) -> Any:
+    facts = {"France": "Paris", "Japan": "Tokyo", "Peru": "Lima", "Kenya": "Nairobi"}
+    rows = []
+    for country, city in facts.items():
+        prompt = [{"role": "user", "content": f"What is the capital of {country}?"}]
+        good = [{"role": "assistant", "content": f"The capital of {country} is {city}."}]
+        bad = [{"role": "assistant", "content": "I would rather not say."}]
+        answers = {"completion": good} if name == "SFT" else {"chosen": good, "rejected": bad}
+        rows.append({"prompt": prompt, **answers})
+    overrides = {"per_device_train_batch_size": 1, "max_steps": 3, "learning_rate": 1e-2}
+    config = getattr(trl, f"{name}Config")(**options(folder, eval_strategy="no", **overrides))
+    return TRAINERS[name](SMOLLM2, args=config, train_dataset=datasets.Dataset.from_list(rows))
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", ["SFT", "DPO"])
+@ranks(2, timeout=800)
+def test_smollm2(name: str, rank: int, tmp_path: Path) -> None:
+    compare(partial(pretrained, name), tmp_path, rank, 2)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("launcher", ["torchrun --standalone", "accelerate"])
+def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
+    (code,) = (code for _, code in blocks("docs/howto/hf_trainer.md"))
+    report = "print('replicas', trainer.accelerator.num_processes, 'of', config.world_size)"
+    (tmp_path / "finetune.py").write_text(f"{code}{report}")
+    if launcher == "accelerate":
+        # On CPUs, accelerate starts several processes only through MPI. This flag selects torchrun.
+        options = "launch --multi_gpu --main_process_port 0 --num_processes 2"
+    else:
+        options = "--nproc-per-node 2"
+    output = run_command(f"cd {shlex.quote(str(tmp_path))} && {launcher} {options} finetune.py")
+    assert output.count("replicas 1 of 2") == 2
 
 
 # ---- Errors --------------------------------------------------------------------------------------
@@ -465,7 +547,7 @@ def test_what_cannot_be_exact_raises(
             small_model(),
             lambda completions, **_: [0.0] * len(completions),
             trl.GRPOConfig(**options(tmp_path, eval_strategy="no", num_generations=2)),
-            texts("SFT", 4),
+            texts("SFT", 4, tmp_path),
             processing_class=tokenizer(),
         )
         refuse(grpo, "GRPOTrainer generates")

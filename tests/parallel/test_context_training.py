@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import pickle
 import subprocess
 import sys
@@ -20,7 +19,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
-from transformers import Trainer, TrainingArguments
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -124,46 +122,6 @@ def test_trainer_with_accumulation_checkpointing_and_validation(world_size: int)
     reference = check_trained(module.model, accumulate=2)
     (batch,) = module.val_dataloader()
     torch.testing.assert_close(module.validation_loss, reference(**batch).loss)
-
-
-@pytest.mark.parametrize("average_tokens", [False, True])
-@pytest.mark.ranks(2, 3, 4, timeout=120)
-def test_transformers_trainer(world_size: int, average_tokens: bool, tmp_path: Path) -> None:
-    """Its loss scaling assumes that each rank returns the loss of its own batch."""
-    dataset: Any = [{"input_ids": x, "labels": x} for x in BATCH["input_ids"]]
-    exchange = Exchange(topology, RawDDPAdapter())
-    sampler = distributed_sampler(dataset, exchange, replicate="context", shuffle=False)
-
-    class ContextTrainer(Trainer):
-        def get_train_dataloader(self, *_: Any, **__: Any) -> DataLoader[Batch]:
-            return DataLoader(dataset, 4 // sampler.num_replicas, sampler=sampler)
-
-        get_eval_dataloader = get_train_dataloader
-
-    # Accelerate reads the variables of torchrun, although the process group already exists.
-    os.environ.update(RANK=str(exchange.rank), LOCAL_RANK=str(exchange.rank))
-    os.environ.update(WORLD_SIZE=str(world_size), LOCAL_WORLD_SIZE=str(world_size))
-    os.environ.update(MASTER_ADDR="localhost")
-    arguments = TrainingArguments(
-        str(tmp_path),
-        max_steps=1,
-        optim="sgd",
-        learning_rate=0.5,
-        max_grad_norm=0,
-        average_tokens_across_devices=average_tokens,
-        prediction_loss_only=True,
-        save_strategy="no",
-        disable_tqdm=True,
-        use_cpu=True,
-    )
-    model, reference = context_parallel(small_model(), exchange, axis="context"), small_model()
-    trainer = ContextTrainer(model, arguments, train_dataset=dataset, eval_dataset=dataset)
-    trainer.train()
-    reference(BATCH["input_ids"], labels=BATCH["input_ids"]).loss.backward()
-    torch.optim.SGD(reference.parameters(), lr=0.5).step()
-    torch.testing.assert_close(model.state_dict(), reference.state_dict())
-    loss = reference(BATCH["input_ids"], labels=BATCH["input_ids"]).loss.item()
-    assert trainer.evaluate()["eval_loss"] == pytest.approx(loss, rel=1e-5)
 
 
 @pytest.mark.ranks(2, timeout=120)
