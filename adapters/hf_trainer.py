@@ -167,7 +167,7 @@ def _find_replicas(trainer: Any, replicate: Sequence[Axis], exchange: Exchange[M
     mesh = exchange.topology
     replicated = [mesh.axis_index(axis, "HFTrainerAdapter") for axis in replicate]
     axes = [axis for axis, size in enumerate(mesh.shape) if axis not in replicated and size > 1]
-    sampler = distributed_sampler((), exchange, replicate=replicated)
+    sampler = distributed_sampler(range(0), exchange, replicate=replicated)
     is_first = not any(mesh.coords(exchange.rank)[axis] for axis in replicated)
     return _Replicas(exchange, axes, sampler.rank, sampler.num_replicas, is_first)
 

@@ -140,13 +140,12 @@ def tokenizer() -> Any:
     vocabulary = {str(index): index for index in range(128)}
     backend = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "2"))
     backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    return transformers.PreTrainedTokenizerFast(
-        tokenizer_object=backend, pad_token="0", eos_token="1"
-    )
+    wrap: Any = transformers.PreTrainedTokenizerFast
+    return wrap(tokenizer_object=backend, pad_token="0", eos_token="1")
 
 
 def texts(name: str, count: int, folder: Path) -> Any:
-    rows = []
+    rows: list[dict[str, Any]] = []
     for index, sample in enumerate(samples(count)):
         words = [f" {token}" for token in sample["input_ids"].tolist()]
         prompt, good, bad = ("".join(x) + " " for x in (words[:4], words[4:], words[:2:-2]))
@@ -254,6 +253,7 @@ def launch(store: Path, rank: int, size: int) -> Iterator[None]:
 
 def convert(trainer: Any, mesh: Mesh | None = None, replicate: Any = "context") -> list[float]:
     """Convert a Trainer. The returned list receives this rank's share of each call's tokens."""
+    exchange: Exchange
     if mesh is None:
         exchange, axis = Exchange(Ring, HFTrainerAdapter(trainer, replicate="ring")), None
     else:
@@ -290,7 +290,7 @@ def run(trainer: Any, **arguments: Any) -> dict[str, Any]:
         "batch_size": trainer.get_total_train_batch_size(trainer.args),
         "update": weights(trainer.model) - initial,
     }
-    if type(trainer) is transformers.Trainer:
+    if type(trainer).__name__ == "Trainer":
         result["predictions"] = trainer.predict(trainer.eval_dataset)[:2]
     return result
 
@@ -330,7 +330,7 @@ def mesh_for(world_size: int) -> Mesh | None:
     return Mesh((2, 2), axes=("data", "context"), periodic=True) if world_size == 4 else None
 
 
-def ranks(*sizes: int, timeout: float = 120) -> Any:
+def ranks(*sizes: int, timeout: float = 120) -> pytest.MarkDecorator:
     return pytest.mark.ranks(*sizes, timeout=timeout, backend=None)
 
 
@@ -442,8 +442,11 @@ def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
 def test_on_an_accelerator(
     job: str, rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if accelerator.IS_EMULATED:  # The emulator cannot run Triton kernels.
+    if accelerator.IS_EMULATED:
+        # The emulator cannot run Triton kernels.
         monkeypatch.setattr("trl.kernels.chunked_logprob._use_triton", lambda _: False)
+        # FSDP2 waits for an unused prefetch with this function. test_emulator.py shows the race.
+        monkeypatch.setattr(torch.accelerator, "current_stream", torch.cuda.current_stream)
     make: Any = JOBS["sft" if job == "fsdp2" else job]
     reset_accelerate(0, 1)
     expected = run(make(tmp_path / str(rank), num_train_epochs=1))
@@ -522,8 +525,8 @@ def test_model_init_must_convert_the_model(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
         arguments = transformers.TrainingArguments(**options(tmp_path, max_steps=1))
         data = samples(4)
-        trainer = transformers.Trainer(
-            None, arguments, collate, data, data, model_init=lambda: small_model()
+        trainer: Any = transformers.Trainer(
+            None, arguments, collate, data, data, model_init=lambda _trial: small_model()
         )
         exchange = Exchange(Ring, HFTrainerAdapter(trainer, replicate="ring"))
         context_parallel(trainer.model, exchange)
