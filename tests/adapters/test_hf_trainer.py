@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import doctest
 import os
 import pickle
 import random
@@ -22,6 +23,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset, IterableDataset
 
+from adapters import hf_trainer
 from adapters.hf_trainer import HFTrainerAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
@@ -459,6 +461,14 @@ def test_on_an_accelerator(
     parameter = next(trainer.model.parameters())
     assert parameter.is_cuda
     assert hasattr(parameter, "device_mesh") == (job == "fsdp2")
+
+
+@ranks(1)
+def test_docstring_example() -> None:
+    """This runs in its own process, because accelerate keeps global state."""
+    result = doctest.testmod(hf_trainer, extraglobs={"Exchange": Exchange, "Ring": Ring})
+    assert result.attempted
+    assert not result.failed
 
 
 # ---- A pretrained model --------------------------------------------------------------------------
