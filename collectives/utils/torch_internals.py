@@ -366,3 +366,19 @@ def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
         or hasattr(parameter, "_hp_mapping")  # ZeRO stages 1 and 2; stage 3 materializes zeros
         or any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
     )
+
+
+@contextmanager
+def preserve_fsdp_forward_order(model: torch.nn.Module) -> Iterator[None]:
+    """Make FSDP2 forget the forward passes in this block, or backward would prefetch for them."""
+
+    def orders() -> dict[int, list[Any]]:
+        modules: list[Any] = [m for m in model.modules() if hasattr(m, "_get_fsdp_state")]
+        found = [getattr(m._get_fsdp_state()._comm_ctx, "post_forward_order", []) for m in modules]
+        return {id(order): order for order in found if order}
+
+    lengths = {key: len(order) for key, order in orders().items()}
+    yield
+    for key, order in orders().items():
+        while len(order) > lengths.get(key, 0):
+            order.pop()._post_forward_indices.pop()

@@ -256,21 +256,6 @@ def test_lightning_ddp_races_and_warns_without_our_library(monkeypatch: pytest.M
         fabric.backward(model(x).sum())
 
 
-if torch.__version__.startswith("2.14."):  # Other versions have not been examined.
-
-    @reports("race")
-    @accelerator.ranks(1)
-    def test_a_generic_stream_does_not_wait_for_a_cuda_event() -> None:
-        """This is how FSDP2 waits for a prefetch that backward did not use."""
-        x, stream = full(0), torch.cuda.Stream()
-        torch.cuda.synchronize()
-        with torch.cuda.stream(stream):
-            x.add_(1)
-            event = stream.record_event()
-        torch.accelerator.current_stream().wait_event(event)
-        x.add_(1)
-
-
 # ---- NCCL ----------------------------------------------------------------------------------------
 
 

@@ -217,9 +217,7 @@ MORE_JOBS: dict[str, Job] = {
     "drop_last": partial(plain, dataloader_drop_last=True),
     "classifier": classifier,
     "gather_objects": partial(plain, eval_use_gather_object=True, prediction_loss_only=True),
-    "sft_packing": partial(
-        from_trl, "SFT", packing=True, packing_strategy="wrapped", max_length=16
-    ),
+    "sft_packing": partial(from_trl, "SFT", packing=True, max_length=32),
     "dpo_precomputed": partial(from_trl, "DPO", precompute_ref_log_probs=True),
     "sft_label_smoothing": partial(from_trl, "SFT", label_smoothing_factor=0.1),
     "sft_metrics": partial(from_trl, "SFT", trainer={"compute_metrics": metrics}),
@@ -447,8 +445,6 @@ def test_on_an_accelerator(
     if accelerator.IS_EMULATED:
         # The emulator cannot run Triton kernels.
         monkeypatch.setattr("trl.kernels.chunked_logprob._use_triton", lambda _: False)
-        # FSDP2 waits for an unused prefetch with this function. test_emulator.py shows the race.
-        monkeypatch.setattr(torch.accelerator, "current_stream", torch.cuda.current_stream)
     make: Any = JOBS["sft" if job == "fsdp2" else job]
     reset_accelerate(0, 1)
     expected = run(make(tmp_path / str(rank), num_train_epochs=1))

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ExchangeError
-from ...utils.torch_internals import tensor_version
+from ...utils.torch_internals import preserve_fsdp_forward_order, tensor_version
 from ..sharded.gather_debug import recorded_gathers
 from .attention import AttentionCall, LocalMask
 from .checks import user_hooks
@@ -48,7 +48,7 @@ def probe(context: Context, device: torch.device) -> None:
     tokens = (7 * torch.arange(seq_len, device=device)[None] + 11) % model.config.vocab_size
     # A different token on each rank also exposes tensor parallelism along the same axis.
     examiner = _Examiner(context, seq_len, context.group.position % 8 + 1)
-    with _probing(model, device), ExitStack() as stack:
+    with _probing(model, device), preserve_fsdp_forward_order(model), ExitStack() as stack:
         stack.callback(set_running_context, set_running_context(context))
         for forward in (*context.layers, *context.sublayers):
             hook = partial(examiner.examine, forward)

@@ -28,8 +28,13 @@ _TOKEN_DIMS = {
 def intercept_trl_head() -> None:
     """Wrap the function if TRL is imported. Calls without a sharded tensor are not affected."""
     function = getattr(sys.modules.get("trl.kernels"), "ChunkedLogProbFunction", None)
-    if function is not None and "apply" not in vars(function):
-        function.apply = classmethod(intercepted(function.apply.__func__, _split_by_tokens))
+    if function is None or "apply" in vars(function):
+        return
+
+    def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
+        return super(function, cls).apply(*args, **kwargs)
+
+    function.apply = classmethod(intercepted(apply, _split_by_tokens))
 
 
 def _split_by_tokens(apply: Any, cls: Any, *args: Any, **kwargs: Any) -> Any:
