@@ -35,7 +35,7 @@ class FineTune(pl.LightningModule):
     def __init__(self, model: nn.Module, dataset: Any, mesh: Mesh) -> None:
         super().__init__()
         self.exchange = Exchange(mesh, LightningAdapter(self))  # 1
-        self.model = context_parallel(model, self.exchange, axis="context")  # 2
+        self.model = context_parallel(model, self.exchange, axis="context", fused_loss=True)  # 2
         self.dataset = dataset
 
     def train_dataloader(self) -> DataLoader[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 import shlex
 import venv
@@ -73,9 +72,7 @@ def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.matrix
 def test_pretrained_snippet_runs_as_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Avoid the download by saving a tiny random model under the pretrained model's name."""
-    transformers = importlib.import_module("transformers")
+    """This downloads the model."""
+    pytest.importorskip("trl")
     monkeypatch.chdir(tmp_path)
-    config = transformers.LlamaConfig(vocab_size=512, hidden_size=64, num_hidden_layers=1)
-    transformers.LlamaForCausalLM(config).save_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     run_snippet("finetune.py")

@@ -97,15 +97,18 @@ def test_lora() -> None:
     assert simulate(2, program) == [6, 6]
 
 
-def test_peft_methods_that_depend_on_the_full_sequence_are_refused() -> None:
-    from peft import LoraConfig, PrefixTuningConfig, get_peft_model
+def test_peft_methods_that_depend_on_the_full_sequence() -> None:
+    from peft import LoraConfig, PrefixTuningConfig, PromptTuningConfig, get_peft_model
 
+    tokens = BATCHES[0]["input_ids"][0, 17:19].tolist()
     for config in (
-        LoraConfig(task_type="CAUSAL_LM", alora_invocation_tokens=[1, 2]),
-        PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2),
+        LoraConfig(task_type="CAUSAL_LM", alora_invocation_tokens=tokens, init_lora_weights=False),
+        PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2),
     ):
-        with pytest.raises(ArgumentError, match="use plain LoRA"):
-            sharding_error(get_peft_model(small_model(), config), BATCHES)
+        assert sharding_error(get_peft_model(small_model(), config), BATCHES[:2]) < 1e-5
+    prefix = PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    with pytest.warns(GatherWarning, match="uses a cache is not sharded"):
+        assert sharding_error(get_peft_model(small_model(), prefix), BATCHES[:1]) < 1e-5
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -183,6 +186,38 @@ def test_probe_finds_library_code_that_must_not_run_on_local_tensors(
     mlp.forward = partial(lambda self, x: function(type(self).forward(self, x)), mlp)
     with patch("collectives.parallel.context.layers.is_stock", return_value=True):
         assert sharding_error(model, BATCHES[:1]) < (1e-5 if dtype == torch.float32 else 0.03)
+
+
+@pytest.mark.parametrize("activation", [nn.Softmax(1), lambda x: x - x.mean(1, keepdim=True)])
+def test_a_layer_can_be_changed_after_the_first_call(activation: Any) -> None:
+    def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+        model(**batch)
+        mlp = model.model.layers[0].mlp
+        if isinstance(activation, nn.Module):
+            mlp.act_fn = activation
+        else:
+            vars(mlp)["act_fn"] = activation
+        return loss_and_gradient(model, batch)
+
+    assert sharding_error(small_model(), BATCHES[:1], 2, step) < 1e-5
+
+
+def test_a_checkpoint_replays_a_layer_as_it_ran_despite_later_calls() -> None:
+    def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+        loss = sum(model(**batch, output_router_logits=x).loss for x in (False, True, False))
+        loss.backward()
+        return loss.detach(), model.lm_head.weight.grad
+
+    assert sharding_error(small_model("jamba"), BATCHES[:1], 2, step) < 1e-5
+
+
+def test_models_that_pad_the_tokens_or_rescale_positions_inside_their_layers() -> None:
+    longformer = small_model("longformer", "ForMaskedLM", attention_window=24, is_decoder=False)
+    assert sharding_error(longformer, [make_batch("plain", 72)]) < 1e-5
+    rope = {"rope_type": "dynamic", "factor": 4.0}
+    moshi = small_model("moshi", max_position_embeddings=24, rope_parameters=rope)
+    assert sharding_error(moshi, BATCHES[:1]) < 1e-5
 
 
 def test_probe_leaves_no_trace_in_models_that_change_themselves() -> None:
@@ -295,7 +330,7 @@ def test_outputs_are_those_of_the_unconverted_model_at_every_position(kind: str)
 
 
 def test_a_cache_is_whole_or_cannot_be_used() -> None:
-    original, tokens = small_model(use_cache=True), BATCHES[0]["input_ids"]
+    original, tokens = small_model(use_cache=True).eval(), BATCHES[0]["input_ids"]
     expected = original(tokens).logits[:, 30:]
     name = "cache" if "cache" in original(tokens) else "past_key_values"
 

@@ -226,11 +226,40 @@ def test_attention_dropout_has_the_right_distribution(world_size: int) -> None:
     torch.testing.assert_close(gradient(use_reentrant=False), gradient())
 
 
+def test_a_gathered_module_must_not_change_before_backward() -> None:
+    def step(model: Any, batch: Batch) -> Any:
+        dense = model.transformer.h[0].self_attention.dense
+        with dense.register_forward_hook(lambda _module, _args, output: output + 1):
+            loss = model(**batch).loss
+        loss.backward()
+
+    with gather_debug_mode("ignore"), pytest.raises(ArgumentError, match="different result"):
+        sharding_error(small_model("bloom"), BATCHES, 2, step)
+
+
+def test_custom_attention_functions_see_all_heads_and_tokens() -> None:
+    from transformers import AttentionInterface
+
+    sdpa = AttentionInterface()["sdpa"]  # type: ignore[no-untyped-call]
+
+    def scale_by_head(module: nn.Module, query: Tensor, *args: Any, **kwargs: Any) -> Any:
+        scales = torch.arange(1, 1 + query.size(1))[:, None, None]
+        return sdpa(module, query * scales, *args, **kwargs)
+
+    AttentionInterface.register("sdpa", scale_by_head)
+    try:
+        with gather_debug_mode("ignore"):
+            for method in ("auto", "ulysses"):
+                assert sharding_error(small_model(), BATCHES, method=method) < 1e-5
+    finally:
+        AttentionInterface.register("sdpa", sdpa)
+
+
 def test_the_ring_names_what_it_cannot_reproduce() -> None:
     cases: list[Any] = [
         (small_model("gpt2", attn_pdrop=0.1), BATCHES, "the option dropout"),
         (small_model("gemma2"), BATCHES, "eager attention"),
-        (*model_and_batches("gemma3"), "a mask that is not a band"),
+        (*model_and_batches("gemma3"), "a mask other than a causal band or padding"),
     ]
     for model, batches, message in cases:
         with pytest.raises(ArgumentError, match=f'{message}.*pass method="auto"'):

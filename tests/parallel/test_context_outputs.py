@@ -21,6 +21,7 @@ from collectives.parallel import (
     context_parallel,
     gather,
     set_gather_debug_mode,
+    to_local,
 )
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -29,6 +30,7 @@ from tests.support.language_models import (
     make_batch,
     relative_error,
     sharding_error,
+    small_config,
     small_model,
 )
 
@@ -226,6 +228,23 @@ def test_calls_can_be_backpropagated_separately() -> None:
         return (second,)
 
     check(small_model(), job, (1, 2))
+
+
+def test_a_convolutional_embedding_is_sharded_by_positions() -> None:
+    from transformers import CLIPVisionModel
+
+    original = CLIPVisionModel(small_config("clip_vision_model", image_size=8, patch_size=2))
+    images = torch.randn(2, 3, 8, 8)
+
+    def program(adapter: Adapter) -> None:
+        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
+        hidden = model(images).last_hidden_state
+        assert to_local(hidden).shape[1:] in ((8, 32), (9, 32))
+        torch.testing.assert_close(gather(hidden), original(images).last_hidden_state)
+
+    simulate(2, program)
+    with pytest.raises(ArgumentError, match="as embedding="):
+        context_parallel(small_model("wav2vec2", ""), Exchange(Ring, RawDDPAdapter(alone=True)))
 
 
 def test_unused_embedding_is_reported() -> None:

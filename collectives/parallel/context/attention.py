@@ -18,9 +18,11 @@ from torch import Tensor, nn
 from ...nn.attention import Shards, autocast_inputs, zigzag
 from ...operations.ring import Route
 from ...utils.torch_internals import disable_subclass_functions
-from ..sharded import ShardedTensor, local_map
+from ..sharded import ShardedTensor
 from ..sharded.layout import Layout, Split, overlay
 from ..sharded.local import assemble, localize
+from ..sharded.local_map import map_heads
+from .checks import is_from_transformers
 from .kernels import intercepted
 from .masks import LazyMask, MaskRecipe
 
@@ -103,7 +105,7 @@ def _attention(
     recipe = attention_mask.recipe
     if attention_mask.is_edited:
         return function(module, *qkv, recipe.dense, **options)
-    if not isinstance(query, ShardedTensor) or "output_attentions" in recipe.context.outputs:
+    if not isinstance(query, ShardedTensor) or "output_attentions" in recipe.outputs:
         return _run_original(call, qkv, recipe)
     if not uses_ring(call, qkv, recipe):
         return attend_by_heads(call, qkv, recipe), None
@@ -121,10 +123,12 @@ def uses_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) ->
     unknown = [key for key, x in call.options.items() if key not in _RING_OPTIONS and _is_set(x)]
     if recipe.implementation != "sdpa":
         obstacle = f"{recipe.implementation} attention"
+    elif not is_from_transformers(call.function):
+        obstacle = "a custom attention function"
     elif unknown:
         obstacle = f"the option {unknown[0]}"
     elif recipe.band is None or not _fits(call, qkv, recipe.band.is_causal):
-        obstacle = "a mask that is not a band"
+        obstacle = "a mask other than a causal band or padding"
     else:
         return True
     if context.method == "ring":
@@ -169,7 +173,7 @@ def attend_on_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecip
     lengths, (ring_owners, owners) = overlay([ring, *others])
     own = ring_owners == ring.group.position
     layout = Layout(context.exchange, {-2: Split(others[0].group, owners[own], lengths[own])})
-    output = local_map(attend, in_dims=1, out_dims=1)(*(assemble(x, layout, x) for x in qkv))
+    output = map_heads(attend, in_dims=1, out_dims=1)(*(assemble(x, layout, x) for x in qkv))
     with disable_subclass_functions():
         return localize(output, layout).transpose(1, 2).contiguous()
 
@@ -177,9 +181,9 @@ def attend_on_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecip
 def attend_by_heads(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) -> Tensor:
     """Attend with sharded tensors: each rank runs the model's function on some of the heads."""
     has_few_heads = qkv[0].size(1) < len(recipe.context.group.ranks)
-    if not call.is_independent_along_heads or (
-        has_few_heads and recipe.implementation in ("sdpa", "eager")
-    ):
+    # A custom function may depend on the number of heads, like the slopes of ALiBi.
+    is_divisible = call.is_independent_along_heads and is_from_transformers(call.function)
+    if not is_divisible or (has_few_heads and recipe.implementation in ("sdpa", "eager")):
         # The rules of sharded tensors keep the queries in place, and gather keys and values.
         output: Tensor = _run_original(call, qkv, recipe)[0]
         return output
@@ -196,7 +200,7 @@ def attend_by_heads(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskReci
         local_call = AttentionCall(call.function, module, options)
         return _run_original(local_call, (query, key, value), recipe)[0].transpose(1, 2)
 
-    output = local_map(attend, in_dims=(1, 1, 1, 0), out_dims=1)(*qkv, all_sinks)
+    output = map_heads(attend, in_dims=(1, 1, 1, 0), out_dims=1)(*qkv, all_sinks)
     return output.transpose(1, 2).contiguous()
 
 

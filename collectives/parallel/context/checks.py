@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from ...errors import ArgumentError
 from ...utils.torch_internals import is_unobserved_parameter, module_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 # The hooks and decorators of these packages treat each token independently.
-_WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "peft.", "torch.", "transformers.")
+_WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "torch.", "transformers.")
 # Classes from these modules keep no statistics of activations, and draw random numbers per token.
 _STOCK_MODULES = (
     "abc.",
@@ -31,14 +30,9 @@ _STOCK_MODULES = (
 )
 
 
-def check_peft(model: nn.Module) -> None:
-    """Refuse PEFT methods that do not treat all tokens alike."""
-    for name, config in getattr(model, "peft_config", {}).items():
-        if config.is_prompt_learning or getattr(config, "alora_invocation_tokens", None):
-            raise ArgumentError(
-                f"context_parallel: cannot shard the PEFT adapter {name!r} exactly: prompt learning"
-                " and activated LoRA depend on the full sequence; use plain LoRA"
-            )
+def is_from_transformers(function: object) -> bool:
+    """Return whether transformers defines a function, as opposed to a user who has replaced it."""
+    return _origin(function).startswith("transformers.")
 
 
 def is_stock(root: nn.Module) -> bool:
@@ -63,6 +57,9 @@ def is_stock(root: nn.Module) -> bool:
             *module.buffers(recurse=False),
             *vars(module).values(),
         ]
+        functions = [x for x in vars(module).values() if callable(x)]
+        if not all(_origin(x).startswith((*_STOCK_MODULES, *_WRAPPERS)) for x in functions):
+            return False
         trainable = [x for x in state if isinstance(x, Tensor) and x.requires_grad]
         if not all(map(is_unobserved_parameter, trainable)):
             return False

@@ -119,9 +119,9 @@ def context_parallel(
                 " convert the model before wrapping it in DDP or compiling it"
             )
         if context.text_model.main_input_name != "input_ids":
-            embedding = base.get_input_embeddings()
+            embedding = _input_embeddings(base)
     if embedding is None:
-        convert_model(model, context)
+        convert_model(context)
     elif embedding not in model.modules():
         raise ArgumentError(
             f"context_parallel: expected a submodule of the model as embedding, got"
@@ -140,12 +140,23 @@ def context_parallel(
     return model
 
 
+def _input_embeddings(model: Any) -> Any:
+    try:
+        return model.get_input_embeddings()
+    except NotImplementedError as error:
+        raise ArgumentError(
+            f"context_parallel: {type(model).__name__} does not name its input embeddings; pass the"
+            " module that returns (batch_size, seq_len, features) as embedding="
+        ) from error
+
+
 class Context:
     """The ranks that share the sequences of a model, and the checks that precede each call.
 
     Attributes:
         layers: The replacements of ``forward`` in the layers of a transformers model.
         sublayers: Those in the modules directly inside these layers.
+        probed_structure: The classes of the modules when the layers were last tested.
         outputs: The outputs from inside the layers that the latest call has asked for.
     """
 
@@ -163,7 +174,8 @@ class Context:
                 f"context_parallel: expected one axis, or two with method='auto', got {axis!r} with"
                 f" {method=}; pass axis=(ring_axis, ulysses_axis) to combine both methods"
             )
-        self.is_paused = self.was_called = self.was_probed = False
+        self.is_paused = self.was_called = False
+        self.probed_structure: list[str] = []
         self.layers: list[LayerForward] = []
         self.sublayers: list[LayerForward] = []
         self.outputs: set[str] = set()
@@ -267,7 +279,8 @@ class Context:
                 f" seq_len, features), got {given}",
                 "pass a module that does as embedding=",
             )
-        return self.shard(output)
+        # A convolution returns its features first, and then the positions that become tokens.
+        return self.shard(output, 2 if isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) else 1)
 
     def begin_call(self, batch: Sequence[Tensor]) -> None:
         """Check that the ranks agree on batch and weights, and share their random state."""

@@ -19,6 +19,7 @@ from ...utils.torch_internals import disable_subclass_functions
 from ..sharded import ShardedTensor, local_map
 from ..sharded.layout import Split
 from ..sharded.local import assemble, localize, replicate
+from ..sharded.local_map import map_heads
 from ..sharded.tensor import Function, is_split, layout_of
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def _scan(
     out_dims: Any = in_dims[0]
     if any(kwargs.get(flag) for flag in _STATE_FLAGS):
         out_dims = out_dims, 1
-    return local_map(run, in_dims, out_dims)(*args, *(kwargs[name] for name in names), **others)
+    return map_heads(run, in_dims, out_dims)(*args, *(kwargs[name] for name in names), **others)
 
 
 def _decline(*_args: Any, **_kwargs: Any) -> None:

@@ -22,12 +22,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import upcast
+from ...utils.sketch import Sketch
 from ..data import own_method
 from ..sharded import ShardedTensor, gather
 from ..sharded.gather_debug import current_operation
@@ -77,13 +78,22 @@ class LayerForward:
             return self._run_gathered(args, kwargs)
         layout = self._local_layout(self.by_name(args, kwargs))
         if layout is None:
-            return self.__wrapped__(*args, **kwargs)
+            return self._remember_outputs(self.__wrapped__(*args, **kwargs))
         args, kwargs, restore = self._enter(args, kwargs, layout)
         try:
             output = self.__wrapped__(*args, **kwargs)
         finally:
             restore()
-        return self._exit(output, layout)
+        return self._remember_outputs(self._exit(output, layout))
+
+    @disable_compile
+    def _remember_outputs(self, output: Any) -> Any:
+        """Make a checkpoint replay the module as it ran, even if other calls have come between."""
+        context, outputs = self.context, self.context.outputs
+        for x in internals.pytree.tree_leaves(output):
+            if isinstance(x, Tensor) and x.requires_grad:
+                x.register_hook(lambda _: setattr(context, "outputs", outputs))
+        return output
 
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name, with the positional ones first."""
@@ -162,6 +172,9 @@ class LayerForward:
         hidden = next(x for x in (*args, *kwargs.values()) if isinstance(x, ShardedTensor))
         leaves, spec = internals.pytree.tree_flatten((args, kwargs))
         operation = f"{type(self.module).__name__}, which mixes tokens in an unknown way,"
+        # A second run would update the statistics of batch normalization twice.
+        is_recomputed = torch.is_grad_enabled() and not has_batch_norm(self.module)
+        runs: list[Sketch] = []
 
         def run(*leaves: Any) -> Any:
             token = current_operation.set(operation)
@@ -171,17 +184,32 @@ class LayerForward:
             finally:
                 current_operation.reset(token)
             args, kwargs = internals.pytree.tree_unflatten(whole, spec)
-            return self.__wrapped__(*args, **kwargs)
+            output = self.__wrapped__(*args, **kwargs)
+            if is_recomputed:
+                self._compare_runs(runs, output)
+            return output
 
         def shard(x: Tensor) -> Tensor:
             return self.context.shard(x) if x.shape[:2] == hidden.shape[:2] else x
 
-        # A second run would update the statistics of batch normalization twice.
-        if torch.is_grad_enabled() and not has_batch_norm(self.module):
-            output = checkpoint(run, *leaves, use_reentrant=False)
+        if is_recomputed:
+            with set_checkpoint_early_stop(False):
+                output = checkpoint(run, *leaves, use_reentrant=False)
         else:
             output = run(*leaves)
         return internals.pytree.tree_map_only(Tensor, shard, output)
+
+    def _compare_runs(self, runs: list[Sketch], output: Any) -> None:
+        """Raise if a recomputation, which the user has not asked for, gives another result."""
+        leaves = internals.pytree.tree_leaves(output)
+        runs += [Sketch.of(x) for x in leaves if isinstance(x, Tensor) and x.is_floating_point()][
+            :1
+        ]
+        if len(runs) > 1 and runs[0].differs(runs.pop()):
+            raise self.context.invalid(
+                f"{self.name} gave a different result when it was recomputed in backward",
+                "call backward() before changing its adapter, parameters, hooks or mode",
+            )
 
 
 def has_batch_norm(module: nn.Module) -> bool:

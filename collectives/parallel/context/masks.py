@@ -8,7 +8,6 @@ and image blocks thus follow the model's own code, and the ring reads them from 
 from __future__ import annotations
 
 import threading
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -17,6 +16,7 @@ from torch.nn.functional import pad
 
 from ...utils.compiler import disable_compile
 from ...utils.torch_internals import make_wrapper_subclass, pytree, tensor_version
+from .checks import is_from_transformers
 from .kernels import intercepted
 
 if TYPE_CHECKING:
@@ -56,6 +56,7 @@ def _create_mask(create: Callable[..., Any], /, *args: Any, **options: Any) -> A
     context, config = running_context(), options.get("config")
     if (
         context is None
+        or not is_from_transformers(create)
         or not any(config is x for x in (context.model.config, context.text_model.config))
         or options["q_length"] != options["kv_length"]
         or context.split(options["q_length"]) is None
@@ -84,6 +85,8 @@ class MaskRecipe:
         self.device = options["device"]
         self.is_causal = bool(options.get("allow_is_causal_skip", True))
         self._originals: dict[torch.dtype, Any] = {}
+        self._dense: Tensor | None = None
+        self.outputs = context.outputs
         # This synchronizes with the device, which costs least before the first layer.
         may_use_ring = self.implementation == "sdpa" and context.method != "ulysses"
         self.band = _find_band(**options) if may_use_ring else None
@@ -98,17 +101,20 @@ class MaskRecipe:
             self._originals[dtype] = mask
         return self._originals[dtype]
 
-    @cached_property
+    @property
     def dense(self) -> Tensor:
         """The mask as a tensor."""
-        never_skip = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
-        mask = self._create(**self._options | never_skip)
-        if not isinstance(mask, Tensor) or mask.shape != self.shape:
-            raise self.context.invalid(
-                f"the model reads its attention mask, which {self.implementation} does not build",
-                'load it with attn_implementation="sdpa" or "eager"',
-            )
-        return mask
+        # The lock of a cached_property would block the other ranks of a simulation.
+        if self._dense is None:
+            never_skip = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
+            mask = self._create(**self._options | never_skip)
+            if not isinstance(mask, Tensor) or mask.shape != self.shape:
+                raise self.context.invalid(
+                    f"the model reads its mask, which {self.implementation} does not build",
+                    'load it with attn_implementation="sdpa" or "eager"',
+                )
+            self._dense = mask
+        return self._dense
 
 
 class LazyMask(Tensor):

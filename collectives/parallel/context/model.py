@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import inspect
 import sys
+import warnings
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
+from ...errors import GatherWarning
 from ...utils.compiler import disable_compile
 from ...utils.torch_internals import pytree
 from ..data import own_method
 from ..sharded import gather
 from .attention import intercept_attention
-from .checks import check_peft
 from .kernels import intercept_kernels
 from .layers import LayerForward
 from .masks import intercept_masks, running_context, set_running_context
@@ -35,11 +36,10 @@ _WHOLE_ARGUMENTS = ("attention_mask", "position_ids")
 _INNER_OUTPUTS = ("output_attentions", "output_router_logits")
 
 
-def convert_model(wrapper: nn.Module, context: Context) -> None:
-    """Replace ``forward`` of a model and of its layers. ``wrapper`` may be its PEFT wrapper."""
+def convert_model(context: Context) -> None:
+    """Replace ``forward`` of a model and of its layers."""
     from transformers.modeling_layers import GradientCheckpointingLayer
 
-    check_peft(wrapper)
     model, text_model = context.model, context.text_model
     # PEFT calls forward() directly, which would bypass a forward hook.
     for module in {model, model.base_model, text_model}:
@@ -98,8 +98,19 @@ class _ShardedForward:
             remedy = "pass use_cache=True and no labels to the first call, or use generate()"
             raise context.invalid("a sharded call does not fill the cache", remedy)
         if caches or (kwargs.get("use_cache") and kwargs.get("labels") is None):
+            self._warn_if_training()
             return context.unsharded(self.__wrapped__, **kwargs)
         return self._call_sharded(kwargs)
+
+    @disable_compile
+    def _warn_if_training(self) -> None:
+        if self.context.model.training and torch.is_grad_enabled():
+            warnings.warn(
+                "context_parallel: a call that uses a cache is not sharded, so every rank computes"
+                " the full sequence; train without use_cache=True and without prefix tuning",
+                GatherWarning,
+                stacklevel=2,
+            )
 
     def _call_sharded(self, kwargs: dict[str, Any]) -> Any:
         replaced, uses_cache = self._begin(kwargs)
@@ -129,10 +140,10 @@ class _ShardedForward:
         context.begin_call(batch)
         context.outputs = {name for name in _INNER_OUTPUTS if self._option(kwargs, name)}
         _intercept_functions(context.text_model)
-        if not context.was_probed and len(context.group.ranks) > 1:
-            check_peft(model)
+        structure = [type(module).__qualname__ for module in context.text_model.modules()]
+        if structure != context.probed_structure and len(context.group.ranks) > 1:
             context.unsharded(probe, context, batch[0].device if batch else model.device)
-            context.was_probed = True
+            context.probed_structure = structure
 
         if not (context.is_decoder and self._option(kwargs, "use_cache")):
             return replaced, False

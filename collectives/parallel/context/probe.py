@@ -51,6 +51,7 @@ def probe(context: Context, device: torch.device) -> None:
     with _probing(model, device), preserve_fsdp_forward_order(model), ExitStack() as stack:
         stack.callback(set_running_context, set_running_context(context))
         for forward in (*context.layers, *context.sublayers):
+            forward.local_arguments, forward.is_gathered = None, False
             hook = partial(examiner.examine, forward)
             stack.enter_context(forward.module.register_forward_pre_hook(hook, with_kwargs=True))
         _holds(lambda: model(input_ids=tokens, use_cache=False))
@@ -77,6 +78,10 @@ class _Examiner:
         if self.is_busy:
             return
         self.is_busy = True
+        # A model may pad the tokens, as Longformer does.
+        hidden = next((x for x in forward.by_name(*call).values() if isinstance(x, Tensor)), None)
+        if hidden is not None and hidden.dim() == 3:
+            self.seq_len = max(self.seq_len, hidden.size(1))
         try:
             is_layer = forward in self.context.layers
             if _holds(partial(self._is_independent, forward, call)):
@@ -92,9 +97,8 @@ class _Examiner:
 
     def _has_known_layers(self, forward: LayerForward) -> bool:
         types = getattr(self.context.text_model.config, "layer_types", None) or ()
-        # This option of Llama 4 counts tokens, and has no effect on the first thousands.
-        counts = (getattr(m, "attn_temperature_tuning", False) for m in forward.module.modules())
-        return set(types) <= _KNOWN_LAYER_TYPES and not any(counts)
+        modules = forward.module.modules()
+        return set(types) <= _KNOWN_LAYER_TYPES and not any(map(_depends_on_length, modules))
 
     def _token_arguments(self, arguments: Mapping[str, Any]) -> dict[str, bool]:
         found = {}
@@ -168,6 +172,13 @@ class _Examiner:
         if any(x.dim() < 3 or x.shape[:2] != (1, rows) for x in activations):
             raise ValueError("the module returns something other than one row per token")
         return [x.reshape(rows, -1) for x in activations]
+
+
+def _depends_on_length(module: nn.Module) -> bool:
+    """Recognize the options that count tokens, but have no effect on the first thousands."""
+    rope_type = str(getattr(module, "rope_type", ""))
+    has_temperature = getattr(module, "attn_temperature_tuning", False)
+    return bool(has_temperature) or "dynamic" in rope_type or "longrope" in rope_type
 
 
 def _map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:

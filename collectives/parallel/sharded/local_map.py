@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -11,7 +12,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from ...errors import ArgumentError
 from ...utils.compiler import disable_compile
-from ...utils.torch_internals import disable_subclass_functions, pytree
+from ...utils.torch_internals import disable_subclass_functions, pytree, tensor_version
 from .gather_debug import current_operation
 from .layout import Layout, Split
 from .local import assemble, gather, localize, relayout, replicate
@@ -39,15 +40,17 @@ def local_map(
     all-to-all, and the results are moved back. Without a :class:`ShardedTensor` among the
     positional arguments, ``function`` is simply called.
 
-    The number of ranks need not divide the number of rows. If there are fewer rows than ranks, the
-    inputs are gathered. An input may have fewer rows than the others, each of which serves a group
-    of consecutive rows, like the keys in grouped-query attention.
+    An input may have fewer rows than the others. A single row is broadcast. Otherwise each serves a
+    group of consecutive rows, like the keys in grouped-query attention, and ranks get whole groups.
+    Their number need not be a multiple of the number of ranks. If it is smaller, the inputs are
+    gathered.
 
-    Gradients are those of one process. Every tensor that requires grad must be an argument. Random
-    numbers that ``function`` draws are independent between the ranks.
+    Gradients are those of one process. Every tensor that requires grad must be an argument, and
+    ``function`` must not write to its arguments. Random numbers that it draws are independent
+    between the ranks.
 
     Args:
-        function: Returns a tensor, or a tuple of tensors and ``None``.
+        function: Returns a tensor, or a pytree of tensors and ``None``.
         in_dims: The independent dimension of each positional argument, or of all of them. An
             argument whose entry is ``None``, such as a weight, is passed whole. So are keyword
             arguments.
@@ -58,7 +61,8 @@ def local_map(
 
     Raises:
         ArgumentError: In a call, the dimensions do not fit the arguments or results, ``function``
-            uses a tensor that requires grad and is not an argument, or the check fails.
+            writes to an argument or uses a tensor that requires grad and is not one, or the check
+            fails.
 
     Example:
         >>> from collectives.parallel import gather, shard
@@ -75,10 +79,19 @@ def local_map(
     return partial(_call, _Declaration(function, in_dims, out_dims), check)
 
 
+def map_heads(function: Function, in_dims: Any, out_dims: Any) -> Function:
+    """Like :func:`local_map`, for a function of which every result has one row per head.
+
+    Grouped inputs can then be repeated without a trace, which lets more ranks share the work.
+    """
+    return partial(_call, _Declaration(function, in_dims, out_dims, repeats_groups=True), False)
+
+
 class _Declaration(NamedTuple):
     function: Function
     in_dims: int | tuple[int | None, ...]
     out_dims: OutDim | tuple[OutDim, ...]
+    repeats_groups: bool = False
 
 
 @disable_compile
@@ -103,7 +116,9 @@ def _run(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any])
         for index, (x, dim) in enumerate(zip(args, in_dims, strict=True))
         if isinstance(x, Tensor) and dim is not None
     }
-    split = _choose_split([*mapped.values()], layout)
+    if not declaration.repeats_groups and any(x.size(dim) > 1 for x, dim in mapped.values()):
+        mapped = {index: (x, dim) for index, (x, dim) in mapped.items() if x.size(dim) != 1}
+    split = _choose_split([*mapped.values()], layout, declaration.repeats_groups)
     if split is None:
         whole = pytree.tree_map(partial(replicate, layout=layout.only(())), args)
         return declaration.function(*whole, **gather(kwargs))
@@ -113,37 +128,52 @@ def _run(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any])
     others = gather(([None if i in rows else x for i, x in enumerate(args)], kwargs))
     local_args, local_kwargs = pytree.tree_map(partial(replicate, layout=target), others)
     local_args = [rows.get(index, x) for index, x in enumerate(local_args)]
-    inputs = {x.grad_fn for x in _tensors((local_args, local_kwargs))}
+    inputs = _tensors((local_args, local_kwargs))
+    versions, nodes = _versions(inputs), {x.grad_fn: x for x in inputs if x.grad_fn is not None}
     restore = seed_shard(target, source.device)
     try:
-        result = declaration.function(*local_args, **local_kwargs)
+        outputs, spec = pytree.tree_flatten(declaration.function(*local_args, **local_kwargs))
     finally:
         restore()
+    if _versions(inputs) != versions:
+        raise _invalid("the function writes to an argument", "return a new tensor instead", layout)
 
-    outputs = result if isinstance(result, tuple) else (result,)
-    _check_outputs(outputs, inputs, layout)
     out_dims = _for_each(declaration.out_dims, outputs, "out_dims", layout)
+    unused = _unused_inputs(outputs, nodes, layout)
+    # The other ranks may have taken a branch that uses these inputs, and wait for their gradients.
+    for index, (y, dim) in enumerate(zip(outputs, out_dims, strict=True)):
+        if unused and y is not None and y.is_floating_point() and (y.requires_grad or dim == "sum"):
+            outputs[index] = y + sum(x.flatten()[:0].sum().real.to(y.dtype) for x in unused)
     moves_back = not any(x is source and dim in layout.splits for x, dim in mapped.values())
     results = [
         y if y is None else _assemble_output(y, dim, target, source if moves_back else None)
         for y, dim in zip(outputs, out_dims, strict=True)
     ]
-    return tuple(results) if isinstance(result, tuple) else results[0]
+    return pytree.tree_unflatten(results, spec)
 
 
-def _choose_split(mapped: Sequence[tuple[Tensor, int]], layout: Layout) -> Split | None:
+def _versions(tensors: Sequence[Tensor]) -> list[int]:
+    return [tensor_version(x) for x in tensors if not x.is_inference()]
+
+
+def _choose_split(
+    mapped: Sequence[tuple[Tensor, int]], layout: Layout, repeats_groups: bool
+) -> Split | None:
     """Divide the independent dimension into units, and these among the ranks if they suffice."""
     sizes = [x.size(dim) for x, dim in mapped]
     if not sizes or any(size and max(sizes) % size for size in sizes):
         problem = f"expected sizes along in_dims that divide the largest of them, got {sizes}"
         raise _invalid(problem, "pass None for an argument that each rank needs in full", layout)
-    group, rows = next(iter(layout.splits.values())).group.along(layout.axes), max(sizes)
+    group = next(iter(layout.splits.values())).group.along(layout.axes)
+    rows = max(sizes) if repeats_groups else math.gcd(*sizes)
     if rows < len(group.ranks) or 0 in sizes:
         return None
     for x, dim in mapped:
         split = layout_of(x).splits.get(dim) if is_split(x) else None
         if split and (split.group, split.size) == (group, rows) and 0 not in split.counts:
             return split
+    if not repeats_groups:
+        return Split.even(group, rows)
     # Shared rows are repeated up to the number of units, so take the fewest that balance the work.
     balanced = range(len(group.ranks), rows, len(group.ranks))
     fitting = (n for n in balanced if all(size % n == 0 or n % size == 0 for size in sizes))
@@ -198,15 +228,17 @@ def _negative_dim(x: Tensor, dim: object, name: str, layout: Layout) -> int:
     return range(-x.dim(), 0)[dim]
 
 
-def _check_outputs(outputs: Sequence[Any], inputs: set[Any], layout: Layout) -> None:
-    """Refuse results that depend on captured tensors, which would get a partial gradient."""
+def _unused_inputs(
+    outputs: Sequence[Any], inputs: dict[Any, Tensor], layout: Layout
+) -> list[Tensor]:
+    """Walk the graph back to the inputs. A captured tensor would get a partial gradient."""
     remedy = "pass it as an argument; for a module, use torch.func.functional_call"
     if any(isinstance(y, ShardedTensor) for y in outputs):
         raise _invalid("the function uses a sharded tensor that is not an argument", remedy, layout)
     if not all(y is None or isinstance(y, Tensor) for y in outputs):
         problem = f"expected tensors as results, got {[type(y).__name__ for y in outputs]}"
-        raise _invalid(problem, "return a tensor or a flat tuple", layout)
-    visited = {None, *inputs}
+        raise _invalid(problem, "return numbers as tensors", layout)
+    visited = {None}
     recorded = [y for y in _tensors(outputs) if y.requires_grad and torch.is_grad_enabled()]
     pending: list[Any] = [get_gradient_edge(y).node for y in recorded]
     while pending:
@@ -215,7 +247,8 @@ def _check_outputs(outputs: Sequence[Any], inputs: set[Any], layout: Layout) -> 
                 problem = "the function uses a tensor that requires grad and is not an argument"
                 raise _invalid(problem, remedy, layout)
             visited.add(node)
-            pending += [child for child, _ in node.next_functions]
+            pending += [] if node in inputs else [child for child, _ in node.next_functions]
+    return [x for node, x in inputs.items() if node not in visited and torch.is_grad_enabled()]
 
 
 def _check(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
@@ -225,6 +258,9 @@ def _check(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any
         copies = pytree.tree_map_only(Tensor, _copy_as_leaf, arguments)
         outputs = _tensors(gather(function(*copies[0], **copies[1])))
         values = {f"result {index}": y for index, y in enumerate(outputs)}
+        # Custom kernels write to their arguments without changing the version counters.
+        for index, x in enumerate(_tensors(copies)):
+            values[f"tensor {index} after the call"] = gather(x)
         # The sine gives each element a different weight.
         losses = [y.sin().real.sum() for y in outputs if y.requires_grad]
         leaves = {index: x for index, x in enumerate(_tensors(copies)) if x.requires_grad}

@@ -41,13 +41,19 @@ def with_several_results(x: Tensor) -> Tensor:
     return y * total  # type: ignore[no-any-return]
 
 
+def sum_of_selected(x: Tensor, is_selected: Tensor) -> Tensor:
+    return x[:, :, is_selected].sum() if is_selected.any() else x.new_zeros(())
+
+
 FUNCTIONS = {
     "heads": local_map(running_sum, 1, 1, check=True),
     "moved": local_map(lambda x: running_sum(x).transpose(1, 2).flatten(2), 1, 2, check=True),
-    "grouped": lambda x: local_map(attention, 1, 1)(x, x[:, :3].cos()),
+    "grouped": lambda x: local_map(attention, 1, 1)(x.repeat(1, 2, 1, 1), x.cos()),
     "one group": lambda x: local_map(attention, 1, 1)(x, x[:, :1].cos()),
     "plain argument": lambda x: local_map(torch.mul, (1, 0), 1)(x, noise(6, 1, 1)),
     "empty shards": lambda x: local_map(torch.sin, 2, 2)(x[:, :, :6]),
+    "named tuple": lambda x: local_map(lambda x: x.max(2), 1, 1)(x).values,
+    "branch": lambda x: x * local_map(sum_of_selected, (2, 0), "sum")(x, torch.arange(13) == 5),
     "weight": with_weight,
     "several results": with_several_results,
 }
@@ -58,6 +64,12 @@ FUNCTIONS = {
 def test_values_and_gradients_without_a_gather(name: str, size: int) -> None:
     with gather_debug_mode("error"):
         check(FUNCTIONS[name], X, (size,), zigzag=size != 3)
+
+
+@sizes
+def test_results_may_belong_to_the_grouped_input(size: int) -> None:
+    mapped = local_map(lambda _, key: (key.sin(), key.sum()), 1, (1, "sum"))
+    check(lambda x: torch.mul(*mapped(x, x[:, :2].cos())), X, (size,))
 
 
 def test_second_derivatives() -> None:
@@ -117,7 +129,9 @@ WEIGHT = nn.Parameter(noise(4))
         (lambda x: x[:, :, :2], 2, 2, "expected a multiple of [67] rows"),
         (lambda x: x[:, :1].expand(-1, 3, -1, -1), 1, 1, "differs from that of one process in sh"),
         (lambda x: x * WEIGHT.exp(), 2, 2, "requires grad and is not an argument"),
-        (lambda x: [x], 2, 2, "expected tensors as results"),
+        (lambda x: (x, 1), 2, 2, "expected tensors as results"),
+        (lambda x: x.mul_(2), 1, 1, "writes to an argument"),
+        (lambda x: x.data.zero_(), 1, 1, "tensor 0 after the call differs"),
         (torch.sum, 2, 2, r"expected a dimension of shape \(\) in out_dims"),
         (torch.sin, (2, 2), 2, "expected 1 entries in in_dims"),
         (torch.sin, 4, 2, "in in_dims, got 4"),
