@@ -202,9 +202,8 @@ class LayerForward:
     def _compare_runs(self, runs: list[Sketch], output: Any) -> None:
         """Raise if a recomputation, which the user has not asked for, gives another result."""
         leaves = internals.pytree.tree_leaves(output)
-        runs += [Sketch.of(x) for x in leaves if isinstance(x, Tensor) and x.is_floating_point()][
-            :1
-        ]
+        results = [x for x in leaves if isinstance(x, Tensor) and x.is_floating_point()]
+        runs += map(Sketch.of, results[:1])
         if len(runs) > 1 and runs[0].differs(runs.pop()):
             raise self.context.invalid(
                 f"{self.name} gave a different result when it was recomputed in backward",
