@@ -17,7 +17,9 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
+from torch.nn.parallel import DistributedDataParallel
 
 from collectives.errors import ArgumentError
 from collectives.parallel import distributed_sampler, gather
@@ -135,6 +137,20 @@ def _check_supported(trainer: Any) -> None:
     raise _invalid(trainer, problem, remedy)
 
 
+def _averages_gradients(model: nn.Module) -> bool:
+    wrappers = DistributedDataParallel | FSDPModule | FullyShardedDataParallel
+    return any(isinstance(module, wrappers) for module in model.modules())
+
+
+def _check_wrapped(trainer: Any) -> None:
+    if trainer.args.world_size > 1 and not _averages_gradients(trainer.model_wrapped):
+        raise _invalid(
+            trainer,
+            "the Trainer has not wrapped the model in DDP or FSDP, so gradients are not averaged",
+            "If you call evaluate() before train(), pass eval_on_start=True instead",
+        )
+
+
 class _Replicas(NamedTuple):
     """The data-parallel replicas, as seen from this rank."""
 
@@ -180,6 +196,7 @@ def _replicate(trainer: Any, axes: Sequence[Axis]) -> None:
     # The cache keeps num_processes readable after the process group has been destroyed.
     find_replicas = lru_cache(maxsize=1)(partial(_find_replicas, trainer, axes))
     accelerator.replicas = lambda: find_replicas(_find_exchange(trainer))
+    accelerator.check_wrapped = partial(_check_wrapped, trainer)
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=args.eval_use_gather_object
     )
@@ -202,6 +219,7 @@ class _ReplicaAccelerator:
     """
 
     replicas: Callable[[], _Replicas]
+    check_wrapped: Callable[[], None]
     state: Any
 
     @property
@@ -215,6 +233,16 @@ class _ReplicaAccelerator:
     @property
     def is_last_process(self) -> bool:
         return bool(self.state.is_last_process)
+
+    def prepare_model(self, model: Any, *args: Any, **kwargs: Any) -> Any:
+        # After evaluate(), accelerate takes the model for prepared, and would not wrap it in DDP.
+        if not kwargs.get("evaluation_mode") and not _averages_gradients(model):
+            vars(model).pop("_is_accelerate_prepared", None)
+        return super().prepare_model(model, *args, **kwargs)  # type: ignore[misc]
+
+    def backward(self, *args: Any, **kwargs: Any) -> Any:
+        self.check_wrapped()
+        return super().backward(*args, **kwargs)  # type: ignore[misc]
 
     def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
         loader = super().prepare_data_loader(*args, **kwargs)  # type: ignore[misc]

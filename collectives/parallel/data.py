@@ -135,6 +135,7 @@ def check_same_sample(
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
     if not is_replicated(tensors, exchange, axes, options):
+        axes = find_axis(exchange.topology, 0, operation)[0].axes[0] if axes is None else axes
         sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={axes!r})"
         if _spans_subgroup(exchange):
             sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"

@@ -414,6 +414,25 @@ def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
 
 
 @ranks(2)
+def test_evaluating_before_training(rank: int, tmp_path: Path) -> None:
+    def program(trainer: Any) -> dict[str, Any]:
+        trainer.evaluate()
+        return run(trainer)
+
+    compare(partial(plain, max_steps=1), tmp_path, rank, 2, program=program)
+
+
+@ranks(2)
+def test_a_model_that_is_not_wrapped_is_refused(rank: int, tmp_path: Path) -> None:
+    with launch(tmp_path / "store", rank, 2):
+        trainer = plain(tmp_path)
+        convert(trainer)
+        trainer.accelerator.prepare_model = lambda model, **_: model
+        with pytest.raises(ArgumentError, match="gradients are not averaged"):
+            trainer.train()
+
+
+@ranks(2)
 def test_one_replica_gathers_nothing(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
         trainer = plain(tmp_path)

@@ -258,7 +258,7 @@ def test_custom_attention_functions_see_all_heads_and_tokens() -> None:
 def test_the_ring_names_what_it_cannot_reproduce() -> None:
     cases: list[Any] = [
         (small_model("gpt2", attn_pdrop=0.1), BATCHES, "the option dropout"),
-        (small_model("gemma2"), BATCHES, "eager attention"),
+        (small_model("gpt_oss"), BATCHES, "eager attention"),
         (*model_and_batches("gemma3"), "a mask other than a causal band or padding"),
     ]
     for model, batches, message in cases:

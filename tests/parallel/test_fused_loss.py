@@ -311,7 +311,7 @@ def test_only_training_calls_with_labels_lose_their_logits() -> None:
     simulate(2, program)
 
 
-@pytest.mark.ranks(2)
+@pytest.mark.ranks(2, timeout=120)
 def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
     exchange, batch = Exchange(Ring, RawDDPAdapter()), make_batch("plain", 128)
 

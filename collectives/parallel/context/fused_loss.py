@@ -209,7 +209,7 @@ class _DeferredLogits(Tensor):
         cls, func: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         context = _first_deferred(args, kwargs).record.context
-        raise _refusal(context, f"{func}, such as in a backward hook, needs the full logits")
+        raise _refusal(context, f"{func}, as in a backward hook or DoRA, needs the full logits")
 
 
 def _first_deferred(*tree: Any) -> _DeferredLogits:
