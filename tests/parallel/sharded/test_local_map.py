@@ -105,6 +105,7 @@ def test_operands_that_are_sharded_along_different_dimensions_are_not_gathered()
     with gather_debug_mode("error"):
         check(lambda x: x * x.mT.sin(), noise(1, 2, 5, 5), (3,), zigzag=True)
         check(lambda x: x * x.mT.sin(), noise(1, 2, 2, 2), (3,))
+    check(lambda x: x * x.mT.sin(), noise(1, 2, 5, 5), (2, 2))  # Swapping two axes gathers.
 
 
 class WrongBackward(torch.autograd.Function):

@@ -174,7 +174,6 @@ GATHERED: dict[str, Function] = {
     "bicubic": lambda x: F.interpolate(x, scale_factor=2, mode="bicubic"),
     "scale on which torch's kernels disagree": lambda x: F.interpolate(x, scale_factor=1.1),
     "write to a plain tensor": lambda x: FIELD.clone().add_(x),
-    "transposed operand": lambda x: x[:, :, :5] * x[:, :, :5].mT,
 }
 
 
