@@ -42,6 +42,7 @@ _HYBRID = {"layer_types": ["linear_attention", "full_attention"]}
 # With these, two layers include each kind of layer that the architecture has.
 _MODEL_CONFIGS: dict[str, dict[str, Any]] = {
     "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1},
+    "lfm2": {"layer_types": ["conv", "full_attention"]},
     "llama4_text": {"no_rope_layers": [1, 0], "floor_scale": 30},
     "mamba2": {"num_heads": 8},
     "qwen3_5_text": _HYBRID,
