@@ -1,6 +1,6 @@
 """Context parallelism: models whose sequences are sharded across ranks.
 
-``convert`` handles any model. The other modules serve the text models of transformers.
+``convert`` and ``state`` handle any model. The other modules serve the text models of transformers.
 """
 
 from .convert import context_parallel

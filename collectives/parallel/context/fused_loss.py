@@ -28,7 +28,7 @@ from ..data import own_method
 from ..sharded import gather, local_map
 
 if TYPE_CHECKING:
-    from .convert import Context
+    from .state import Context
 
 # The names of the functions that deferred logits support, besides indexing and cross_entropy.
 _CONVERSIONS = ("to", "float", "double", "clone")

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ..sharded.layout import Layout
-    from .convert import Context
+    from .state import Context
 
 
 class LayerForward:

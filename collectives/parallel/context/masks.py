@@ -22,7 +22,7 @@ from .kernels import intercepted
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .convert import Context
+    from .state import Context
 
 # For each thread, the model whose sharded call is running. Dynamo cannot trace a ContextVar.
 _running: dict[int, Context] = {}

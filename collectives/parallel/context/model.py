@@ -28,7 +28,7 @@ from .masks import intercept_masks, running_context, set_running_context
 from .probe import probe
 
 if TYPE_CHECKING:
-    from .convert import Context
+    from .state import Context
 
 _CACHE_NAMES = ("cache", "cache_params", "past_key_values", "state")
 _TOKEN_ARGUMENTS = ("input_ids", "inputs_embeds")

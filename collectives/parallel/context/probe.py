@@ -25,7 +25,7 @@ from .masks import LazyMask, set_running_context
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from .convert import Context
+    from .state import Context
 
 # Layers of other types, such as compressed attention, may mix tokens only in long sequences.
 _KNOWN_LAYER_TYPES = {
