@@ -435,7 +435,8 @@ def test_no_further_synchronization_on_an_accelerator() -> None:
         loss_and_gradient(model, batch)
         with accelerator.host_syncs() as syncs:
             loss, _ = loss_and_gradient(model, batch)
-        assert len(syncs) == 1, syncs
+        # As without the fused loss, the batches are compared and the mask is read.
+        assert len(syncs) == 2, syncs
         torch.testing.assert_close(loss.cpu(), expected)
 
 

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from torch import nn
 
 from ...errors import ArgumentError
-from ..data import (
-    own_method,
-)
+from ..data import own_method
 from .fused_loss import fuse_loss
 from .model import convert_model
 from .state import Context, Method
