@@ -79,6 +79,15 @@ def test_architectures_that_the_ring_cannot_serve(name: str, options: dict[str, 
 
 
 @pytest.mark.parametrize("name", ARCHITECTURES)
+def test_one_and_five_ranks_and_bf16(name: str) -> None:
+    model, batches = model_and_batches(name, BATCHES[1:2])
+    assert sharding_error(model, batches, 1) < 1e-5
+    with gather_debug_mode("ignore"):  # Most of these models have only four heads.
+        assert sharding_error(model, batches, 5) < 1e-5
+    assert sharding_error(model.bfloat16(), batches, 2) < 0.02
+
+
+@pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.ranks(2, timeout=120)
 def test_memory_and_computation_are_divided(name: str) -> None:
     original, (batch,) = model_and_batches(name, [make_batch("plain", 256, batch_size=1)])
