@@ -5,14 +5,14 @@ from __future__ import annotations
 import operator
 import zlib
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Generic, Literal, cast
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
 
 from .autograd import compile as compiled
-from .autograd.join import join
+from .autograd.join import check_grad_arguments, grad, join
 from .engine.call import Call, Statistics
 from .engine.description import Description
 from .engine.messages import differentiable
@@ -25,13 +25,12 @@ from .utils.compiler import assume_constant_result, disable_compile
 from .utils.settings import check_settings, check_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from types import TracebackType
 
     from torch import Tensor
 
     from .engine.communicator import Communicator
-    from .engine.plan import Axis
     from .runtime.context import Adapter
     from .topology.mesh import Periodic
 
@@ -85,8 +84,6 @@ class Exchange(Generic[TopologyT_co]):
     start_shift = p2p.start_shift
     start_exchange = p2p.start_exchange
     ring_pass = ring.ring_pass
-    ring_fold = ring.ring_fold
-    ring_scan = ring.ring_scan
     halo_exchange = halo.halo_exchange
     halo_reduce = halo.halo_reduce
     neighbor_allgather = neighborhood.neighbor_allgather
@@ -95,6 +92,8 @@ class Exchange(Generic[TopologyT_co]):
     gossip_ = neighborhood.gossip_
     consensus_distance = neighborhood.consensus_distance
     all_gather = collective.all_gather
+    gather = collective.gather
+    scatter = collective.scatter
     reduce_scatter = collective.reduce_scatter
     all_reduce = collective.all_reduce
     all_to_all = collective.all_to_all
@@ -109,17 +108,14 @@ class Exchange(Generic[TopologyT_co]):
         timeout: float = 300.0,
         verify: bool = True,
     ) -> None:
-        if isinstance(adapter, type) or not callable(getattr(adapter, "context", None)):
-            raise ArgumentError(
-                "Exchange: expected an adapter (LightningAdapter, FabricAdapter, RawDDPAdapter),"
-                f" got {adapter!r}"
-            )
-        known = isinstance(topology, Topology) or callable(topology)
+        _check_adapter(adapter)
+        is_function = callable(topology) and not isinstance(topology, torch.nn.Module | Exchange)
+        known = isinstance(topology, Topology) or is_function
         if not known or cast("object", topology) is Mesh:
             raise ArgumentError(
                 "Exchange: expected a topology, such as Ring(4), or a function of the number of"
                 " ranks, such as Ring or partial(Mesh.balanced, ndim=2), got"
-                f" {topology!r}"
+                f" {_abbreviate(topology)}"
             )
         if not isinstance(cast("object", verify), bool):
             raise ArgumentError(f"Exchange: verify must be True or False, got {verify!r}")
@@ -131,7 +127,8 @@ class Exchange(Generic[TopologyT_co]):
         self._sequence_numbers: dict[int, int] = {}
         self._handle = compiled.register(self)
         self._read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
-        self._topology_source, self._adapter = topology, adapter
+        self._topology_source = topology
+        self._adapter = adapter
         self._topology: TopologyT_co | None = None
         self._bound: Communicator | None = None
         self._last_size = 0
@@ -139,7 +136,7 @@ class Exchange(Generic[TopologyT_co]):
 
     @classmethod
     def from_device_mesh(
-        cls, mesh: DeviceMesh, *, periodic: Periodic = True, **options: Any
+        cls, mesh: DeviceMesh, *, periodic: Periodic = False, **options: Any
     ) -> Exchange[Mesh]:
         """Create an Exchange with the ranks, shape and dimension names of a ``DeviceMesh``.
 
@@ -148,11 +145,11 @@ class Exchange(Generic[TopologyT_co]):
         ``Exchange(Ring, RawDDPAdapter(group))``. ::
 
             mesh = init_device_mesh("cuda", (2, 4), mesh_dim_names=("dp", "cp"))
-            from_left = Exchange.from_device_mesh(mesh).shift(x, axis="cp")
+            from_left = Exchange.from_device_mesh(mesh, periodic=True).shift(x, axis="cp")
 
         Args:
             mesh: A mesh from ``init_device_mesh``, or a one-dimensional slice of it.
-            periodic: Whether the axes wrap around, as in :class:`Mesh`. By default each is a ring.
+            periodic: Whether the axes wrap around, as in :class:`Mesh`. By default none does.
             **options: The ``name``, ``timeout`` and ``verify`` arguments of :class:`Exchange`.
 
         Raises:
@@ -185,7 +182,9 @@ class Exchange(Generic[TopologyT_co]):
         if self._closed:
             raise ExchangeClosed(f"{self!r} was closed; create a new Exchange")
         check_settings()
-        self._bound, self._calls, self._sequence_numbers = None, {}, {}
+        self._bound = None
+        self._calls = {}
+        self._sequence_numbers = {}
         context = self._adapter.context()
         if context.size == 1 and self._last_size > 1 and not context.alone:
             raise ContextError(
@@ -249,6 +248,70 @@ class Exchange(Generic[TopologyT_co]):
         return join(self._communicator, loss)
 
     @disable_compile
+    def grad(
+        self,
+        outputs: Tensor | Sequence[Tensor],
+        inputs: Tensor | Sequence[Tensor],
+        grad_outputs: Tensor | Sequence[Tensor | None] | None = None,
+        *,
+        retain_graph: bool | None = None,
+        create_graph: bool = False,
+    ) -> tuple[Tensor | None, ...]:
+        """Return the gradients of the **sum over ranks** of the outputs with respect to the inputs.
+
+        Use this instead of ``torch.autograd.grad`` and ``backward(inputs=...)``. Those skip an
+        exchange that does not lead to the inputs on this rank, even if it does on another.
+
+        All ranks must call this. Like a joined ``backward()``, it runs the backward of every
+        exchange since the last :meth:`join`, on all process groups that this thread uses. That
+        includes the exchanges from which the inputs were computed, so pass ``retain_graph=True``
+        if a later backward pass needs those.
+
+        Args:
+            outputs: The tensors to differentiate. On a rank that has none, they may be constants
+                or an empty list.
+            inputs: The tensors to differentiate with respect to. They must require grad, but may
+                be an empty list on some ranks.
+            grad_outputs: The gradient of each output. It may be omitted for scalars.
+            retain_graph: Whether to keep the graph. Defaults to ``create_graph``.
+            create_graph: Whether to record the backward pass and its exchanges, so that a loss can
+                depend on the result. It must be the same on all ranks.
+
+        Returns:
+            For each input, its gradient, or ``None`` if no output of any rank depends on it.
+
+        Raises:
+            ArgumentError: An input does not require grad, or ``grad_outputs`` has the wrong length.
+            ExchangeError: Communication failed.
+
+        Example:
+            >>> def program(adapter):
+            ...     exchange = Exchange(Ring, adapter)
+            ...     position = torch.tensor(float(exchange.rank), requires_grad=True)
+            ...     energy = (position - exchange.shift(position)) ** 2
+            ...     (slope,) = exchange.grad(energy, position)
+            ...     return slope.item()
+            >>> simulate(3, program)
+            [-6.0, 0.0, 6.0]
+
+        Source: torch.autograd.grad with ``allow_unused=True``.
+        """
+        outputs = _as_sequence(outputs)
+        inputs = _as_sequence(inputs)
+        grad_outputs = [None] * len(outputs) if grad_outputs is None else _as_sequence(grad_outputs)
+        check_grad_arguments(self, outputs, inputs, grad_outputs)
+        own = self._communicator
+        others = [other for other in registry.used_by_this_thread() if other is not own]
+        return grad(
+            [own, *others],
+            outputs,
+            inputs,
+            grad_outputs,
+            retain_graph=retain_graph,
+            create_graph=create_graph,
+        )
+
+    @disable_compile
     def mark_step(self, *numbers: int) -> None:
         """Mark a step boundary, so that exchanges from different steps can never match.
 
@@ -282,22 +345,6 @@ class Exchange(Generic[TopologyT_co]):
         self._communicator  # noqa: B018 - binds
         return summarize_statistics(self._statistics)
 
-    def explain(
-        self,
-        operation: Literal["shift", "exchange", "permute"],
-        *,
-        offset: int = 1,
-        axis: Axis = None,
-        pairs: p2p.Pairs = (),
-    ) -> str:
-        """Describe where each rank would send its tensors, without communicating.
-
-        This works before the process group exists if the topology has a fixed size.
-        """
-        bound = self._bound
-        topology = _resolve(self._topology_source, bound.size if bound else None)
-        return p2p.explain(topology, bound.rank if bound else None, operation, offset, axis, pairs)
-
     # ---- shutdown --------------------------------------------------------------------------------
 
     def abort(self, reason: str) -> None:
@@ -324,7 +371,9 @@ class Exchange(Generic[TopologyT_co]):
 
     def _unbind(self) -> Communicator | None:
         """Mark this Exchange as closed, and return its communicator if it has a usable one."""
-        communicator, self._bound, self._closed = self._bound, None, True
+        communicator = self._bound
+        self._bound = None
+        self._closed = True
         return communicator if communicator is not None and communicator.usable() else None
 
     def __enter__(self: E) -> E:
@@ -363,6 +412,20 @@ class Exchange(Generic[TopologyT_co]):
         self._read_step = getattr(self._adapter, "step", None)
         self._handle = compiled.register(self)
 
+    if not TYPE_CHECKING:  # A type checker should keep reporting these mistakes.
+
+        def __call__(self, *_, **__):
+            """Raise a TypeError that shows the right call."""
+            raise TypeError(
+                "an Exchange is not callable; call one of its operations, as in"
+                " exchange.exchange(to_left=a, to_right=b) or exchange.shift(x)"
+            )
+
+        @property
+        def world_size(self):
+            """Raise an AttributeError that shows the right name."""
+            raise AttributeError("an Exchange has no world_size; write exchange.size")
+
     def __repr__(self) -> str:
         name = f", name={self._description.name!r}" if self._description.name else ""
         topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
@@ -397,23 +460,35 @@ def _bind_while_compiling(handle: str) -> None:
     exchange._bind()
 
 
-def _resolve(
-    source: TopologyT_co | Callable[[int], TopologyT_co], size: int | None
-) -> TopologyT_co:
-    topology: object = source
-    if not isinstance(source, Topology):
-        if size is None:
-            raise TopologyError(
-                f"the topology is built by {source!r} from the world size, which is not known yet;"
-                " use the exchange first, or pass a topology with a fixed size"
-            )
-        topology = source(size)
+def _as_sequence(values: Tensor | Sequence[Any]) -> Sequence[Any]:
+    return [values] if isinstance(values, torch.Tensor) else list(values)
+
+
+def _check_adapter(adapter: object) -> None:
+    if isinstance(adapter, type) or not callable(getattr(adapter, "context", None)):
+        raise ArgumentError(
+            f"Exchange: expected an adapter, got {_abbreviate(adapter)}; write Exchange(Ring,"
+            " LightningAdapter(self)) in a LightningModule, and otherwise use"
+            " FabricAdapter(fabric) or RawDDPAdapter()"
+        )
+
+
+def _abbreviate(value: object) -> str:
+    """Return a description of a wrong argument that fits on a line, even for a whole model."""
+    text = repr(value)
+    if len(text) > 80 or "\n" in text:
+        return f"an object of type {type(value).__name__}"
+    return text
+
+
+def _resolve(source: TopologyT_co | Callable[[int], TopologyT_co], size: int) -> TopologyT_co:
+    topology: object = source if isinstance(source, Topology) else source(size)
     if not isinstance(topology, Topology):
         raise TopologyError(
             "Exchange: expected a topology or a function of the world size that returns one,"
             f" got {topology!r} from {source!r}"
         )
-    if size is not None and topology.size != size:
+    if topology.size != size:
         raise TopologyError(
             f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
             f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"

@@ -4,7 +4,7 @@
 ``compile``      provides the custom operators for ``torch.compile``.
 ``transforms``   supports ``torch.func``.
 ``token``        orders the autograd nodes that communicate.
-``join``         makes a loss depend on all exchanges.
+``join``         makes a backward pass visit all exchanges.
 ``absent``       prepares the upstream graph for gradients that are ``None``.
 ``sparse``       converts sparse gradients to dense ones.
 ``arguments``    validates tensors and options.

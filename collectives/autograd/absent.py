@@ -17,14 +17,18 @@ import torch
 from torch import Tensor
 
 from ..utils.torch_internals import (
+    forward_ad_active,
     is_hook_node,
     is_sharded_parameter,
     is_sparse_embedding_node,
     is_to_local_node,
+    transforms_active,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from ..engine.messages import Spec
 
 _VISITED = "collectives.visited"
 
@@ -52,6 +56,34 @@ def propagate_absence(ctx: Any) -> None:
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
                 node.register_prehook(partial(_fill_absent_grad, leaf))
+
+
+def stand_ins(
+    specs: Sequence[Spec], devices: Sequence[torch.device], placeholders: Sequence[Tensor]
+) -> list[Tensor]:
+    """Return tensors that are never read, to take the place of a receiver's ``placeholders``.
+
+    The placeholders get no gradient, but they stay in the graph, because DDP and FSDP wait for the
+    backward pass to reach the parameters that they were computed from.
+    """
+    tensors = [
+        torch.empty((), dtype=spec.dtype, device=device).expand(spec.shape)
+        for spec, device in zip(specs, devices, strict=True)
+    ]
+    if transforms_active() or forward_ad_active():
+        return tensors
+    return list(_Replace.apply(tensors, *placeholders))  # type: ignore[no-untyped-call]
+
+
+class _Replace(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, tensors: list[Tensor], *placeholders: Tensor) -> tuple[Tensor, ...]:
+        ctx.set_materialize_grads(False)
+        return tuple(x.detach() for x in tensors)
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
+        return (None,) * len(ctx.needs_input_grad)
 
 
 def _fill_absent_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:

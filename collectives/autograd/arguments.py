@@ -10,10 +10,7 @@ from torch import Tensor
 
 from ..engine.call import prepare_call
 from ..engine.messages import Spec, differentiable
-from ..engine.request import Options
-from ..errors import ArgumentError
-from ..utils.memory import storage_address
-from ..utils.settings import check_timeout
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import transforms_active
 from .sparse import to_dense
 
@@ -26,35 +23,32 @@ if TYPE_CHECKING:
 
 
 def make_call(
-    communicator: Communicator,
     exchange: ExchangeLike,
     plan: Plan,
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None,
     fill: float,
-    out: Sequence[Tensor] | None,
-    timeout: float | None,
-    device: torch.device | None = None,
-) -> tuple[Call, Options, list[Tensor]]:
-    """Validate a forward exchange, and return its prepared call, options and plain tensors.
+    device: torch.device | None,
+) -> tuple[Call, list[Tensor]]:
+    """Validate a forward exchange, and return its prepared call and its plain tensors.
 
     Raises:
-        ArgumentError: If a tensor, ``fill``, ``out`` or ``timeout`` is invalid.
+        ArgumentError: If a tensor or ``fill`` is invalid.
     """
-    if timeout is not None:
-        check_timeout(timeout)
+    communicator = exchange._communicator
     operation = plan.operation
     tensors = [checked(communicator, operation, x) for x in tensors]
-    shapes = tuple([(x.shape, x.dtype) for x in tensors])
-    device = device or common_device(communicator, operation, tensors)
     call = prepare_call(
-        exchange, plan, shapes, expected, device=device, grad=torch.is_grad_enabled()
+        exchange,
+        plan,
+        tuple([(x.shape, x.dtype) for x in tensors]),
+        expected,
+        device=device or common_device(communicator, operation, tensors),
+        grad=torch.is_grad_enabled(),
     )
     if type(fill) is not int or fill != 0:
-        check_fill(communicator, plan, call.expected, fill)
-    if out is not None:
-        _check_out(communicator, call, out, tensors)
-    return call, Options(None, fill, out, timeout or 0), tensors
+        check_fill(communicator, operation, call.expected, fill)
+    return call, tensors
 
 
 def common_device(
@@ -64,9 +58,11 @@ def common_device(
     device = tensors[0].device if tensors else communicator.device
     for x in tensors:
         if x.device != device:
-            raise ArgumentError(
-                f"{operation}: expected all tensors on one device, got {device} and {x.device}"
-                f" {communicator.here}; move them, or exchange them in separate calls"
+            raise rank_error(
+                communicator,
+                operation,
+                f"expected all tensors on one device, got {device} and {x.device}",
+                "move them, or exchange them in separate calls",
             )
     return device
 
@@ -103,9 +99,11 @@ def check_not_vectorized(
 ) -> None:
     """Reject gradients or tangents batched by ``torch.autograd``, which bypasses vmap rules."""
     if not all(x is None or _has_storage(x) for x in values) and not transforms_active():
-        raise ArgumentError(
-            f"{plan.operation}: vectorize=True and is_grads_batched=True are not supported"
-            f" {communicator.here}; omit the option, or use torch.func.jacrev"
+        raise rank_error(
+            communicator,
+            plan.operation,
+            "vectorize=True and is_grads_batched=True are not supported",
+            "omit the option, or use torch.func.jacrev",
         )
 
 
@@ -123,8 +121,8 @@ def send_tangents(
     run: Callable[[Call, Sequence[Tensor]], Sequence[Tensor]],
 ) -> list[Tensor | None]:
     """Send the tangents of the inputs along the same plan, and return those of the outputs."""
-    communicator, tangents = call.communicator, drop_integers(call.sent, tangents)
-    check_not_vectorized(communicator, call.plan, tangents)
+    tangents = drop_integers(call.sent, tangents)
+    check_not_vectorized(call.communicator, call.plan, tangents)
     filled = zeros_for_absent(call.device, call.tangent.sent, tangents)
     return none_for_integers(call.expected, run(call.tangent, filled))
 
@@ -142,55 +140,66 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     Raises:
         ArgumentError: If it is not a dense tensor with data on a supported device.
     """
-    device, plain = communicator.device, type(x) in _PLAIN_CLASSES
     if (
-        plain
-        and (x.is_cpu or x.device == device)
+        type(x) in _PLAIN_CLASSES
+        and (x.is_cpu or x.device == communicator.device)
         and x.layout is torch.strided
         and x.dtype in _COMMON_DTYPES
         and not x.is_nested
         and _has_storage(x)
     ):
         return x
-    here, problem = communicator.here, ""
-    if not plain and hasattr(x, "fake_mode"):
-        problem = "a fake tensor has no data to send; exchange outside of FakeTensorMode"
-    elif not plain and hasattr(x, "to_local"):
-        problem = "a DTensor spans several ranks; exchange its local shard, x.to_local()"
-    elif x.is_nested:
-        problem = "a nested tensor has no single shape; exchange x.values() and x.offsets()"
-    elif x.layout is not torch.strided:
-        problem = f"expected a dense tensor, got layout {x.layout}; exchange its indices and values"
-    elif x.is_meta:
-        problem = "a meta tensor has no data to send; give shapes through like="
-    elif not x.is_cpu and x.device != device:
-        problem = f"expected a tensor on {device}, got one on {x.device}; move it: x.to('{device}')"
-    elif x.dtype in _QUANTIZED:
-        problem = "a quantized tensor loses its scale; exchange x.int_repr() and the scale"
-    elif type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+    if refusal := _find_refusal(x, communicator.device):
+        raise rank_error(communicator, operation, *refusal)
+    if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
         # A wrapper subclass has no memory of its own. Cloning waits for an AsyncCollectiveTensor,
         # which tensor-parallel layers return, and unwraps it.
         x = x.clone()
         if type(x) is not Tensor:
-            problem = f"expected a plain tensor, got a {type(x).__name__}; exchange its contents"
-    if problem:
-        raise ArgumentError(f"{operation}: {problem} {here}")
+            problem = f"expected a plain tensor, got a {type(x).__name__}"
+            raise rank_error(communicator, operation, problem, "exchange its contents")
     # Creating an alias also unwraps a tensor that has escaped from a finished torch.func transform.
     return x.as_subclass(Tensor)
 
 
-def check_fill(communicator: Communicator, plan: Plan, specs: Sequence[Spec], fill: object) -> None:
+def _find_refusal(x: Tensor, device: torch.device) -> tuple[str, str] | None:
+    """Return why a tensor cannot be sent and what to do instead, or ``None`` if it can be."""
+    is_subclass = type(x) not in _PLAIN_CLASSES
+    if is_subclass and hasattr(x, "fake_mode"):
+        return "a fake tensor has no data to send", "exchange outside of FakeTensorMode"
+    if is_subclass and hasattr(x, "to_local"):
+        return "a DTensor spans several ranks", "exchange its local shard, x.to_local()"
+    if x.is_nested:
+        return "a nested tensor has no single shape", "exchange x.values() and x.offsets()"
+    if x.layout is not torch.strided:
+        return f"expected a dense tensor, got layout {x.layout}", "exchange its indices and values"
+    if x.is_meta:
+        return "a meta tensor has no data to send", "give shapes through like="
+    if not x.is_cpu and x.device != device:
+        return f"expected a tensor on {device}, got one on {x.device}", f"move it: x.to('{device}')"
+    if x.dtype in _QUANTIZED:
+        return "a quantized tensor loses its scale", "exchange x.int_repr() and the scale"
+    return None
+
+
+def check_fill(
+    communicator: Communicator, operation: str, specs: Sequence[Spec], fill: object
+) -> None:
     """Raise an ArgumentError if the dtype of a received tensor cannot represent ``fill``."""
     if not isinstance(fill, bool | int | float | complex):
-        raise ArgumentError(
-            f"{plan.operation}: fill must be a number, got {type(fill).__name__}"
-            f" {communicator.here}; to fill with a tensor, replace the result after the exchange"
+        raise rank_error(
+            communicator,
+            operation,
+            f"fill must be a number, got {type(fill).__name__}",
+            "to fill with a tensor, replace the result after the exchange",
         )
     for dtype in {spec.dtype for spec in specs}:
         if not _can_hold(dtype, fill):
-            raise ArgumentError(
-                f"{plan.operation}: fill={fill!r} cannot be represented in {dtype}"
-                f" {communicator.here}; use another fill value, or send each dtype separately"
+            raise rank_error(
+                communicator,
+                operation,
+                f"fill={fill!r} cannot be represented in {dtype}",
+                "use another fill value, or send each dtype separately",
             )
 
 
@@ -203,37 +212,3 @@ def _can_hold(dtype: torch.dtype, number: complex) -> bool:
     except (RuntimeError, TypeError, OverflowError):
         return False
     return differentiable(dtype) or held == number
-
-
-def _check_out(
-    communicator: Communicator,
-    call: Call,
-    out: Sequence[Tensor],
-    tensors: Sequence[Tensor],
-) -> None:
-    """Reject ``out`` buffers that do not match the received tensors or that share memory."""
-    used = {storage_address(x) for x in tensors} | communicator.receiving
-    for buffer, spec in zip(out, call.expected, strict=True):
-        memory = storage_address(buffer)
-        problem = ""
-        if (buffer.shape, buffer.dtype) != spec:
-            problem = f"must hold a {spec}, got {Spec(tuple(buffer.shape), buffer.dtype)}"
-        elif buffer.device != call.device or buffer.requires_grad:
-            problem = (
-                f"must be a plain buffer on {call.device} that needs no gradient, got one"
-                f" on {buffer.device} with requires_grad={buffer.requires_grad}"
-            )
-        elif not memory and buffer.numel():
-            problem = "has no dense memory to receive into; use torch.empty(shape)"
-        elif any(stride == 0 and n > 1 for stride, n in zip(buffer.stride(), buffer.shape)):  # noqa: B905
-            problem = "is expanded, so its elements overlap in memory; use .clone()"
-        elif buffer.is_conj() or buffer.is_neg():
-            problem = "is a view that conjugates or negates what it reads; use .clone()"
-        elif memory in used and buffer.numel():
-            problem = (
-                "shares memory with a tensor that is sent, with another buffer, or with one of an"
-                " exchange that has not been waited for; allocate a separate buffer"
-            )
-        if problem:
-            raise ArgumentError(f"{call.plan.operation}: out= {problem} {communicator.here}")
-        used.add(memory)

@@ -2,10 +2,15 @@
 
 The backward of an exchange runs the reversed plan, which returns each gradient to the rank that
 sent the tensor. An absent gradient stays ``None``, as it would in a single process.
+
+Whatever a neighbor operation receives in grad mode requires grad, because the ranks of an open ring
+could not otherwise be sure to reach each other's exchanges. In a collective, only the tensors that
+require grad on some rank have a backward (see ``engine/flow.py``).
 """
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,19 +18,22 @@ from torch import Tensor
 
 from ..engine import request
 from ..engine.call import prepare_call
+from ..engine.flow import GradientFlow
 from ..engine.request import Options
 from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
 from . import compile as compiled
 from . import transforms
 from .absent import propagate_absence
-from .arguments import (
-    check_not_vectorized,
-    drop_integers,
-    make_call,
-    none_for_integers,
-    send_tangents,
+from .arguments import check_not_vectorized, make_call, send_tangents
+from .sparse import to_dense
+from .token import (
+    Link,
+    apply_ordered,
+    configure_outputs,
+    device_anchor,
+    prepare_inputs,
+    record_constant,
 )
-from .token import Link, apply_ordered, configure_outputs, prepare_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,7 +42,6 @@ if TYPE_CHECKING:
     from ..engine.description import Label
     from ..engine.messages import Spec
     from ..engine.plan import Plan
-    from ..engine.request import Request
 
 
 def communicate(
@@ -44,8 +51,6 @@ def communicate(
     expected: Sequence[Spec] | None = None,
     *,
     fill: float = 0,
-    out: Sequence[Tensor] | None = None,
-    timeout: float | None = None,
     device: torch.device | None = None,
 ) -> Sequence[Tensor]:
     """Send one tensor per send of the plan, and return one tensor per receive.
@@ -56,8 +61,6 @@ def communicate(
         tensors: The tensors to send. They need not be contiguous.
         expected: The shape and dtype of each received tensor. Defaults to those of ``tensors``.
         fill: The value of results that have no source rank.
-        out: Buffers to receive into.
-        timeout: The timeout in seconds. Defaults to that of the Exchange.
         device: The device of the results, needed only if ``tensors`` may be empty.
 
     Raises:
@@ -65,16 +68,17 @@ def communicate(
         ExchangeError: If communication fails.
     """
     if torch.compiler.is_compiling():
-        return compiled.communicate(exchange, plan, tensors, expected, fill, timeout)
-    communicator = exchange._communicator
-    call, options, tensors = make_call(
-        communicator, exchange, plan, tensors, expected, fill, out, timeout, device
-    )
+        return compiled.communicate(exchange, plan, tensors, expected, fill, device)
+    call, tensors = make_call(exchange, plan, tensors, expected, fill, device)
     if transforms_active():
-        return transforms.communicate(call, options, tensors)
+        return transforms.communicate(call, Options(fill=fill), tensors)
     if not _needs_autograd(call):
-        return request.run(call, tensors, options)[1]
-    return _run_recorded(call, options, tensors)
+        _, results = request.run(call, tensors, Options(fill=fill))
+        return results
+    flow = None
+    if plan.collective and call.has_envelopes and not forward_ad_active():
+        flow = GradientFlow(call, [x.requires_grad for x in tensors])
+    return _run_recorded(call, Options(fill=fill, flow=flow), tensors)
 
 
 def start_communicate(
@@ -84,30 +88,33 @@ def start_communicate(
     expected: Sequence[Spec] | None = None,
     *,
     fill: float = 0,
-    out: Sequence[Tensor] | None = None,
-    timeout: float | None = None,
+    device: torch.device | None = None,
 ) -> Callable[[], Sequence[Tensor]]:
     """Start :func:`communicate` asynchronously, and return a function that waits for the results.
 
     Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
     computation between them overlaps with communication in both passes.
     """
-    communicator = exchange._communicator
-    call, options, tensors = make_call(
-        communicator, exchange, plan, tensors, expected, fill, out, timeout
-    )
     if transforms_active() or forward_ad_active():
-        arrived = communicate(
-            exchange, plan, tensors, expected, fill=fill, out=out, timeout=timeout
-        )
+        arrived = communicate(exchange, plan, tensors, expected, fill=fill, device=device)
         return lambda: arrived
+    call, tensors = make_call(exchange, plan, tensors, expected, fill, device)
     if not _needs_autograd(call):
-        return request.start(call, tensors, options).wait
-    state = _ExchangeState(call, options)
-    inputs, _ = prepare_inputs(communicator, tensors)
-    buffers = _Start.apply(state, *inputs)  # type: ignore[no-untyped-call]
-    # Only the wait is on the token chain, because a backward pass may run before it.
-    return lambda: apply_ordered(_Wait, communicator, state, *buffers)
+        return request.start(call, tensors, Options(fill=fill)).wait
+    with torch.no_grad():
+        started = request.start(call, tensors, Options(fill=fill))
+    backward = _Backward(call, started.label, tensors)
+    inputs, _ = prepare_inputs(call.communicator, tensors)
+    buffers = _Start.apply(backward, started.results, *inputs)  # type: ignore[no-untyped-call]
+
+    def wait() -> Sequence[Tensor]:
+        with torch.no_grad():
+            started.wait()
+        # Only the wait is on the token chain, because a backward pass may run before it.
+        outputs = apply_ordered(_Wait, call.communicator, backward, *buffers)
+        return outputs[: len(call.expected)]
+
+    return wait
 
 
 def start_gradient_exchange(
@@ -118,7 +125,6 @@ def start_gradient_exchange(
     expected: Sequence[Spec],
     *,
     device: torch.device,
-    timeout: float | None = None,
 ) -> Callable[[], Sequence[Tensor | None]]:
     """Start sending gradients from a hand-written backward, and return a function that waits.
 
@@ -128,7 +134,7 @@ def start_gradient_exchange(
     call = prepare_call(
         exchange, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
     )
-    return request.start(call, gradients, Options(timeout=timeout or 0)).wait
+    return request.start(call, gradients, Options()).wait
 
 
 def _needs_autograd(call: Call) -> bool:
@@ -141,119 +147,148 @@ def _run_recorded(
     tensors: Sequence[Tensor | None],
     gradient_of: Tensor | None = None,
 ) -> Sequence[Tensor]:
-    """Run an exchange and record it in the autograd graph."""
-    state = _ExchangeState(call, options)
-    return apply_ordered(_Communicate, state.communicator, state, *tensors, gradient_of=gradient_of)
+    """Run an exchange, and record it in the autograd graph unless it turns out to be constant."""
+    # Detaching keeps both gradients and tangents out of the copies that the engine makes.
+    data = [x if x is None else x.detach() for x in tensors]
+    label, results = request.run(call, data, options)
+    flow = options.flow
+    if flow is not None and not flow.sends and not flow.receives:
+        record_constant(call.communicator, call.device)
+        return results
+    backward = _Backward(call, label, tensors, flow)
+    outputs = apply_ordered(
+        _Communicate, call.communicator, backward, results, *tensors, gradient_of=gradient_of
+    )
+    return outputs[: len(results)]
 
 
-class _ExchangeState:
-    """The communication of one exchange in both passes, shared by its autograd nodes."""
+class _Backward:
+    """The backward pass of one exchange, shared by its autograd nodes.
 
-    label: Label
-    _request: Request
+    Args:
+        call: The forward exchange.
+        label: Its label, by which the peers recognize the backward exchange.
+        tensors: Its inputs. In a double backward, these are gradients and may be ``None``.
+        flow: The transfers that have a gradient. By default, all differentiable ones do.
+    """
+
     _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
 
-    def __init__(self, call: Call, options: Options) -> None:
-        self.call, self._options = call, options
+    def __init__(
+        self,
+        call: Call,
+        label: Label,
+        tensors: Sequence[Tensor | None],
+        flow: GradientFlow | None = None,
+    ) -> None:
+        self.call = call
+        self._label = label
         self._exchange = call.exchange  # The call holds only a weak reference.
-        self.communicator = call.communicator
+        self._requires_grad = [x is not None and x.requires_grad for x in tensors]
+        if flow is None:
+            self._sends = call.differentiable_sends
+            self._receives = call.differentiable_receives
+            self._constants = []
+        else:
+            self._sends = sorted(flow.sends)
+            self._receives = sorted(flow.receives)
+            self._constants = flow.constants()
 
-    def run(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
-        """Run the forward exchange and return the received tensors."""
-        self.label, results = request.run(self.call, tensors, self._options)
-        return self._as_outputs(results)
+    def attach(self, ctx: Any, link: Link, results: Sequence[Tensor]) -> Any:
+        """Put the node that starts this backward on the token chain, and return its outputs."""
+        ctx.backward_pass = self
+        constants = [results[j] for j in self._constants]
+        if not self._receives and not forward_ad_active():
+            results = [*results, device_anchor(self.call.device)]
+        return link.finish_forward(ctx, results, label=self._label, constants=constants)
 
-    def start(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
-        """Start the forward exchange and return its receive buffers."""
-        self._request = request.start(self.call, tensors, self._options)
-        self.label = self._request.label
-        return self._as_outputs(self._request.results)
-
-    def wait(self) -> None:
-        """Wait until the receive buffers are filled."""
-        self._request.wait()
-
-    def start_backward(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
+    def start(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
         """Start sending the gradients of the received tensors back to their source ranks."""
-        call = self.call.gradient
-        options = Options(self.label, timeout=self._options.timeout)
-        gradients = drop_integers(self.call.expected, grad_outputs)
-        check_not_vectorized(self.communicator, call.plan, gradients)
+        call = self.call.gradient_of(self._sends, self._receives)
+        options = Options(forward=self._label)
+        gradients = [to_dense(grad_outputs[j]) for j in self._receives]
+        check_not_vectorized(call.communicator, call.plan, gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
             received = _run_recorded(call, options, gradients, gradient_of=token)
             self._wait_for_gradients = lambda: received
         else:
             self._wait_for_gradients = request.start(call, gradients, options).wait
 
-    def finish_backward(self, ctx: Any) -> list[Tensor | None]:
-        """Wait for the gradients of the sent tensors and return them."""
+    def finish(self, ctx: Any) -> list[Tensor | None]:
+        """Wait for the gradients of the sent tensors, and return one for each input."""
         wait = self._wait_for_gradients
         del self._wait_for_gradients  # The graph must not keep the gradients alive.
-        gradients = wait()
-        if any(grad is None for grad in gradients):
+        gradients: list[Tensor | None] = [None] * len(self._requires_grad)
+        for i, gradient in zip(self._sends, wait(), strict=True):
+            if self._requires_grad[i]:
+                gradients[i] = gradient
+        wanted = compress(gradients, self._requires_grad)
+        if any(gradient is None for gradient in wanted):
             propagate_absence(ctx)
-        return none_for_integers(self.call.sent, gradients)
-
-    def _as_outputs(self, results: Sequence[Tensor]) -> Sequence[Tensor]:
-        # Aliasing keeps autograd from attaching a grad_fn to the user's out= buffers.
-        return results if self._options.out is None else [x.detach() for x in results]
+        return gradients
 
 
 class _Communicate(torch.autograd.Function):
-    """A synchronous exchange."""
-
-    @staticmethod
-    def forward(ctx: Any, link: Link, _: Tensor, state: _ExchangeState, *tensors: Tensor) -> Any:
-        ctx.state = state
-        return link.finish_forward(ctx, state.run(tensors))
-
-    @staticmethod
-    def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
-        token, _ = ctx.link.begin_backward_with_token(ctx)
-        ctx.state.start_backward(token, grad_outputs)
-        # In a double backward, an input may be None, for which autograd accepts no gradient.
-        gradients = zip(ctx.state.finish_backward(ctx), ctx.needs_input_grad[3:], strict=True)
-        return None, None, None, *[grad if needed else None for grad, needed in gradients]
-
-    @staticmethod
-    def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
-        return torch.zeros(0, device="cpu"), *send_tangents(
-            ctx.state.call, tangents[3:], lambda call, x: _run_recorded(call, Options(), x)
-        )
-
-
-class _Start(torch.autograd.Function):
-    """Starts an asynchronous exchange. Its backward waits for the gradients."""
-
-    @staticmethod
-    def forward(ctx: Any, state: _ExchangeState, *tensors: Tensor) -> tuple[Tensor, ...]:
-        ctx.state = state
-        buffers = state.start(tensors)
-        configure_outputs(ctx, buffers)
-        # The empty tensor connects this node to _Wait even on a rank that receives nothing.
-        return torch.empty(0, device=(*tensors, *buffers)[0].device), *buffers
-
-    @staticmethod
-    def backward(ctx: Any, *_: Tensor | None) -> tuple[Any, ...]:
-        return None, *ctx.state.finish_backward(ctx)
-
-
-class _Wait(torch.autograd.Function):
-    """Waits for an asynchronous exchange. Its backward starts sending the gradients."""
+    """Connects the results of a synchronous exchange to its inputs."""
 
     @staticmethod
     def forward(
-        ctx: Any, link: Link, _: Tensor, state: _ExchangeState, started: Tensor, *buffers: Tensor
+        ctx: Any,
+        link: Link,
+        token: Tensor,
+        backward: _Backward,
+        results: list[Tensor],
+        *tensors: Tensor,
     ) -> Any:
-        ctx.state, ctx.start_node = state, started.grad_fn
-        state.wait()
-        ctx.mark_dirty(*buffers)
-        return link.finish_forward(ctx, buffers, label=state.label)
+        return backward.attach(ctx, link, results)
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         token, _ = ctx.link.begin_backward_with_token(ctx)
-        ctx.state.start_backward(token, grad_outputs)
+        ctx.backward_pass.start(token, grad_outputs)
+        return None, None, None, None, *ctx.backward_pass.finish(ctx)
+
+    @staticmethod
+    def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
+        def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+            return _run_recorded(call, Options(), tensors)
+
+        received = send_tangents(ctx.backward_pass.call, tangents[4:], run)
+        return torch.zeros(0, device="cpu"), *received
+
+
+class _Start(torch.autograd.Function):
+    """Connects the buffers of an asynchronous exchange to its inputs, and waits in backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, backward: _Backward, buffers: list[Tensor], *tensors: Tensor
+    ) -> tuple[Tensor, ...]:
+        ctx.backward_pass = backward
+        configure_outputs(ctx, buffers)
+        # The anchor connects this node to _Wait even on a rank that receives nothing.
+        return device_anchor(backward.call.device), *buffers
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor | None) -> tuple[Any, ...]:
+        return None, None, *ctx.backward_pass.finish(ctx)
+
+
+class _Wait(torch.autograd.Function):
+    """Marks the buffers of an asynchronous exchange as filled, and starts sending in backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, link: Link, token: Tensor, backward: _Backward, anchor: Tensor, *buffers: Tensor
+    ) -> Any:
+        ctx.start_node = anchor.grad_fn
+        ctx.mark_dirty(*buffers)
+        return backward.attach(ctx, link, buffers)
+
+    @staticmethod
+    def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
+        token, _ = ctx.link.begin_backward_with_token(ctx)
+        ctx.backward_pass.start(token, grad_outputs)
         if not will_run_backward(ctx.start_node):
-            ctx.state.finish_backward(ctx)
+            ctx.backward_pass.finish(ctx)
         return (None,) * len(ctx.needs_input_grad)

@@ -20,14 +20,13 @@ from torch import Tensor
 from torch.fx.node import has_side_effect
 
 from ..engine import request
-from ..engine.call import only_differentiable, phase_of_gradient, prepare_call
+from ..engine.call import differentiable_indices, phase_of_gradient, prepare_call
 from ..engine.description import Description, Label
 from ..engine.envelope import ANY_FORWARD
-from ..engine.messages import Spec
+from ..engine.messages import Spec, spec_of
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
 from ..utils.compiler import assume_constant_result, specialize
-from ..utils.settings import check_timeout
 from ..utils.torch_internals import inside_backward
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
@@ -69,7 +68,6 @@ class _Constants(NamedTuple):
     grad: bool
     phase: str
     fill: float
-    timeout: float | None
 
 
 @assume_constant_result
@@ -112,21 +110,22 @@ def communicate(
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None,
     fill: float,
-    timeout: float | None,
+    device: torch.device | None,
 ) -> list[Tensor]:
     """Add an exchange to the graph that is being traced."""
     if _is_exporting():
         raise ArgumentError("torch.export cannot export exchanges; export the code without them")
-    order, grad = exchange._communicator.order, torch.is_grad_enabled()
+    order = exchange._communicator.order
+    grad = torch.is_grad_enabled()
     specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     # A rank that only sends has no outputs, but it receives gradients in the backward pass.
     dtypes = [x.dtype for x in tensors] + [dtype for dtype, _ in outputs]
     linked = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
-    device = common_device(exchange._communicator, plan.operation, tensors)
-    fill, timeout = specialize(fill), specialize(timeout)
+    if tensors or device is None:
+        device = common_device(exchange._communicator, plan.operation, tensors)
     text = _serialize(
-        exchange._handle, _as_tuples(plan), outputs, device, grad, "forward", fill, timeout
+        exchange._handle, _as_tuples(plan), outputs, device, grad, "forward", specialize(fill)
     )
     sizes = [size for shape, _ in specs for size in shape]
     token = order.token if linked else None
@@ -167,18 +166,22 @@ def _run(
             " longer exists; call torch.compiler.reset() to recompile it"
         )
     call = prepare_call(
-        exchange, constants.plan, tuple([(x.shape, x.dtype) for x in tensors]),
-        _specs(constants, sizes), device=torch.device(constants.device), grad=constants.grad,
+        exchange,
+        constants.plan,
+        tuple([(x.shape, x.dtype) for x in tensors]),
+        _specs(constants, sizes),
+        device=torch.device(constants.device),
+        grad=constants.grad,
         phase=constants.phase,
-    )  # fmt: skip
+    )
     if constants.fill != 0:
-        check_fill(exchange._communicator, constants.plan, call.expected, constants.fill)
-    timeout = 0 if constants.timeout is None else check_timeout(constants.timeout)
-    order, forward = call.communicator.order, None
+        check_fill(call.communicator, constants.plan.operation, call.expected, constants.fill)
+    order = call.communicator.order
+    forward = None
     if sequence_numbers is not None:
         forward = Label(int(number), Description(), "", dict(sequence_numbers.tolist()))
         order.record_backward(order.find_chain(forward.number))
-    options = request.Options(forward, constants.fill, timeout=timeout)
+    options = request.Options(forward, constants.fill)
     label, received = request.run(call, tensors, options)
     received = zeros_for_absent(call.device, call.expected, received)
     if forward is None and token is not None and not inside_backward():
@@ -214,7 +217,7 @@ def _fake(
 
 def _max_peers(plan: Plan) -> int:
     """Return the number of rows in the table of (peer, sequence number) pairs of an exchange."""
-    return _MAX_COLLECTIVE_PEERS if plan.collective else len(plan.sends) + len(plan.receives) + 1
+    return _MAX_COLLECTIVE_PEERS if plan.native else len(plan.sends) + len(plan.receives) + 1
 
 
 def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
@@ -230,21 +233,23 @@ def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
 def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
     tensors, token, _, _, ctx.sizes, ctx.text = inputs
     ctx.linked = token is not None
-    ctx.sent = [Spec(tuple(x.shape), x.dtype) for x in tensors]
+    ctx.sent = [spec_of(x) for x in tensors]
     ctx.save_for_backward(output[1], output[2])
 
 
 def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
     constants = _deserialize(ctx.text)
-    plan, specs = constants.plan, _specs(constants, ctx.sizes)
-    linear, sent, arriving = only_differentiable(plan.reverse(), specs, ctx.sent)
+    specs = _specs(constants, ctx.sizes)
+    sends = differentiable_indices(ctx.sent)
+    receives = differentiable_indices(specs)
+    plan = constants.plan.select(sends, receives).reverse()
+    leaving = [specs[j] for j in receives]
+    arriving = [ctx.sent[i] for i in sends]
     device = torch.device(constants.device)
-    filled = zeros_for_absent(device, sent, drop_integers(specs, gradients[3:]))
+    filled = zeros_for_absent(device, leaving, drop_integers(specs, gradients[3:]))
     outputs = [(dtype, len(shape)) for shape, dtype in arriving]
     phase = phase_of_gradient(constants.phase)
-    text = _serialize(
-        constants.exchange, linear, outputs, device, constants.grad, phase, 0, constants.timeout
-    )
+    text = _serialize(constants.exchange, plan, outputs, device, constants.grad, phase, 0)
     sizes = [size for shape, _ in arriving for size in shape]
     token, _, _, *received = torch.ops.collectives.communicate(
         filled, gradients[0], *ctx.saved_tensors, sizes, text

@@ -1,16 +1,20 @@
-"""Makes a loss depend on every exchange, so that all ranks run the same backward."""
+"""Makes a backward pass visit every exchange, so that all ranks run the same ones."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
 
+from ..utils.reporting import Ranked, rank_error
 from ..utils.torch_internals import transforms_active
 from . import compile as compiled
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from ..engine.communicator import Communicator
 
 
@@ -24,6 +28,63 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     if token is None:
         return loss
     return cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+
+
+def check_grad_arguments(
+    where: Ranked,
+    outputs: Sequence[object],
+    inputs: Sequence[object],
+    grad_outputs: Sequence[object],
+) -> None:
+    """Raise an ArgumentError unless the arguments of :func:`grad` are valid."""
+    for x in (*outputs, *inputs):
+        if not isinstance(x, Tensor):
+            problem = f"outputs and inputs must be tensors, got {type(x).__name__}"
+            raise rank_error(where, "grad", problem, "on a rank without any, pass an empty list")
+    for index, x in enumerate(inputs):
+        if not cast("Tensor", x).requires_grad:
+            problem = f"input {index} does not require grad"
+            remedy = "call requires_grad_() on it before it is used, or leave it out on this rank"
+            raise rank_error(where, "grad", problem, remedy)
+    if len(grad_outputs) != len(outputs):
+        problem = f"expected {len(outputs)} grad_outputs, one per output, got {len(grad_outputs)}"
+        raise rank_error(where, "grad", problem, "pass None for a scalar output")
+
+
+def grad(
+    communicators: Sequence[Communicator],
+    outputs: Sequence[Tensor],
+    inputs: Sequence[Tensor],
+    grad_outputs: Sequence[Tensor | None],
+    *,
+    retain_graph: bool | None,
+    create_graph: bool,
+) -> tuple[Tensor | None, ...]:
+    """Run ``torch.autograd.grad`` through every exchange since the previous join.
+
+    Autograd skips the nodes that are not on a path from an output to an input. A whole token chain
+    is on such a path if its last token is an output and its root is an input.
+    """
+    # This rank's outputs may be constants, while other ranks still owe it gradients.
+    pairs = [pair for pair in zip(outputs, grad_outputs, strict=True) if pair[0].requires_grad]
+    tokens = [communicator.order.last_token() for communicator in communicators]
+    pairs += [(token, torch.zeros_like(token)) for token in tokens if token is not None]
+    if not pairs:
+        return (None,) * len(inputs)
+    roots = [communicator.order.root_token for communicator in communicators]
+    # Autograd runs nodes in reverse order of creation, but each thread counts its nodes separately.
+    # If a device's thread created the graph of the gradients, the order of the next backward pass
+    # would depend on the rank, and so would the moment when a checkpoint repeats its exchanges.
+    with torch.autograd.set_multithreading_enabled(False) if create_graph else nullcontext():
+        gradients = torch.autograd.grad(
+            [output for output, _ in pairs],
+            [*inputs, *roots],
+            cast("list[Tensor]", [gradient for _, gradient in pairs]),
+            retain_graph=retain_graph,
+            create_graph=create_graph,
+            allow_unused=True,
+        )
+    return gradients[: len(inputs)]
 
 
 class _Join(torch.autograd.Function):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -21,9 +21,11 @@ def accept_sparse_gradients(results: Sequence[Tensor]) -> Sequence[Tensor]:
     """
     if torch.compiler.is_compiling() or transforms_active() or forward_ad_active():
         return results
-    if not any(x.requires_grad for x in results):
+    differentiable = [x for x in results if x.requires_grad]
+    if not differentiable:
         return results
-    return cast("Sequence[Tensor]", _DenseGradients.apply(*results))  # type: ignore[no-untyped-call]
+    aliases = iter(_DenseGradients.apply(*differentiable))  # type: ignore[no-untyped-call]
+    return [next(aliases) if x.requires_grad else x for x in results]
 
 
 def to_dense(gradient: Tensor | None) -> Tensor | None:

@@ -30,7 +30,14 @@ from torch import Tensor
 
 from ..engine.messages import differentiable
 from ..errors import ExchangeError
-from ..utils.torch_internals import forward_ad_active, inside_backward, saved_tensors_freed
+from ..utils.reporting import at_rank
+from ..utils.torch_internals import (
+    after_backward,
+    forward_ad_active,
+    inside_backward,
+    inside_checkpoint,
+    saved_tensors_freed,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,6 +82,42 @@ def apply_ordered(
     return list(outputs)
 
 
+def record_constant(communicator: Communicator, device: torch.device) -> None:
+    """Record that an operation has exchanged tensors in grad mode, none of which requires grad.
+
+    Such an operation needs no backward. A non-reentrant checkpoint repeats it all the same, on the
+    ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
+    do so, whatever else they have saved and whichever results they use.
+    """
+    if not inside_checkpoint():
+        return
+    apply_ordered(_Recompute, communicator, device)
+    if inside_backward():
+        after_backward(communicator.order.record_backward_of_constants)
+
+
+class _Recompute(torch.autograd.Function):
+    """A node whose backward does nothing but unpack its token, which triggers a recomputation."""
+
+    @staticmethod
+    def forward(ctx: Any, link: Link, _: Tensor, device: torch.device) -> Any:
+        return link.finish_forward(ctx, [device_anchor(device)])
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, None, None]:
+        ctx.link.begin_backward(ctx)
+        return None, None, None
+
+
+def device_anchor(device: torch.device) -> Tensor:
+    """Return an empty output for a node that has no other differentiable one on ``device``.
+
+    Autograd chooses the thread of a node by the devices of its outputs. On the thread of the CPU,
+    an exchange would race with those that the thread of the accelerator repeats for a checkpoint.
+    """
+    return torch.empty(0, dtype=torch.float32, device=device)
+
+
 class Link:
     """The position of one autograd node on the token chain, available as ``ctx.link``.
 
@@ -84,7 +127,8 @@ class Link:
 
     def __init__(self, communicator: Communicator, chain: Chain | None, *, is_freed: bool) -> None:
         self.is_freed = is_freed
-        self._communicator, self._chain = communicator, chain
+        self._communicator = communicator
+        self._chain = chain
         self._previous_count = communicator.progress.count
         self._label: Label | None = None
 
@@ -95,6 +139,7 @@ class Link:
         *,
         save: Sequence[Tensor | None] = (),
         label: Label | None = None,
+        constants: Sequence[Tensor] = (),
     ) -> tuple[Tensor | None, ...]:
         """Set up ``ctx`` and return the result of ``forward``: a new token, then ``outputs``.
 
@@ -104,18 +149,20 @@ class Link:
             save: The tensors to save for backward.
             label: The exchange to name in error messages. Defaults to the last one that
                 ``forward`` started.
+            constants: The outputs that do not require grad.
         """
         if label is None and self._communicator.progress.count > self._previous_count:
             label = self._communicator.progress.latest
         if label is not None and self._chain is not None:
             self._chain.add(label)
-        self._label, ctx.link = label, self
+        self._label = label
+        ctx.link = self
         # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
         token = torch.empty(0, dtype=torch.float32, device="cpu")
         # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
         # makes every rank recompute, including those whose loss ignores the outputs.
         ctx.save_for_backward(token, *save)
-        configure_outputs(ctx, outputs)
+        configure_outputs(ctx, outputs, constants)
         return token, *outputs
 
     def begin_backward(self, ctx: Any) -> list[Any]:
@@ -131,9 +178,9 @@ class Link:
         if saved_tensors_freed(ctx):
             raise ExchangeError(
                 f"the backward of {self._label or 'an exchange'} has already run and freed its"
-                f" graph {self._communicator.here}. A backward pass covers every exchange since the"
-                " previous join, even through detach(). Join a tensor that is backpropagated later"
-                " where you compute it, as in fake = exchange.join(generator(x)), or pass"
+                f" graph {at_rank(self._communicator)}. A backward pass covers every exchange since"
+                " the previous join, even through detach(). Join a tensor that is backpropagated"
+                " later where you compute it, as in fake = exchange.join(generator(x)), or pass"
                 " retain_graph=True to the earlier backward(). Exchange constants that are reused"
                 " across steps under torch.no_grad()"
             )
@@ -160,12 +207,13 @@ class BackwardScope:
         self._communicator.backward_of = {}
 
 
-def configure_outputs(ctx: Any, outputs: Sequence[Tensor | None]) -> None:
-    """Mark integer outputs as non-differentiable, and keep absent gradients as ``None``."""
+def configure_outputs(
+    ctx: Any, outputs: Sequence[Tensor | None], constants: Sequence[Tensor] = ()
+) -> None:
+    """Mark integers and constants as non-differentiable, and keep absent gradients as ``None``."""
+    integers = [x for x in outputs if x is not None and not differentiable(x.dtype)]
+    ctx.mark_non_differentiable(*integers, *constants)
     ctx.set_materialize_grads(False)
-    ctx.mark_non_differentiable(
-        *[x for x in outputs if x is not None and not differentiable(x.dtype)]
-    )
 
 
 def prepare_inputs(
@@ -176,13 +224,14 @@ def prepare_inputs(
     A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
     detached. Otherwise the token would lead the next backward pass into that graph.
     """
-    inputs, freed = list(args), []
+    inputs = list(args)
+    freed = []
     for index, x in enumerate(args):
         if isinstance(x, Tensor) and x.requires_grad:
             freed.append(_is_freed(x))
             if freed[-1] and not forward_ad_active():
                 inputs[index] = leaf = x.detach().requires_grad_()
-                leaf.register_hook(partial(_reject_gradient, communicator.here))
+                leaf.register_hook(partial(_reject_gradient, at_rank(communicator)))
     return tuple(inputs), bool(freed) and all(freed)
 
 
@@ -190,7 +239,8 @@ def _is_freed(x: Tensor) -> bool:
     """Return whether every path from ``x`` ends at a freed node, and none at a leaf or exchange."""
     if x.grad_fn is None:
         return False
-    stack, visited = [x.grad_fn], {x.grad_fn}
+    stack = [x.grad_fn]
+    visited = {x.grad_fn}
     while stack:
         node = stack.pop()
         link = getattr(node, "link", None)

@@ -16,7 +16,7 @@ from ..engine import request
 from ..engine.call import prepare_call
 from ..engine.messages import Spec, differentiable
 from ..engine.request import Options
-from ..errors import ArgumentError
+from ..utils.reporting import rank_error
 from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
 from .token import configure_outputs
 
@@ -34,11 +34,6 @@ def communicate(
     For gradients and tangents, ``marker`` is an empty output of the forward exchange. It is batched
     whenever that exchange was, so a rank whose own gradient is constant still sends a whole batch.
     """
-    if options.out is not None:
-        raise ArgumentError(
-            f"{call.plan.operation}: out= cannot be used inside torch.func transforms"
-            f" {call.communicator.here}; omit it"
-        )
     if marker is None:
         _check_reachable(call, tensors)
     apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
@@ -50,10 +45,12 @@ def _check_reachable(call: Call, tensors: Sequence[Tensor]) -> None:
     sends = zip(call.plan.sends, tensors, strict=True)
     expects_gradient = any(send.peer is not None and x.requires_grad for send, x in sends)
     if expects_gradient and not any(differentiable(spec.dtype) for spec in call.expected):
-        raise ArgumentError(
-            f"{call.plan.operation}: a rank that only sends cannot receive gradients inside"
-            f" torch.func transforms {call.communicator.here}, because they ignore join;"
-            " use torch.autograd with exchange.join(loss) instead"
+        raise rank_error(
+            call.communicator,
+            call.plan.operation,
+            "a rank that only sends cannot receive gradients inside torch.func transforms, which"
+            " ignore join",
+            "use torch.autograd with exchange.join(loss) instead",
         )
 
 
@@ -100,12 +97,11 @@ class _Transformed(torch.autograd.Function):
         *tensors: Tensor,
     ) -> tuple[tuple[Tensor, ...], tuple[int, ...]]:
         size = info.batch_size
-        sent, expected = _batched(call.sent, size), _batched(call.expected, size)
         batched_call = prepare_call(
             call.exchange,
             call.plan,
-            sent,
-            expected,
+            _batched(call.sent, size),
+            _batched(call.expected, size),
             device=call.device,
             grad=call.grad,
             phase=call.phase,

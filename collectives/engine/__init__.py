@@ -4,7 +4,6 @@ Each module imports only those above it:
 
 ``plan``          which tensors each rank sends and receives in an operation
 ``description``   what the ranks must agree on, in readable form
-``loops``         whether a rank has broken out of an ``even_steps`` loop
 ``envelope``      the message with which two ranks begin every exchange
 ``messages``      groups the tensors of a plan by peer, and small ones into buckets
 ``order``         the order of exchanges in the backward pass
@@ -12,6 +11,7 @@ Each module imports only those above it:
 ``watchdog``      explains stalls, and shares the cause of a failure
 ``communicator``  the state of one process group: transports, progress and failure
 ``call``          a plan specialized to its tensors, and cached
+``flow``          which tensors of a collective get a gradient
 ``request``       one exchange in flight
 ``signals``       makes waits interruptible by Ctrl-C
 ``registry``      the communicators of this process and their lifetime

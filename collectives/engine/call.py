@@ -6,8 +6,9 @@ import weakref
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
-from ..errors import ArgumentError
 from ..transport import eager_limit
+from ..utils.dissemination import dissemination
+from ..utils.reporting import rank_error
 from .description import Description, digest
 from .envelope import MAX_GRADIENTS
 from .messages import (
@@ -15,7 +16,6 @@ from .messages import (
     Payload,
     Spec,
     differentiable,
-    dissemination,
     format_specs,
     grad_mode,
     local_copies,
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from .plan import Plan
 
 _MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
+_MAX_DERIVED_CALLS = 16  # A call has one for each set of tensors that has required grad.
 # On gloo, posting sends first is 20% faster at 1 MiB, but 10% slower at 64 MiB.
 _MAX_SEND_FIRST_BYTES = 2**23
 
@@ -95,7 +96,8 @@ class Call:
         expected: The spec of each result.
         device: The device of the inputs and results.
         grad: Whether grad mode is enabled.
-        phase: "forward", "backward", "backward of backward", or "tangent" for forward-mode AD.
+        phase: "forward", "backward", "backward of backward", "tangent" for forward-mode AD, or
+            "metadata" for sizes, descriptions and Python values.
 
     Attributes:
         peers: What is sent to each peer and what is received from it, in the order of their ranks.
@@ -122,8 +124,15 @@ class Call:
     ) -> None:
         # A weak reference avoids a cycle with the Exchange's cache.
         self._exchange = weakref.ref(exchange)
-        self.communicator, self.plan, self.sent, self.expected = communicator, plan, sent, expected
-        self.device, self.grad, self.phase = device, grad, phase
+        self.communicator = communicator
+        self.plan = plan
+        self.sent = sent
+        self.expected = expected
+        self.device = device
+        self.grad = grad
+        self.phase = phase
+        # The ranks of a collective may differ in grad mode, as long as no gradient is lost.
+        self._compared_grad = None if plan.collective else grad
         self.description = self._describe()
         self.is_backward = self.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
@@ -135,29 +144,45 @@ class Call:
         self.buckets: list[Bucket] = []
         self.copies: Sequence[tuple[int, int]] = ()
         self.fills: Sequence[int] = ()
-        if plan.collective:
-            self._plan_collective()
+        self._derived: dict[object, Call] = {}
+        if plan.native:
+            self._plan_native_collective()
         else:
             self._plan_messages()
-        most = max((len(side.indices) for pair in self.peers.values() for side in pair), default=0)
-        if grad and self.differentiable and most > MAX_GRADIENTS:
-            raise ArgumentError(
-                f"{plan.operation}: expected at most {MAX_GRADIENTS} tensors for one peer in grad"
-                f" mode, got {most} {communicator.here}; concatenate them, or use several calls"
+        if grad and self.differentiable:
+            self._check_number_of_tensors()
+
+    def _check_number_of_tensors(self) -> None:
+        """Raise if the envelope has no room for one bit per tensor."""
+        counts = [len(payload.indices) for pair in self.peers.values() for payload in pair]
+        most = max(counts, default=0)
+        if most > MAX_GRADIENTS:
+            raise rank_error(
+                self.communicator,
+                self.plan.operation,
+                f"expected at most {MAX_GRADIENTS} tensors for one peer in grad mode, got {most}",
+                "concatenate them, or use several calls",
             )
 
     def _describe(self) -> Description:
-        inputs = format_specs(self.plan.sends, self.sent)
-        outputs = format_specs(self.plan.receives, self.expected)
-        tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
         return self.exchange._description._replace(
             operation=self.plan.operation,
             phase=self.phase,
-            grad=grad_mode((*self.sent, *self.expected), grad=self.grad),
-            tensors=tensors if self.device.type == "cpu" else f"{tensors} on {self.device.type}",
+            grad=grad_mode((*self.sent, *self.expected), grad=self._compared_grad),
+            tensors=self._describe_tensors(),
         )
 
-    def _plan_collective(self) -> None:
+    def _describe_tensors(self) -> str:
+        if self.phase == "metadata":
+            # Its buffers are internal, but the structure of the user's pytrees may differ.
+            trees = {transfer.tree for transfer in (*self.plan.sends, *self.plan.receives)}
+            return " | ".join(sorted(trees))
+        inputs = format_specs(self.plan.sends, self.sent)
+        outputs = format_specs(self.plan.receives, self.expected)
+        tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
+        return tensors if self.device.type == "cpu" else f"{tensors} on {self.device.type}"
+
+    def _plan_native_collective(self) -> None:
         """Plan the envelopes of a native collective, which moves the tensors itself."""
         key = digest((self.description, self.plan, self.sent, self.expected))
         payload = Payload(key, tuple(range(len(self.sent))))
@@ -168,7 +193,9 @@ class Call:
         self.bytes_received = sum(spec.nbytes for spec in self.expected)
 
     def _plan_messages(self) -> None:
-        plan, rank, grad = self.plan, self.communicator.rank, self.grad
+        plan = self.plan
+        rank = self.communicator.rank
+        grad = self._compared_grad
         # The two ends may send different tensors, so each payload adds its own to the digest.
         context = self.description._replace(grad="", tensors=self.device.type)
         limit = eager_limit(self.communicator.size) if self.device.type == "cpu" else -1
@@ -187,8 +214,17 @@ class Call:
         self.bytes_received = sum(payload.nbytes for payload in incoming.values())
         sends_first = self.bytes_sent < _MAX_SEND_FIRST_BYTES
         self.buckets = sends + receives if sends_first else receives + sends
-        self.copies = local_copies(plan, rank, self.sent, self.expected)
+        self.copies = local_copies(plan, rank)
         self.fills = [i for i, transfer in enumerate(plan.receives) if transfer.peer is None]
+        for i, j in self.copies:
+            if self.sent[i] != self.expected[j]:
+                raise rank_error(
+                    self.communicator,
+                    plan.operation,
+                    f"like= expects {self.expected[j]}, but this rank sends {self.sent[i]} to"
+                    " itself",
+                    "pass a like= with the shape and dtype of the input",
+                )
 
     @property
     def exchange(self) -> ExchangeLike:
@@ -198,30 +234,69 @@ class Call:
         return exchange
 
     @cached_property
+    def differentiable_sends(self) -> list[int]:
+        """The indices of the inputs whose dtype can have a gradient."""
+        return differentiable_indices(self.sent)
+
+    @cached_property
+    def differentiable_receives(self) -> list[int]:
+        """The indices of the results whose dtype can have a gradient."""
+        return differentiable_indices(self.expected)
+
+    @cached_property
     def gradient(self) -> Call:
-        """The call that returns the gradients to their senders."""
-        phase = phase_of_gradient(self.phase)
-        return self._derive(self.plan.reverse(), self.expected, self.sent, phase)
+        """The call that returns the gradients of all differentiable tensors to their senders."""
+        return self._gradient(self.differentiable_sends, self.differentiable_receives)
+
+    def gradient_of(self, sends: list[int], receives: list[int]) -> Call:
+        """Return the call that returns the gradients of only these transfers."""
+        if sends == self.differentiable_sends and receives == self.differentiable_receives:
+            return self.gradient
+        return self._gradient(sends, receives)
+
+    def _gradient(self, sends: Sequence[int], receives: Sequence[int]) -> Call:
+        return self._derive(
+            self.plan.select(sends, receives).reverse(),
+            sent=[self.expected[j] for j in receives],
+            expected=[self.sent[i] for i in sends],
+            phase=phase_of_gradient(self.phase),
+        )
 
     @cached_property
     def tangent(self) -> Call:
         """The call that sends the tangents in forward-mode AD."""
-        return self._derive(self.plan, self.sent, self.expected, "tangent")
-
-    def _derive(
-        self, plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec], phase: str
-    ) -> Call:
-        linear = only_differentiable(plan, sent, expected)
-        exchange, communicator = self.exchange, self.communicator
-        return Call(
-            exchange, communicator, *linear, device=self.device, grad=self.grad, phase=phase
+        return self._derive(
+            self.plan.select(self.differentiable_sends, self.differentiable_receives),
+            sent=[self.sent[i] for i in self.differentiable_sends],
+            expected=[self.expected[j] for j in self.differentiable_receives],
+            phase="tangent",
         )
+
+    def _derive(self, plan: Plan, sent: list[Spec], expected: list[Spec], phase: str) -> Call:
+        # The Exchange may be closed by now, so this must not bind it, as prepare_call would.
+        key = (plan, tuple(sent), tuple(expected), phase)
+        if key not in self._derived:
+            if len(self._derived) >= _MAX_DERIVED_CALLS:
+                self._derived.clear()
+            self._derived[key] = Call(
+                self.exchange,
+                self.communicator,
+                plan,
+                tuple(sent),
+                tuple(expected),
+                device=self.device,
+                grad=self.grad,
+                phase=phase,
+            )
+        return self._derived[key]
 
     @property
     def profiler_label(self) -> str:
         """The name shown in profilers, such as ``collectives::shift[offset=1,axis=ring] kv``."""
-        name, arguments = self.plan.name, self.plan.arguments.replace("'", "").replace(", ", ",")
-        operation = f"collectives::{name}[{arguments}]" if arguments else f"collectives::{name}"
+        operation = f"collectives::{self.plan.name}"
+        arguments = self.plan.arguments.replace("'", "").replace(", ", ",")
+        if arguments:
+            operation = f"{operation}[{arguments}]"
         phase = "" if self.phase == "forward" else self.phase
         return " ".join(filter(None, (operation, self.description.name, phase)))
 
@@ -231,17 +306,9 @@ def phase_of_gradient(phase: str) -> str:
     return "backward of backward" if phase == "backward" else "backward"
 
 
-def only_differentiable(
-    plan: Plan, sent: Sequence[Spec], expected: Sequence[Spec]
-) -> tuple[Plan, tuple[Spec, ...], tuple[Spec, ...]]:
-    """Remove the non-differentiable tensors from a plan and its specs."""
-    sends = [i for i, spec in enumerate(sent) if differentiable(spec.dtype)]
-    receives = [i for i, spec in enumerate(expected) if differentiable(spec.dtype)]
-    linear = plan._replace(
-        sends=tuple([plan.sends[i] for i in sends]),
-        receives=tuple([plan.receives[i] for i in receives]),
-    )
-    return linear, tuple([sent[i] for i in sends]), tuple([expected[i] for i in receives])
+def differentiable_indices(specs: Sequence[Spec]) -> list[int]:
+    """Return the indices of the tensors whose dtype can have a gradient."""
+    return [i for i, spec in enumerate(specs) if differentiable(spec.dtype)]
 
 
 def prepare_call(

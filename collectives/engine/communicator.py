@@ -22,7 +22,6 @@ from ..utils.call_site import find_call_site
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import inside_backward
 from .description import Description, Label, describe, format_ranks
-from .loops import Loop
 from .order import BackwardOrder
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
 from .watchdog import Cause, Progress, Wait, Watchdog
@@ -63,7 +62,7 @@ class Communicator:
     Attributes:
         failure: The first reason why the communicator is no longer open.
         step: The numbers that were last passed to ``mark_step``.
-        loops: The latest ``even_steps`` loops that have not run to their end, innermost last.
+        iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
         backward_of: During a hand-written backward, the sequence numbers after its forward.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
@@ -77,12 +76,11 @@ class Communicator:
         self.failure: Cause | None = None
         self.order = BackwardOrder()
         self.step: tuple[int, ...] = ()
-        self.loops: tuple[Loop, ...] = ()
+        self.iteration: int | None = None
         self.backward_of: dict[int, int] = {}
         self.forgotten = 0  # A Pending up to this number may be discarded.
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
-        self.receiving: set[int] = set()  # Storages that pending exchanges will write to.
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
         self.has_device_backend = (

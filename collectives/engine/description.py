@@ -31,8 +31,8 @@ class Description(NamedTuple):
         operation: The operation and its arguments, such as ``shift(offset=1, axis='ring')``.
         name: The name of the Exchange.
         topology: The ``repr`` of the topology, abbreviated with a hash if it is long.
-        phase: "forward", "tangent", "backward" or "backward of backward".
-        grad: "grad", "no grad", or "" if no tensor is differentiable.
+        phase: "metadata", "forward", "tangent", "backward" or "backward of backward".
+        grad: "grad", "no grad", or "" in a collective and if no tensor is differentiable.
         step: The position in the training loop, if known.
         tensors: The dtypes, shapes and device type of the tensors.
     """

@@ -2,10 +2,13 @@
 
 ::
 
-    key | number, loops and lengths | description | absent gradients | payload, if it is small
+    key | number and lengths | description | one bit per tensor | payload, if it is small
 
 The k-th envelope to a peer meets the k-th envelope from that peer, whichever calls they belong to.
 Both ranks therefore compare the same two keys, and reach the same verdict.
+
+In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
+it marks a tensor that requires grad (see ``flow.py``).
 """
 
 from __future__ import annotations
@@ -16,18 +19,17 @@ from functools import lru_cache
 
 from ..errors import ExchangeMismatch
 from ..transport import MAX_HEADER_BYTES
-from .description import LEFT_LOOP, SKIPPED_BACKWARD, Description, Label, digest
-from .loops import NO_LOOPS, LoopStates
+from .description import SKIPPED_BACKWARD, Description, Label, digest
 
 # The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
-# The sender's number for the exchange, the states of its loops, and the lengths of the description
-# and the absence bits.
-_LENGTHS = struct.Struct("<QBBHH")
+# The sender's number for the exchange, and the lengths of the description and of the bits.
+_LENGTHS = struct.Struct("<QHH")
 _TEXT_START = _KEY.size + _LENGTHS.size
 _MAX_TEXT_BYTES = 640
 _MAX_FIELD_BYTES = 80
-MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES)
+NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
+MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES) - NUM_FLAGS
 ANY_FORWARD = 2**63 - 1  # Stands in for an unknown sequence number of a forward exchange.
 
 
@@ -38,46 +40,46 @@ class Envelopes:
         rank: The rank of this process.
         label: The exchange.
         forward: In a backward pass, the sequence numbers that identify the forward exchange.
-        loops: The states of this rank's ``even_steps`` loops.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
-    __slots__ = ("_forward", "_label", "_loops", "_rank", "_step", "_text")
+    __slots__ = ("_forward", "_label", "_rank", "_step", "_text")
 
     def __init__(
         self,
         rank: int,
         label: Label,
         forward: Mapping[int, int],
-        loops: LoopStates = NO_LOOPS,
         *,
         compares_step: bool = True,
     ) -> None:
-        self._rank, self._label, self._forward = rank, label, forward
+        self._rank = rank
+        self._label = label
+        self._forward = forward
         self._text, step = _encode(label.description)
         self._step = step if compares_step else 0
-        self._loops = loops if compares_step else NO_LOOPS
 
-    def header(self, peer: int, sends: int, receives: int, absent: int) -> bytes:
+    def header(self, peer: int, sends: int, receives: int, bits: int) -> bytes:
         """Return everything in the envelope for ``peer`` that precedes the payload.
 
         Args:
             peer: The receiver.
             sends: The digest of the tensors that are sent to it.
             receives: The digest of the tensors that are received from it.
-            absent: Bit i is set if the i-th gradient that is sent to it is ``None``.
+            bits: The bits of the tensors that are sent to it.
         """
-        bits = absent.to_bytes((absent.bit_length() + 7) // 8, "little")
-        lengths = _LENGTHS.pack(self._label.number, *self._loops, len(self._text), len(bits))
-        return _KEY.pack(*self._key(peer, sends, receives)) + lengths + self._text + bits
+        packed_bits = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+        key = _KEY.pack(*self._key(peer, sends, receives))
+        lengths = _LENGTHS.pack(self._label.number, len(self._text), len(packed_bits))
+        return key + lengths + self._text + packed_bits
 
     def verify(self, peer: int, sends: int, receives: int, envelope: bytes) -> int:
-        """Check the envelope from ``peer``, and return its bits for absent gradients.
+        """Check the envelope from ``peer``, and return its bits.
 
         Raises:
             ExchangeMismatch: The peer is in a different exchange.
         """
-        number, running, left, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
+        number, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
         text_end = _TEXT_START + text_bytes
         forward, *others = _KEY.unpack_from(envelope)
         own_forward, *expected = self._key(peer, receives, sends)
@@ -85,21 +87,11 @@ class Envelopes:
         if others != expected or not same_forward:
             remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
             raise self._mismatch(peer, remote, same_forward=same_forward)
-        if running & self._loops.left:
-            raise self._left_loop(self._rank, peer)
-        if left & self._loops.running:
-            raise self._left_loop(peer, self._rank)
         return int.from_bytes(envelope[text_end : text_end + bit_bytes], "little")
 
     def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
         return self._forward.get(peer, 0), sequence_number, self._step, sends, receives
-
-    def _left_loop(self, outside: int, inside: int) -> ExchangeMismatch:
-        return ExchangeMismatch(
-            f"the ranks are in different exchanges; rank {outside} has left a loop that rank"
-            f" {inside} is still in\n    rank {self._rank} is in {self._label}\n{LEFT_LOOP}"
-        )
 
     def _mismatch(self, peer: int, remote: Label, *, same_forward: bool) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.

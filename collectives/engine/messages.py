@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from ..errors import ArgumentError
 from .description import digest
 
 if TYPE_CHECKING:
@@ -45,6 +44,11 @@ class Spec(NamedTuple):
     def nbytes(self) -> int:
         """The size in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
+
+
+def spec_of(x: torch.Tensor) -> Spec:
+    """Return the shape and dtype of a tensor."""
+    return Spec(tuple(x.shape), x.dtype)
 
 
 class Bucket(NamedTuple):
@@ -93,7 +97,7 @@ def payloads_by_peer(
     context: object,
     eager_limit: int,
     *,
-    grad: bool,
+    grad: bool | None,
     receive: bool,
 ) -> dict[int, Payload]:
     """Group the sends or the receives of a plan by peer.
@@ -104,7 +108,7 @@ def payloads_by_peer(
         rank: The rank of this process.
         context: Whatever else both ends must agree on.
         eager_limit: The size of the largest payload that travels inside an envelope.
-        grad: Whether grad mode is enabled.
+        grad: Whether grad mode is enabled, or ``None`` if it may differ between the two ends.
         receive: Whether the transfers are receives.
     """
     by_peer = defaultdict(list)
@@ -143,42 +147,17 @@ def _buckets(
     )
 
 
-def dissemination(rank: int, size: int) -> list[list[int]]:
-    """Return this rank's peers in each round of a symmetric dissemination barrier.
-
-    After round k, a rank has heard directly or indirectly from 3**(k + 1) consecutive ranks.
-    """
-    rounds, distance = [], 1
-    while distance < size:
-        rounds.append(sorted({(rank - distance) % size, (rank + distance) % size}))
-        distance *= 3
-    return rounds
-
-
-def local_copies(
-    plan: Plan, rank: int, sent: Sequence[Spec], received: Sequence[Spec]
-) -> tuple[tuple[int, int], ...]:
-    """Return the (send index, receive index) pairs of the tensors that a rank sends to itself.
-
-    Raises:
-        ArgumentError: Such a tensor does not have the expected spec.
-    """
+def local_copies(plan: Plan, rank: int) -> tuple[tuple[int, int], ...]:
+    """Return the (send index, receive index) pairs of the tensors that a rank sends to itself."""
     sources = {(t.channel, t.leaf): i for i, t in enumerate(plan.sends) if t.peer == rank}
-    copies = tuple(
+    return tuple(
         (sources[t.channel, t.leaf], j) for j, t in enumerate(plan.receives) if t.peer == rank
     )
-    for i, j in copies:
-        if sent[i] != received[j]:
-            raise ArgumentError(
-                f"{plan.operation}: like= expects {received[j]}, but rank {rank} sends {sent[i]} to"
-                " itself; pass a like= with the shape and dtype of the input"
-            )
-    return copies
 
 
-def grad_mode(specs: Sequence[Spec], *, grad: bool) -> str:
-    """Return the grad mode as ranks compare it, which is "" without differentiable tensors."""
-    if not any(differentiable(spec.dtype) for spec in specs):
+def grad_mode(specs: Sequence[Spec], *, grad: bool | None) -> str:
+    """Return the grad mode as ranks compare it, which is "" where it does not matter."""
+    if grad is None or not any(differentiable(spec.dtype) for spec in specs):
         return ""
     return "grad" if grad else "no grad"
 

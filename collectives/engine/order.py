@@ -18,8 +18,6 @@ import torch
 from ..utils.torch_internals import saved_tensors_freed
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
-
     from torch import Tensor
 
     from .description import Label
@@ -74,7 +72,6 @@ class BackwardOrder:
         self._joined_in_graph = False
         # After backward(retain_graph=True), the chain can still be joined to another loss.
         self._token_before_backward: Tensor | None = None
-        self._verified_recomputations: set[Hashable] = set()
 
     def open_chain(self) -> Chain:
         """Return the chain for the next exchange, which is new after a join or a backward pass."""
@@ -84,7 +81,8 @@ class BackwardOrder:
 
     def advance(self, token: Tensor) -> None:
         """Make ``token`` the end of the current chain."""
-        self.token, self._joined_in_graph = token, False
+        self.token = token
+        self._joined_in_graph = False
 
     def set_compiled_number(self, number: Tensor) -> None:
         """Store the number that a compiled exchange returned."""
@@ -92,15 +90,23 @@ class BackwardOrder:
 
     def join(self) -> Tensor | None:
         """Close the current chain and return its last token, or ``None`` if nothing is left."""
-        token, earlier = self.token, self._token_before_backward
+        token = self.last_token()
+        self._close_chain()
+        return token
+
+    def last_token(self) -> Tensor | None:
+        """Return what :meth:`join` would, but leave the chain open."""
+        token = self.token
+        earlier = self._token_before_backward
         if earlier is not None and not saved_tensors_freed(earlier.grad_fn):
             token = earlier
-        self._close_chain()
         return None if token.grad_fn is None else token
 
     def join_in_graph(self) -> Tensor:
         """Return the last token. Dynamo traces this method, so the chain is closed later."""
-        token, self.token, self._joined_in_graph = self.token, self.root_token, True
+        token = self.token
+        self.token = self.root_token
+        self._joined_in_graph = True
         return token
 
     def record_backward(self, chain: Chain | None) -> None:
@@ -109,8 +115,18 @@ class BackwardOrder:
         A pass with ``create_graph=True`` is ignored, because it is part of computing a later loss.
         """
         if chain is self._chain and not chain.backward_started and not torch.is_grad_enabled():
-            self._token_before_backward, self.token = self.token, self.root_token
+            self._token_before_backward = self.token
+            self.token = self.root_token
             chain.backward_started = True
+
+    def record_backward_of_constants(self) -> None:
+        """Record that a backward pass has ended in which a checkpoint repeated constant exchanges.
+
+        No result leads to the nodes of those. If the chain has no others and is never joined, no
+        backward pass reaches it, and it would keep the inputs of every step's checkpoints alive.
+        """
+        if not self._chain.numbers:
+            self.record_backward(self._chain)
 
     def find_chain(self, number: int) -> Chain | None:
         """Return the chain that contains an exchange, or ``None`` if it has been closed."""
@@ -121,14 +137,7 @@ class BackwardOrder:
         self._close_chain()
         self.compiled_exchanges.clear()
 
-    def is_recomputation_verified(self, key: Hashable) -> bool:
-        """Return whether a ring loop has already reproduced its results in a backward pass."""
-        return key in self._verified_recomputations
-
-    def mark_recomputation_verified(self, key: Hashable) -> None:
-        """Record that a ring loop has reproduced its results in a backward pass."""
-        self._verified_recomputations.add(key)
-
     def _close_chain(self) -> None:
-        self._chain, self._token_before_backward = Chain(), None
+        self._chain = Chain()
+        self._token_before_backward = None
         self.advance(self.root_token)

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from ..errors import ArgumentError
+from ..topology.group import Group, group_along
 from ..utils.compiler import cached_unless_compiling
-from ..utils.values import to_builtin
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +45,9 @@ class Plan(NamedTuple):
         sends: One transfer per input tensor.
         receives: One transfer per output tensor.
         arguments: The formatted arguments that all ranks must agree on.
-        collective: If set, each input goes through this native collective, and the peer of its
+        collective: Whether the plan is a step of a collective. Its results then require grad only
+            if some rank's input does (see ``flow.py``).
+        native: If set, each input goes through this collective of the backend, and the peer of its
             transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
             "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
     """
@@ -54,12 +56,24 @@ class Plan(NamedTuple):
     sends: tuple[Transfer, ...]
     receives: tuple[Transfer, ...]
     arguments: str = ""
-    collective: str = ""
+    collective: bool = False
+    native: str = ""
 
     @property
     def operation(self) -> str:
         """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
         return f"{self.name}({self.arguments})" if self.arguments else self.name
+
+    def select(self, sends: Sequence[int], receives: Sequence[int]) -> Plan:
+        """Return the plan that has only the sends and the receives with these indices."""
+        return Plan(
+            self.name,
+            tuple([self.sends[i] for i in sends]),
+            tuple([self.receives[j] for j in receives]),
+            self.arguments,
+            self.collective,
+            self.native,
+        )
 
     def reverse(self) -> Plan:
         """Return the adjoint plan, which sends each gradient back to its source."""
@@ -69,8 +83,8 @@ class Plan(NamedTuple):
             "broadcast": "reduce",
             "reduce": "broadcast",
         }
-        collective = adjoints.get(self.collective, self.collective)
-        return Plan(self.name, self.receives, self.sends, self.arguments, collective)
+        native = adjoints.get(self.native, self.native)
+        return Plan(self.name, self.receives, self.sends, self.arguments, self.collective, native)
 
 
 @cached_unless_compiling
@@ -78,7 +92,7 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
     """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
     source, destination = mesh.neighbors(rank, index, offset)
-    arguments = f"offset={to_builtin(offset)}, axis={mesh.axes[index]!r}"
+    arguments = format_arguments(offset=offset, axis=mesh.axes[index])
     return Plan("shift", (Transfer(destination),), (Transfer(source),), arguments)
 
 
@@ -87,9 +101,10 @@ def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
     """Return the plan that sends one tensor left (channel 0) and one right (channel 1)."""
     mesh, index = find_axis(topology, axis, "exchange")
     left, right = mesh.neighbors(rank, index, 1)
-    arguments = f"axis={mesh.axes[index]!r}"
+    arguments = format_arguments(axis=mesh.axes[index])
     sends = (Transfer(left, 0), Transfer(right, 1))
-    return Plan("exchange", sends, (Transfer(right, 0), Transfer(left, 1)), arguments)
+    receives = (Transfer(right, 0), Transfer(left, 1))
+    return Plan("exchange", sends, receives, arguments)
 
 
 def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:
@@ -98,27 +113,19 @@ def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian
     return cast("Cartesian", topology), index
 
 
-@cached_unless_compiling
-def plan_permute(size: int, rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
-    """Return the plan that sends one tensor for each (source, destination) pair.
+def find_group(topology: Topology, rank: int, axis: Axis, operation: str) -> Group:
+    """Return the ranks along one axis, or raise a TopologyError."""
+    return _find_group(topology, rank, topology.axis_index(axis, operation))
 
-    Raises:
-        ArgumentError: A rank is out of range, or is repeated as a source or as a destination.
-    """
-    here = f"(rank {rank} of {size})"
-    for pair in pairs:
-        if not all(0 <= r < size for r in pair):
-            raise ArgumentError(
-                f"permute: pairs must hold ranks in 0..{size - 1}, got {pair} {here};"
-                " pass (source, destination) pairs of topology ranks"
-            )
-    for what, ranks in (("source", [s for s, _ in pairs]), ("destination", [d for _, d in pairs])):
-        repeated = sorted({r for r in ranks if ranks.count(r) > 1})
-        if repeated:
-            raise ArgumentError(
-                f"permute: each {what} may appear in only one pair, but rank {repeated[0]}"
-                f" is repeated {here}; remove a pair, or call permute twice"
-            )
+
+@cached_unless_compiling
+def _find_group(topology: Topology, rank: int, axis: int) -> Group:
+    return group_along(topology, rank, [axis])
+
+
+@cached_unless_compiling
+def plan_permute(rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
+    """Return the plan that sends one tensor for each (source, destination) pair."""
     destination = next((d for s, d in pairs if s == rank), None)
     source = next((s for s, d in pairs if d == rank), None)
     arguments = ", ".join(f"{s}->{d}" for s, d in sorted(pairs))

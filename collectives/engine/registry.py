@@ -77,6 +77,12 @@ class Registry:
             by_device[str(device)] = Communicator(None, device)
         return by_device[str(device)]
 
+    def used_by_this_thread(self) -> list[Communicator]:
+        """Return the open communicators over which the calling thread has exchanged."""
+        thread = threading.current_thread()
+        known = [*self._communicators.values(), *vars(self._single_process).values()]
+        return [c for c in known if c.thread is thread and c.state is State.OPEN and c.usable()]
+
     def release_destroyed(self) -> None:
         """Release the communicators of groups that no longer exist."""
         for key, communicator in list(self._communicators.items()):

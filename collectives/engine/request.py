@@ -13,13 +13,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 
 import torch
-from torch.autograd.graph import increment_version
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
 from ..errors import ArgumentError
 from ..transport import Message, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
+from ..utils.dissemination import dissemination
 from ..utils.memory import allocate
 from ..utils.precision import cat
 from ..utils.torch_internals import (
@@ -31,8 +31,7 @@ from ..utils.torch_internals import (
 from .communicator import State
 from .description import Label, at_step, describe
 from .envelope import Envelopes
-from .loops import NO_LOOPS, LoopStates
-from .messages import dissemination
+from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
 from .watchdog import Wait
 
 if TYPE_CHECKING:
@@ -43,6 +42,7 @@ if TYPE_CHECKING:
 
     from ..transport import Work
     from .call import Call
+    from .flow import GradientFlow
     from .messages import Bucket, Payload
 
 _LAST_POST_TIMEOUT = 1.0  # Seconds that a failed exchange waits for NCCL to connect.
@@ -55,14 +55,13 @@ class Options(NamedTuple):
     Args:
         forward: The forward exchange, if this one returns its gradients.
         fill: The value of results that have no sender.
-        out: Buffers to receive into.
-        timeout: The timeout in seconds, or 0 for that of the Exchange.
+        flow: Learns from the envelopes of a collective which transfers have a gradient. Without it,
+            all differentiable ones do in grad mode.
     """
 
     forward: Label | None = None
     fill: float = 0
-    out: Sequence[Tensor] | None = None
-    timeout: float = 0
+    flow: GradientFlow | None = None
 
 
 def run(
@@ -91,24 +90,25 @@ class Request:
 
     def __init__(self, call: Call, tensors: Sequence[Tensor | None], options: Options) -> None:
         self._works: list[Work] = []
-        exchange, communicator = call.exchange, call.communicator
-        self._call, self._options = call, options
-        self._exchange, self._communicator = exchange, communicator
-        self._timeout = options.timeout or exchange._timeout
+        self._call = call
+        self._options = options
+        self._exchange = exchange = call.exchange
+        self._communicator = communicator = call.communicator
+        self._timeout = exchange._timeout
         communicator.check_ready()
         if not communicator.is_connected:
             settings = {"topology": call.description.topology, "verify": str(exchange._verify)}
-            unverified_timeout = None if call.has_envelopes else exchange._timeout
+            unverified_timeout = None if call.has_envelopes else self._timeout
             communicator.connect(settings, self._timeout, unverified_timeout)
         self.label = communicator.progress.latest = self._make_label()
         self._started = time.monotonic()
         self._stream = current_stream(call.device)
         forward = options.forward
         numbers = communicator.backward_of if forward is None else forward.sequence_numbers
-        loops = LoopStates.of(communicator.loops) if communicator.loops else NO_LOOPS
         self._envelopes = Envelopes(
-            communicator.rank, self.label, numbers, loops, compares_step=forward is None
+            communicator.rank, self.label, numbers, compares_step=forward is None
         )
+        self._sent_bits: dict[int, int] = {}
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
         self._matched: set[int] = set()
         self._has_posted = False
@@ -123,8 +123,8 @@ class Request:
                 communicator.leave(f"raised {describe(error)}", failed=True)
             raise
         try:
-            if call.peers and call.plan.collective:
-                self._post_collective(tensors)
+            if call.peers and call.plan.native:
+                self._post_native_collective(tensors)
             elif call.peers:
                 self._post_messages(tensors)
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
@@ -132,7 +132,9 @@ class Request:
         self._posting_seconds = time.monotonic() - self._started
 
     def _make_label(self) -> Label:
-        call, communicator, forward = self._call, self._communicator, self._options.forward
+        call = self._call
+        communicator = self._communicator
+        forward = self._options.forward
         if forward is not None:
             # An autograd device thread has no user frames, so the call site is also inherited.
             description = call.description
@@ -141,8 +143,7 @@ class Request:
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
         read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step
-        iteration = communicator.loops[-1].iteration if communicator.loops else None
-        description = at_step(call.description, step_numbers, iteration)
+        description = at_step(call.description, step_numbers, communicator.iteration)
         communicator.progress.count += 1
         return Label(communicator.progress.count, description, find_call_site(), {})
 
@@ -163,26 +164,26 @@ class Request:
         return inputs
 
     def _allocate_results(self) -> list[Tensor]:
-        call, options = self._call, self._options
-        if options.out is None:
-            results = [allocate(shape, dtype, call.device) for shape, dtype in call.expected]
-        else:
-            results = list(options.out)
+        call = self._call
+        results = [allocate(shape, dtype, call.device) for shape, dtype in call.expected]
         for i, j in call.copies:
-            source, result = self._inputs[i], results[j]
-            if source.dtype.itemsize == 1:  # copy_() does not support every packed dtype
-                source, result = source.view(torch.uint8), result.view(torch.uint8)
-            result.copy_(source)
+            source = self._inputs[i]
+            if source.dtype.itemsize == 1:  # copy_() does not support every packed dtype.
+                results[j].view(torch.uint8).copy_(source.view(torch.uint8))
+            else:
+                results[j].copy_(source)
         for j in call.fills:
-            # Some dtypes, such as float4, support zero_() but not fill_().
-            results[j].fill_(options.fill) if options.fill else results[j].zero_()
+            if self._options.fill:
+                results[j].fill_(self._options.fill)
+            else:
+                results[j].zero_()  # Some dtypes, such as float4, do not support fill_().
         return results
 
     def _message(self, bucket: Bucket) -> Message:
         first, *others = bucket.indices
         if bucket.receive:
             buffer = self.results[first]
-            if others or not buffer.is_contiguous():
+            if others:
                 buffer = buffer.new_empty(sum(bucket.sizes))
                 self._unpack.append((bucket, buffer))
         elif others:
@@ -194,95 +195,136 @@ class Request:
     def _copy_from_envelope(self, incoming: Payload, envelope: bytes) -> None:
         data = memoryview(envelope)[len(envelope) - incoming.nbytes :]
         for i in incoming.inline:
-            result = self.results[i]
-            buffer = result if result.is_contiguous() else result.new_empty(result.shape)
-            memory = memory_of(buffer)
-            memory[:], data = data[: len(memory)], data[len(memory) :]
-            if buffer is not result:
-                result.copy_(buffer)
+            memory = memory_of(self.results[i])
+            memory[:] = data[: len(memory)]
+            data = data[len(memory) :]
 
     # ---- posting ---------------------------------------------------------------------------------
 
     def _post_messages(self, tensors: Sequence[Tensor | None]) -> None:
         call = self._call
         if call.has_envelopes:
-            for peer, (outgoing, _) in call.peers.items():
-                absent = _absence_bits(tensors, outgoing.indices) if call.is_backward else 0
-                self._send_envelope(peer, absent)
-            for peer, absent in self._receive_envelopes().items():
-                self._absent += _select(call.peers[peer][1].indices, absent)
+            for peer in call.peers:
+                self._send_envelope(peer, self._own_bits(peer, tensors))
+            for peer, bits in self._receive_envelopes().items():
+                self._apply_bits(peer, bits)
         if self._messages:
             transport = self._communicator.payload_transport(call.device)
             self._post(partial(transport.post, self._messages, self.label))
             # Deferring these would gain no overlap, and would block the peer until our wait().
             self._wait_for([work for work in self._works if not work.in_background], self._started)
 
-    def _post_collective(self, tensors: Sequence[Tensor | None]) -> None:
+    def _post_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
         """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
-        plan, communicator = self._call.plan, self._communicator
-        indices, root = range(len(tensors)), plan.sends[0].peer or 0
+        plan = self._call.plan
+        communicator = self._communicator
+        root = plan.sends[0].peer or 0
         if self._call.has_envelopes:
-            absent = _absence_bits(tensors, indices)
-            for peers in dissemination(communicator.rank, communicator.size):
-                for peer in peers:
-                    self._send_envelope(peer, absent)
-                absences = self._receive_envelopes()
-                for peer in peers:  # A result is absent only if the input of every rank is.
-                    absent &= absences.get(peer, 0)
-            self._absent += _select(indices, absent)
-        if plan.collective == "reduce" and root != communicator.rank:
-            self._absent += indices
+            self._verify_native_collective(tensors)
+        if plan.native == "reduce" and root != communicator.rank:
+            self._absent += range(len(tensors))
         transport = cast("DeviceTransport", communicator.payload_transport(self._call.device))
 
         def post_all() -> list[Work]:
             return [
                 work
                 for x, result in zip(self._inputs, self.results, strict=True)
-                for work in transport.post_collective(plan.collective, x, result, root)
+                for work in transport.post_collective(plan.native, x, result, root)
             ]
 
         self._post(post_all)
 
-    def _send_envelope(self, peer: int, absent: int) -> None:
-        communicator, label = self._communicator, self.label
-        progress, (outgoing, incoming) = communicator.progress, self._call.peers[peer]
+    def _verify_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
+        """Trade envelopes with a few peers at a time, until the bits are those of all ranks."""
+        call = self._call
+        any_peer = next(iter(call.peers))  # All peers have the same payload.
+        bits = self._own_bits(any_peer, tensors)
+        for peers in dissemination(self._communicator.rank, self._communicator.size):
+            for peer in peers:
+                self._send_envelope(peer, bits)
+            received = self._receive_envelopes()
+            for peer in peers:
+                if call.is_backward:
+                    bits &= received.get(peer, 0)  # A result is absent if every input is.
+                else:
+                    bits |= received.get(peer, 0)  # A result requires grad if any input does.
+        # Raising only after the last round lets every rank reach the same verdict by itself.
+        if not call.is_backward and loses_gradient(bits):
+            raise lost_gradient("one rank", "another")
+        self._apply_bits(any_peer, bits)
+
+    def _own_bits(self, peer: int, tensors: Sequence[Tensor | None]) -> int:
+        """Return which gradients for ``peer`` are absent or, in forward, which ones are wanted."""
+        call = self._call
+        if call.is_backward:
+            outgoing, _ = call.peers[peer]
+            return _absence_bits(tensors, outgoing.indices)
+        if self._options.flow is not None:
+            return self._options.flow.bits(peer)
+        return fixed_bits(call, peer) if call.plan.collective else 0
+
+    def _apply_bits(self, peer: int, bits: int) -> None:
+        if self._call.is_backward:
+            _, incoming = self._call.peers[peer]
+            self._absent += _select(incoming.indices, bits)
+        elif self._options.flow is not None:
+            self._options.flow.add(peer, bits)
+
+    def _check_grad_modes(self, peer: int, bits: int) -> None:
+        """Raise if one end of a pair is under ``no_grad``, and the other expects a gradient."""
+        if loses_gradient(bits | self._sent_bits[peer]):
+            ranks = [f"rank {self._communicator.rank}", f"rank {peer}"]
+            if bits & NO_GRAD:
+                ranks.reverse()
+            raise lost_gradient(*ranks)
+
+    def _send_envelope(self, peer: int, bits: int) -> None:
+        communicator = self._communicator
+        label = self.label
+        progress = communicator.progress
+        outgoing, incoming = self._call.peers[peer]
+        self._sent_bits[peer] = bits
         previous = progress.envelopes.get(peer, 0)
         label.sequence_numbers[peer] = progress.envelopes[peer] = previous + 1
         if not previous:
             self._begin_wait(peer, self._started)
             communicator.control.connect(peer, self._started + self._timeout)
-        header = self._envelopes.header(peer, outgoing.digest, incoming.digest, absent)
+        header = self._envelopes.header(peer, outgoing.digest, incoming.digest, bits)
         inline = [self._inputs[i] for i in outgoing.inline]
         communicator.control.send_envelope(peer, header, inline, label)
         self._unverified.append(peer)
 
     def _receive_envelopes(self) -> dict[int, int]:
-        """Verify the envelopes of all peers, and return the bits of those that report absences."""
-        absences = {}
+        """Verify the envelopes of all peers, and return the bits of those that have set any."""
+        received = {}
         for peer in self._communicator.control.waiting_order(self._unverified):
             self._begin_wait(peer, self._started)
-            if absent := self._receive_envelope(peer, self._started + self._timeout):
-                absences[peer] = absent
+            if bits := self._receive_envelope(peer, self._started + self._timeout):
+                received[peer] = bits
         progress = self._communicator.progress
         progress.wait = None
         progress.payloads.update(self.label.sequence_numbers)
         if not self._call.is_backward:
             self._exchange._sequence_numbers.update(self.label.sequence_numbers)
-        return absences
+        return received
 
     def _receive_envelope(self, peer: int, deadline: float) -> int:
-        outgoing, incoming = self._call.peers[peer]
+        call = self._call
+        outgoing, incoming = call.peers[peer]
         envelope = self._communicator.control.receive_envelope(peer, deadline, self.label)
         self._unverified.remove(peer)
-        absent = self._envelopes.verify(peer, outgoing.digest, incoming.digest, envelope)
+        bits = self._envelopes.verify(peer, outgoing.digest, incoming.digest, envelope)
+        if call.plan.collective and not call.plan.native and not call.is_backward:
+            self._check_grad_modes(peer, bits)
         self._matched.add(peer)
         if incoming.inline:
             self._copy_from_envelope(incoming, envelope)
-        return absent
+        return bits
 
     def _post(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
         """Call ``post``, which can block until NCCL has connected if this call is new."""
-        call, communicator = self._call, self._communicator
+        call = self._call
+        communicator = self._communicator
         self._has_posted = True
         if call.is_connected:
             self._works += post()
@@ -293,7 +335,8 @@ class Request:
 
     def _begin_wait(self, peer: int, since: float, *, payload: bool = False) -> None:
         """Record what this rank is blocked on, for the watchdog."""
-        label, previous = self.label, self._exchange._sequence_numbers.get(peer, 0)
+        label = self.label
+        previous = self._exchange._sequence_numbers.get(peer, 0)
         wait = Wait(label, since, peer, label.sequence_numbers[peer], payload, previous)
         self._communicator.progress.wait = wait
 
@@ -310,7 +353,10 @@ class Request:
                 take_over_from(self._stream, [*self.results, *(m.tensor for m in self._messages)])
             results = self.finish()
         # The results own the autograd graph, which owns this object. Break the cycle.
-        self.results, self._inputs, self._messages, self._unpack = [], [], [], []
+        self.results = []
+        self._inputs = []
+        self._messages = []
+        self._unpack = []
         self._absent = []
         return results
 
@@ -326,9 +372,6 @@ class Request:
                     results[i].copy_(piece.view_as(results[i]))
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
-        for buffer in self._options.out or ():
-            if not buffer.is_inference():
-                increment_version(buffer)  # The transport wrote to it without telling autograd.
         for i in self._absent:
             results[i] = cast("Tensor", None)
         now = time.monotonic()
@@ -404,7 +447,8 @@ def _profiling_context(call: Call, suffix: str) -> AbstractContextManager[object
             f"{call.plan.operation}: make_fx would record the received tensors as constants;"
             " trace the code without its exchanges, or use torch.compile"
         )
-    stack, label = ExitStack(), f"{call.profiler_label} {suffix}".rstrip()
+    label = f"{call.profiler_label} {suffix}".rstrip()
+    stack = ExitStack()
     stack.enter_context(disable_dispatch_modes())
     if profiler is not None:
         stack.enter_context(profiler(label))

@@ -22,11 +22,13 @@ from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
 from ..autograd.token import BackwardScope, Link, apply_ordered
 from ..engine.messages import Spec
-from ..engine.plan import find_axis
-from ..errors import ArgumentError
-from ..operations.ring import Route, check_periodic, pass_along, refuse_create_graph
+from ..operations.metadata import Subject, gather_sizes
+from ..operations.ring import circulate, find_ring, plan_hop, refuse_create_graph
+from ..operations.send import check_shapes_option
 from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
+from ..utils.reporting import rank_error
+from ..utils.values import format_arguments
 from .attention_kernels import Kernel, select_kernel
 from .attention_tiles import Tile, plan_tiles
 
@@ -35,7 +37,8 @@ if TYPE_CHECKING:
 
     from ..engine.plan import Axis
     from ..exchange import Exchange
-    from ..operations.p2p import Shapes
+    from ..operations.send import Shapes
+    from ..topology.group import Group
 
 
 @disable_compile
@@ -61,8 +64,9 @@ def ring_attention(
     at least float32. CUDA's fused kernels round each block's contribution to the input dtype first.
 
     Every rank must call this function with the same options. Gradients flow to query, key and
-    value; ``join`` is needed only if some rank's loss does not depend on the result. Double
-    backward and ``torch.func`` transforms are not supported.
+    value; ``join`` is needed only if some rank's loss does not depend on the result. In grad mode,
+    the result always requires grad. Double backward and ``torch.func`` transforms are not
+    supported.
 
     Args:
         query: The local queries, of shape ``(batch_size, num_heads, seq_len, head_dim)``.
@@ -106,20 +110,15 @@ def ring_attention(
     masked = is_causal or document_ids is not None or window_size is not None
     _check_tensors(query, key, value, exchange, masked=masked)
     _check_options(query, document_ids, window_size, shapes, exchange)
-    check_periodic(exchange, axis, "ring_attention")
-    mesh, _ = find_axis(exchange.topology, axis, "ring_attention")
-    ranks = mesh.along(axis, exchange.rank)
-    route = Route(ranks, ranks.index(exchange.rank), periodic=True)
+    group = find_ring(exchange, axis, "ring_attention")
 
-    lengths = [key.size(2)] * len(ranks)
+    lengths = [key.size(2)] * len(group.ranks)
     if shapes == "discover":
-        length = torch.tensor([key.size(2)], device="cpu")
-        lengths = [int(x) for x in _collect(length, exchange, route)]
+        subject = Subject("ring_attention", format_arguments(shapes=shapes))
+        lengths = [length for (length,) in gather_sizes(exchange, group, subject, [key.size(2)])]
     if document_ids is not None:
-        padded = pad(document_ids.cpu(), (0, max(lengths) - key.size(2)))
-        blocks = zip(_collect(padded, exchange, route), lengths, strict=True)
-        document_ids = torch.cat([ids[:, :length] for ids, length in blocks], 1)
-    shards = Shards(exchange, route, lengths, zigzag, document_ids)
+        document_ids = _gather_document_ids(document_ids, exchange, group, lengths)
+    shards = Shards(exchange, group, lengths, zigzag, document_ids)
     return shards.attend(
         query, key, value, is_causal=is_causal, window_size=window_size, scale=scale, ordered=True
     )
@@ -128,11 +127,11 @@ def ring_attention(
 class Shards(NamedTuple):
     """A sharded sequence of which every rank knows all lengths and documents.
 
-    The fields after ``route`` are the arguments of ``plan_tiles``.
+    The fields after ``group`` are the arguments of ``plan_tiles``.
     """
 
     exchange: Exchange
-    route: Route
+    group: Group
     lengths: Sequence[int]
     zigzag: bool = False
     document_ids: Tensor | None = None
@@ -156,7 +155,7 @@ class Shards(NamedTuple):
         if is_causal or self.document_ids is not None or window_size is not None:
             tiles = plan_tiles(
                 self.lengths,
-                self.route.position,
+                self.group.position,
                 self.document_ids,
                 is_causal=is_causal,
                 window_size=window_size,
@@ -166,11 +165,20 @@ class Shards(NamedTuple):
         # Fused kernels assume that the last dimension has stride 1.
         qkv = tuple(x if x.stride(3) == 1 else x.contiguous() for x in autocast_inputs(*qkv))
         scale = qkv[0].size(3) ** -0.5 if scale is None else scale
-        options = (
-            f"is_causal={bool(is_causal)}, {window_size=}, zigzag={bool(self.zigzag)}, {scale=:.9g}"
+        options = format_arguments(
+            is_causal=bool(is_causal),
+            window_size=window_size,
+            zigzag=bool(self.zigzag),
+            scale=float(f"{scale:.9g}"),  # Ranks may compute it with different rounding errors.
         )
         ring = _Ring(
-            self.exchange, self.route, self.lengths, tiles, select_kernel(*qkv), scale, options
+            exchange=self.exchange,
+            group=self.group,
+            lengths=self.lengths,
+            tiles=tiles,
+            kernel=select_kernel(*qkv),
+            scale=scale,
+            subject=Subject("ring_attention", options),
         )
         communicator = self.exchange._communicator
         if ordered:
@@ -189,10 +197,15 @@ def autocast_inputs(*qkv: Tensor) -> tuple[Tensor, ...]:
     return tuple(x.to(torch.get_autocast_dtype(device_type)) for x in qkv)
 
 
-def _collect(x: Tensor, exchange: Exchange, route: Route) -> list[Tensor]:
-    """Return a small tensor of each rank of the ring, in order."""
-    blocks = dict(pass_along(exchange, route, x, "ring_attention"))
-    return [blocks[rank] for rank in route.ranks]
+def _gather_document_ids(
+    document_ids: Tensor, exchange: Exchange, group: Group, lengths: Sequence[int]
+) -> Tensor:
+    """Return the IDs of all ranks' tokens on the CPU, in the order of the ring."""
+    padded = pad(document_ids.cpu(), (0, max(lengths) - document_ids.size(1)))
+    subject = Subject("ring_attention", "document_ids=...")
+    blocks = dict(circulate(exchange, group, subject, padded))
+    pairs = zip(group.ranks, lengths, strict=True)
+    return torch.cat([blocks[rank][:, :length] for rank, length in pairs], 1)
 
 
 def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
@@ -233,37 +246,36 @@ def _check_tensors(
     )
     if not valid:
         given = ", ".join(f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in (query, key, value))
-        raise ArgumentError(
-            "ring_attention: expected query, key and value of shape (batch_size, num_heads,"
-            f" seq_len, head_dim) with the same floating-point dtype and device, got {given}"
-            f" {exchange._communicator.here}; the number of key heads must divide the number of"
-            " query heads, and masked attention needs as many keys as queries"
+        raise rank_error(
+            exchange,
+            "ring_attention",
+            "expected query, key and value of shape (batch_size, num_heads, seq_len, head_dim) with"
+            f" the same floating-point dtype and device, got {given}",
+            "the number of key heads must divide the number of query heads, and masked attention"
+            " needs as many keys as queries",
         )
 
 
 def _check_options(
     query: Tensor, document_ids: object, window_size: object, shapes: object, exchange: Exchange
 ) -> None:
-    if shapes not in ("same", "discover"):
-        raise ArgumentError(
-            f"ring_attention: shapes must be 'same' or 'discover', got {shapes!r}"
-            f" {exchange._communicator.here}"
-        )
+    check_shapes_option(exchange, "ring_attention", shapes)
     if window_size is not None and (type(window_size) is not int or window_size < 1):
-        raise ArgumentError(
-            f"ring_attention: window_size must be a positive int or None, got {window_size!r}"
-            f" {exchange._communicator.here}"
-        )
+        problem = f"window_size must be a positive int or None, got {window_size!r}"
+        raise rank_error(exchange, "ring_attention", problem)
     if document_ids is None:
         return
-    shape, given = (query.size(0), query.size(2)), type(document_ids).__name__
+    shape = (query.size(0), query.size(2))
+    given = type(document_ids).__name__
     if isinstance(document_ids, Tensor):
         if document_ids.shape == shape and document_ids.dtype in (torch.int32, torch.int64):
             return
         given = f"{tuple(document_ids.shape)} {document_ids.dtype}"
-    raise ArgumentError(
-        f"ring_attention: document_ids must be an int32 or int64 tensor of shape {shape}, got"
-        f" {given} {exchange._communicator.here}; shard it like the query, and mark padding with -1"
+    raise rank_error(
+        exchange,
+        "ring_attention",
+        f"document_ids must be an int32 or int64 tensor of shape {shape}, got {given}",
+        "shard it like the query, and mark padding with -1",
     )
 
 
@@ -271,12 +283,12 @@ class _Ring(NamedTuple):
     """The non-tensor state of one call. ``lengths`` and ``tiles`` are in the order of the ring."""
 
     exchange: Exchange
-    route: Route
+    group: Group
     lengths: Sequence[int]
     tiles: list[list[Tile]]
     kernel: Kernel
     scale: float
-    options: str
+    subject: Subject
 
     def forward(self, query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Return the attention output, in the kernel's dtype, and the log-sum-exp of the scores."""
@@ -304,17 +316,19 @@ class _Ring(NamedTuple):
         grad_kv: Tensor | None = None  # Key and value gradients, concatenated along head_dim.
         sent: Spec | None = None
         head_dims = [key.size(3), value.size(3)]
-        plan = self.route.plan("ring_attention", 1)
+        plan = plan_hop(self.group, self.subject, 1)
         blocks = self._blocks(query, key, value)
         # Each block's gradient follows it around the ring. The local block is processed last, when
         # its gradient has visited all other ranks.
         for block, tiles in chain(blocks, [next(blocks)]):
-            spec, wait = Spec((*block[0].shape[:3], sum(head_dims)), lse.dtype), None
+            spec = Spec((*block[0].shape[:3], sum(head_dims)), lse.dtype)
+            wait = None
             if sent is not None:
                 wait = start_gradient_exchange(
                     self.exchange, plan, [grad_kv], [sent], [spec], device=query.device
                 )
-            grad_kv, sent = None, spec
+            grad_kv = None
+            sent = spec
             if grad is not None:
                 grad_kv = lse.new_zeros(spec.shape)
                 for tile in tiles:
@@ -338,10 +352,8 @@ class _Ring(NamedTuple):
         # Padding gives all messages one shape, so that no hop has to announce it.
         if missing := max(self.lengths) - kv[0].size(2):
             kv = tuple(pad(x, (0, 0, 0, missing)) for x in kv)
-        # Dictionary keys are compared between ranks, so differing options raise a mismatch.
-        local = {f"ring_attention({self.options})": kv}
-        for source, tree in pass_along(self.exchange, self.route, local, "ring_attention"):
-            position, (padded,) = self.route.ranks.index(source), tree.values()
+        for source, padded in circulate(self.exchange, self.group, self.subject, kv):
+            position = self.group.ranks.index(source)
             block = [x[:, :, : self.lengths[position]] for x in padded]
             yield block, self.tiles[position] if query.numel() and block[0].numel() else []
 

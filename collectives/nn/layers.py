@@ -13,19 +13,20 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor, nn
 
-from ..autograd.communicate import communicate
-from ..engine.plan import Plan, Transfer, find_axis
+from ..engine.plan import Plan, find_group
 from ..errors import ArgumentError
 from ..operations.halo import Halo, exchange_edges, plan_halo, recompute_padding
-from ..utils.compiler import disable_compile, specialize
-from ..utils.values import to_builtin
+from ..operations.metadata import Subject, gather_sizes
+from ..operations.send import check_shapes_option
+from ..utils.compiler import specialize
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from ..engine.plan import Axis
     from ..exchange import Exchange
-    from ..operations.p2p import Shapes
+    from ..operations.send import Shapes
 
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
 IntOrTuple = int | tuple[int, ...]
@@ -317,18 +318,20 @@ def _plan(
     layer: HaloConv | HaloPool2d, size: int, dim: int, window: _Window, mode: PaddingMode
 ) -> tuple[Halo, tuple[int, int]]:
     """Return the halo that a layer needs along ``dim``, and the span of its windows."""
-    exchange, name = layer.exchange, type(layer).__name__
-    mesh, axis = find_axis(exchange.topology, window.axis, name)
-    ranks = mesh.along(axis, exchange.rank)
-    position = ranks.index(exchange.rank)
-    if layer.shapes not in ("same", "discover"):
-        raise ArgumentError(f"{name}: shapes must be 'same' or 'discover', got {layer.shapes!r}")
+    exchange = layer.exchange
+    name = type(layer).__name__
+    group = find_group(exchange.topology, exchange.rank, window.axis, name)
+    (axis,) = group.axes
+    ranks = group.ranks
+    position = group.position
+    check_shapes_option(exchange, name, layer.shapes)
     if window.stride == 1:  # Without a stride, the halo does not depend on the shard sizes.
         sizes = [window.extent] * len(ranks)
     elif layer.shapes == "same" or len(ranks) == 1:
         sizes = [size] * len(ranks)
     else:
-        sizes = _gather_sizes(exchange, name, dim, window, ranks, size)
+        subject = Subject(name, format_arguments(dim=dim, window=window[1:]))
+        sizes = [rows for (rows,) in gather_sizes(exchange, group, subject, [size])]
     after = 0
     for i, shard_size in enumerate(sizes):
         start, length = window.span(sizes, i)
@@ -348,16 +351,3 @@ def _plan(
         plan = Plan(name, halo.plan.sends, halo.plan.receives, arguments)
         halo = Halo(halo.dim, halo.before, halo.after, plan, halo.mirrored)
     return halo, window.span(sizes, position)
-
-
-@disable_compile
-def _gather_sizes(
-    exchange: Exchange, name: str, dim: int, window: _Window, ranks: Sequence[int], size: int
-) -> list[int]:
-    """All-gather the shard sizes of ``ranks`` as CPU tensors, which avoids a device sync."""
-    arguments = f"dim={dim}, window={to_builtin(window[1:])}"
-    transfers = tuple(Transfer(rank) for rank in ranks)
-    sent = [torch.tensor(size, device="cpu")] * len(ranks)
-    return [
-        int(n) for n in communicate(exchange, Plan(name, transfers, transfers, arguments), sent)
-    ]

@@ -15,13 +15,16 @@ from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
 from ..autograd.absent import propagate_absence
-from ..autograd.token import BackwardScope, apply_ordered
-from ..engine.plan import find_axis
-from ..errors import ArgumentError
-from ..operations.ring import check_periodic, refuse_create_graph
+from ..autograd.token import BackwardScope, apply_ordered, record_constant
+from ..engine.flow import describe_lost_gradient
+from ..errors import ExchangeMismatch
+from ..operations.metadata import Subject, gather_sizes
+from ..operations.ring import find_ring, refuse_create_graph
 from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import forward_ad_active, transforms_active
+from ..utils.values import format_arguments, join_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -29,16 +32,17 @@ if TYPE_CHECKING:
     from ..autograd.token import Link
     from ..engine.plan import Axis
     from ..exchange import Exchange
-    from ..operations.p2p import Shapes
+    from ..operations.send import Shapes
+    from ..topology.group import Group
 
 
 class _GlobalBatch(NamedTuple):
     """The layout of the global batch. The lists are indexed by position along the axis."""
 
-    ranks: Sequence[int]
-    position: int
+    group: Group
     num_pairs: list[int]
     num_texts: list[int]  # Includes the hard negatives.
+    requires_grad: bool  # Whether any input of any rank does.
 
 
 class _Block(NamedTuple):
@@ -72,7 +76,8 @@ class _ContrastiveLoss(nn.Module, ABC):
 
         The share is the sum over this rank's pairs divided by the average batch size, so its mean
         over the ranks is the loss of the global batch. DDP and FSDP average gradients in the same
-        way, so no further scaling is needed. Double backward is not supported.
+        way, so no further scaling is needed. It requires grad only if an input of some rank does.
+        Double backward is not supported.
 
         Args:
             image_features: L2-normalized image or query embeddings of shape ``(batch_size, dim)``.
@@ -91,17 +96,25 @@ class _ContrastiveLoss(nn.Module, ABC):
             ArgumentError: If the shapes or dtypes are inconsistent, or the axis is not periodic.
             ExchangeError: If communication fails or the calls of two ranks do not match.
         """
-        check_periodic(self.exchange, self.axis, type(self).__name__)
+        group = find_ring(self.exchange, self.axis, type(self).__name__)
         image, text = self._prepare_features(image_features, text_features, hard_negatives)
         scale = self._prepare_scalar("logit_scale", logit_scale, image)
         bias = self._prepare_scalar("logit_bias", 0.0 if logit_bias is None else logit_bias, image)
-        batch, inputs = self._gather_layout(image, text), (image, text, scale, bias)
+        inputs = (image, text, scale, bias)
+        batch = self._gather_layout(group, *inputs)
+        with torch.set_grad_enabled(batch.requires_grad):
+            loss = self._compute(batch, inputs)
+        if torch.is_grad_enabled() and not batch.requires_grad:
+            record_constant(self.exchange._communicator, image.device)
+        return {"contrastive_loss": loss} if output_dict else loss
+
+    def _compute(self, batch: _GlobalBatch, inputs: Sequence[Tensor]) -> Tensor:
         if transforms_active() or forward_ad_active():  # These differentiate the plain loop.
             stats = self._reduce(batch, _logits(*inputs), self._remote_blocks(batch, *inputs))
         else:
             stats = apply_ordered(_ReduceBlocks, self.exchange._communicator, self, batch, *inputs)
-        loss = self._sum_over_pairs(batch, stats) * len(batch.ranks) / max(sum(batch.num_pairs), 1)
-        return {"contrastive_loss": loss} if output_dict else loss
+        total = self._sum_over_pairs(batch, stats)
+        return total * len(batch.group.ranks) / max(sum(batch.num_pairs), 1)
 
     @abstractmethod
     def _reduce(self, batch: _GlobalBatch, local: Tensor, remote: Iterator[_Block]) -> list[Tensor]:
@@ -129,11 +142,12 @@ class _ContrastiveLoss(nn.Module, ABC):
         paired = image.dim() == 2 and image.shape == text.shape
         if not (consistent and paired and image.is_floating_point()):
             actual = ", ".join(f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in features)
-            raise ArgumentError(
-                f"{type(self).__name__}: expected image and text features of the same shape"
-                f" (batch_size, dim), floating-point dtype and device, got {actual}"
-                f" {self.exchange._communicator.here}; pass unpaired texts as hard_negatives= with"
-                " shape (num_negatives, dim)"
+            raise rank_error(
+                self.exchange,
+                type(self).__name__,
+                "expected image and text features of the same shape (batch_size, dim),"
+                f" floating-point dtype and device, got {actual}",
+                "pass unpaired texts as hard_negatives= with shape (num_negatives, dim)",
             )
         return image, torch.cat(texts)
 
@@ -142,25 +156,44 @@ class _ContrastiveLoss(nn.Module, ABC):
         if not isinstance(value, Tensor):
             return image.new_full((), value, dtype=dtype)
         if value.numel() != 1:
-            raise ArgumentError(
-                f"{type(self).__name__}: {name} must be a number or a tensor with one element, got"
-                f" shape {tuple(value.shape)} {self.exchange._communicator.here}"
+            problem = (
+                f"{name} must be a number or a tensor with one element, got shape"
+                f" {tuple(value.shape)}"
             )
+            raise rank_error(self.exchange, type(self).__name__, problem)
         return value.reshape(()).to(image.device, dtype)
 
-    def _gather_layout(self, image: Tensor, text: Tensor) -> _GlobalBatch:
-        mesh, index = find_axis(self.exchange.topology, self.axis, type(self).__name__)
-        ranks = mesh.along(index, self.exchange.rank)
-        label = f"dim={image.size(1)}, {image.dtype}"
-        num_pairs, num_texts = self._gather_ints(label, len(image), len(text))
-        return _GlobalBatch(ranks, ranks.index(self.exchange.rank), num_pairs, num_texts)
+    def _gather_layout(
+        self, group: Group, image: Tensor, text: Tensor, *scalars: Tensor
+    ) -> _GlobalBatch:
+        """Agree with the other ranks on the batch sizes, and on whether the loss requires grad."""
+        grad_enabled = torch.is_grad_enabled()
+        # Under vmap, a tensor does not tell whether it requires grad.
+        may_require_grad = transforms_active() or any(
+            x.requires_grad for x in (image, text, *scalars)
+        )
+        num_pairs, num_texts, grad_modes, wants_grad = self._gather_columns(
+            group,
+            format_arguments(dim=image.size(1), dtype=image.dtype),
+            [len(image), len(text), grad_enabled, grad_enabled and may_require_grad],
+        )
+        if any(wants_grad) and not all(grad_modes):
+            debtor = group.ranks[grad_modes.index(False)]
+            creditor = group.ranks[wants_grad.index(True)]
+            raise rank_error(
+                self.exchange,
+                type(self).__name__,
+                describe_lost_gradient(f"rank {debtor}", f"rank {creditor}"),
+                "use the same grad mode on all ranks, or detach all inputs",
+                kind=ExchangeMismatch,
+            )
+        return _GlobalBatch(group, num_pairs, num_texts, requires_grad=any(wants_grad))
 
-    def _gather_ints(self, label: str, *values: int) -> list[list[int]]:
-        """Gather each value from all ranks on the host, without synchronizing the device."""
-        key = f"{self!r}: {label}"  # Ranks with different dictionary keys raise a mismatch.
-        local = {key: torch.tensor([values], dtype=torch.int64, device="cpu")}
-        gathered = self.exchange.all_gather(local, axis=self.axis, shapes="same")[key]
-        return [[int(n) for n in row] for row in gathered.T]  # tolist() can fail under torch.func.
+    def _gather_columns(self, group: Group, arguments: str, row: list[int]) -> list[list[int]]:
+        """Return, for each integer of ``row``, its counterpart on each rank."""
+        subject = Subject(type(self).__name__, join_arguments(self.extra_repr(), arguments))
+        rows = gather_sizes(self.exchange, group, subject, row)
+        return [list(column) for column in zip(*rows, strict=True)]
 
     def _remote_blocks(
         self, batch: _GlobalBatch, image: Tensor, text: Tensor, scale: Tensor, bias: Tensor
@@ -170,7 +203,7 @@ class _ContrastiveLoss(nn.Module, ABC):
         ring = self.exchange.ring_pass(text, axis=self.axis, shapes=shapes)
         next(ring)  # This skips the local texts and starts the first transfer.
         return (
-            _Block(batch.ranks.index(source), received, _logits(image, received, scale, bias))
+            _Block(batch.group.ranks.index(source), received, _logits(image, received, scale, bias))
             for source, received in ring
         )
 
@@ -210,7 +243,7 @@ class SigLipLoss(_ContrastiveLoss):
         self, batch: _GlobalBatch, block: _Block, stats: Sequence[Tensor], grads: Sequence[Tensor]
     ) -> Tensor:
         grad = block.logits.sigmoid()
-        if block.position == batch.position:
+        if block.position == batch.group.position:
             grad.diagonal().copy_(-torch.sigmoid(-block.logits.diagonal()))
         return grad.mul_(grads[0])
 
@@ -260,11 +293,13 @@ class ClipLoss(_ContrastiveLoss):
         There is one column result per block. Excluding the positives from the log-sum-exp avoids
         cancellation when the loss is small.
         """
-        positives, local = local.diagonal().clone(), local.clone()
+        positives = local.diagonal().clone()
+        local = local.clone()
         local.diagonal().fill_(torch.finfo(local.dtype).min)  # -inf could give NaN gradients.
-        row_lse, column_lse = local.logsumexp(1), {}
+        row_lse = local.logsumexp(1)
+        column_lse = {}
         if self.symmetric:
-            column_lse[batch.position] = local[:, : len(local)].logsumexp(0)
+            column_lse[batch.group.position] = local[:, : len(local)].logsumexp(0)
         for position, _, logits in remote:
             row_lse = row_lse.logaddexp(logits.logsumexp(1))
             if self.symmetric:
@@ -282,7 +317,7 @@ class ClipLoss(_ContrastiveLoss):
             paired = slice(batch.num_pairs[position])
             softmax = (logits[:, paired] - column_lse[position]).exp_()
             grad[:, paired].addcmul_(softmax, grad_column_lse[position])
-        if position == batch.position:
+        if position == batch.group.position:
             grad.diagonal().copy_(grad_positives)
         return grad
 
@@ -295,7 +330,9 @@ class ClipLoss(_ContrastiveLoss):
         parts = self.exchange.all_to_all(
             torch.cat(column_lse), axis=self.axis, sizes=batch.num_pairs, shapes="same"
         )
-        text_to_image = -logsigmoid(positives - parts.view(len(batch.ranks), -1).logsumexp(0)).sum()
+        text_to_image = -logsigmoid(
+            positives - parts.view(len(batch.group.ranks), -1).logsumexp(0)
+        ).sum()
         return (image_to_text + text_to_image) / 2
 
 
@@ -311,7 +348,8 @@ class _ReduceBlocks(torch.autograd.Function):
         batch: _GlobalBatch,
         *inputs: Tensor,
     ) -> tuple[Tensor | None, ...]:
-        ctx.loss, ctx.batch = loss, batch
+        ctx.loss = loss
+        ctx.batch = batch
         remote = loss._remote_blocks(batch, *inputs)
         local = _logits(*inputs)
         stats = loss._reduce(batch, local, remote)
@@ -332,13 +370,16 @@ class _ReduceBlocks(torch.autograd.Function):
         # Only the local loss uses the first statistic. With verify=False, the others receive zeros
         # from their peers even if no rank uses its loss.
         with ctx.scope:
-            flags = loss._gather_ints("backward", grads[0] is not None, needs_text_grad)
+            flags = loss._gather_columns(
+                batch.group, "backward", [grads[0] is not None, needs_text_grad]
+            )
         any_has_grad, any_needs_text_grad = map(any, flags)
         if not any_has_grad:
             return (None,) * len(ctx.needs_input_grad)
         dense = [torch.zeros_like(x) if g is None else g for x, g in zip(stats, grads, strict=True)]
         # The feature gradients are accumulated in at least float32, and scaled at the end.
-        grad_image, grad_bias = scale.new_zeros(image.shape), torch.zeros_like(bias)
+        grad_image = scale.new_zeros(image.shape)
+        grad_bias = torch.zeros_like(bias)
         # In fp16, a block's gradient can underflow before it is scaled, or overflow afterwards.
         dtype = torch.float32 if image.dtype == torch.float16 else image.dtype
 
@@ -354,7 +395,7 @@ class _ReduceBlocks(torch.autograd.Function):
             return torch.zeros_like(block.text, dtype=scale.dtype)
 
         remote = loss._remote_blocks(batch, image, text, scale, bias)
-        grad_text = backward_block(_Block(batch.position, text, local))
+        grad_text = backward_block(_Block(batch.group.position, text, local))
         # A block's gradient follows it around the ring, and the last hop delivers it to the owner.
         pending = None
         for block in remote:

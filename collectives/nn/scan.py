@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ..engine.plan import Plan, Transfer, find_axis
-from ..operations.p2p import send_trees
+from ..engine.plan import Plan, Transfer, find_group
+from ..operations.send import send_trees
 from ..utils.precision import upcast, with_dtypes
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -52,26 +53,29 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
 
     Source: Hillis and Steele 1986, "Data parallel algorithms"; MPI_Exscan.
     """
-    mesh, index = find_axis(exchange.topology, axis, "scan_states")
-    ranks = mesh.along(index, exchange.rank)
-    position = ranks.index(exchange.rank)
+    group = find_group(exchange.topology, exchange.rank, axis, "scan_states")
+    ranks = group.ranks
+    position = group.position
     initial = torch.zeros_like(decay * state)
     dtype = initial.dtype
-    options = with_dtypes(f"axis={mesh.axes[index]!r}", [decay, state])
-    decay, state, initial = upcast(decay), upcast(state), upcast(initial)
+    inputs = [decay, state]
+    decay = upcast(decay)
+    state = upcast(state)
+    initial = upcast(initial)
     # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`.
     gain = torch.ones_like(decay)
     distance = 1
     while distance < len(ranks):
         source = ranks[position - distance] if position >= distance else None
         target = ranks[position + distance] if position + distance < len(ranks) else None
-        arguments = f"distance={distance}, {options}"
+        arguments = with_dtypes(format_arguments(distance=distance, axis=group.axis_name), inputs)
         plan = Plan("scan_states", (Transfer(target),), (Transfer(source),), arguments)
         outgoing = (decay * gain, decay * initial + state)
         ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])
         if source is None:
             initial = initial + source_state  # Adding these zeros keeps the exchange in the graph.
         else:
-            gain, initial = gain * source_gain, gain * source_state + initial
+            initial = gain * source_state + initial
+            gain = gain * source_gain
         distance *= 2
     return initial.to(dtype)

@@ -14,19 +14,19 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from ..autograd.communicate import communicate
-from ..engine.plan import Axis, Plan, Transfer
-from ..errors import ArgumentError
+from ..engine.plan import Axis, Plan, Transfer, find_group
 from ..utils.compiler import specialize
 from ..utils.memory import storage_address
 from ..utils.precision import cat, upcast
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import forward_ad_active, transforms_active
-from ..utils.values import to_builtin
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from ..errors import CollectivesError
     from ..exchange import Exchange
-    from ..topology import Cartesian
 
 Dims = Mapping[int, Axis]
 Width = int | tuple[int, int] | Mapping[int, int | tuple[int, int]]
@@ -60,12 +60,11 @@ def halo_exchange(
     mode: Mode = "zeros",
     *,
     out: Tensor | None = None,
-    timeout: float | None = None,
 ) -> Tensor:
     """Pad this rank's shard with the adjacent rows of its neighbors, including the corners.
 
     Every rank must call this method with the same ``dims``, ``width`` and ``mode``. The backward
-    pass is equivalent to :func:`halo_reduce`.
+    pass is equivalent to :func:`halo_reduce`. In grad mode, the result always requires grad.
 
     Args:
         x: This rank's shard. Shards may differ in size, but none may be narrower than the halo.
@@ -76,7 +75,6 @@ def halo_exchange(
             ``"reflect"``, as in ``torch.nn.Conv2d``. A periodic axis always wraps around.
         out: A buffer for the result. If ``x`` is the interior of this buffer and gradients are
             disabled, only the halos are written.
-        timeout: Overrides the Exchange's timeout, in seconds per sharded dimension.
 
     Returns:
         A new tensor of the padded shape, or ``out``.
@@ -98,7 +96,7 @@ def halo_exchange(
     if out is not None:
         _check_out(self, x, halos, out)
     if _is_recording():
-        x = _pad_differentiably(self, x, halos, timeout)
+        x = _pad_differentiably(self, x, halos)
         return x if out is None else out.detach().copy_(x)
     # Writing into a single buffer copies the shard once instead of once per dimension.
     if out is None:
@@ -107,7 +105,7 @@ def halo_exchange(
     if views[0].data_ptr() != x.data_ptr():
         views[0].copy_(x)
     for halo, inner, outer in zip(halos, views, views[1:], strict=False):
-        front, *_, back = exchange_edges(self, inner, halo, timeout=timeout)
+        front, *_, back = exchange_edges(self, inner, halo)
         outer.narrow(halo.dim, 0, halo.before).copy_(front)
         outer.narrow(halo.dim, outer.shape[halo.dim] - halo.after, halo.after).copy_(back)
     return out
@@ -119,8 +117,6 @@ def halo_reduce(
     dims: Dims,
     width: Width = 1,
     mode: Mode = "zeros",
-    *,
-    timeout: float | None = None,
 ) -> Tensor:
     """Add each halo to the rows of the rank that owns them, and return the unpadded shard.
 
@@ -133,7 +129,6 @@ def halo_reduce(
         dims: Maps each sharded dimension of ``y`` to a mesh axis.
         width: The halo width in rows, as in :func:`halo_exchange`.
         mode: The padding at the ends of a non-periodic axis. ``"zeros"`` discards those halos.
-        timeout: Overrides the Exchange's timeout, in seconds per sharded dimension.
 
     Raises:
         ArgumentError: An argument is invalid, or the unpadded shard is narrower than the halo.
@@ -151,11 +146,12 @@ def halo_reduce(
     dtype = y.dtype
     sum_dtype = torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
     for halo in reversed(halos):
-        dim, size = halo.dim, y.shape[halo.dim] - halo.before - halo.after
+        dim = halo.dim
+        size = y.shape[dim] - halo.before - halo.after
         front, inner, back = y.split([halo.before, size, halo.after], dim)
         y = inner.to(sum_dtype, copy=True)
         if halo.before or halo.after:
-            first, last = communicate(self, halo.plan.reverse(), [back, front], timeout=timeout)
+            first, last = communicate(self, halo.plan.reverse(), [back, front])
             y.narrow(dim, 0, halo.after).add_(first)
             y.narrow(dim, size - halo.before, halo.before).add_(last)
         for side, start, rows in halo.mirrored:
@@ -164,19 +160,18 @@ def halo_reduce(
     return y.to(dtype)
 
 
-def _pad_differentiably(
-    exchange: Exchange, x: Tensor, halos: Sequence[Halo], timeout: float | None
-) -> Tensor:
+def _pad_differentiably(exchange: Exchange, x: Tensor, halos: Sequence[Halo]) -> Tensor:
     """Pad ``x`` so that the backward pass rounds fp16 and bf16 gradients only once."""
-    dtype, (*earlier, last) = x.dtype, halos
+    dtype = x.dtype
+    *earlier, last = halos
     # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
     in_several_halos = earlier or last.mirrored or last.before + last.after > x.shape[last.dim]
     if in_several_halos and torch.is_grad_enabled():
         x = upcast(x)
     for halo in earlier:
-        x = cat(exchange_edges(exchange, x, halo, timeout=timeout), halo.dim)
+        x = cat(exchange_edges(exchange, x, halo), halo.dim)
     # The gradients of the last halos are not sums yet, so they need no extra precision.
-    pieces = exchange_edges(exchange, x, last, dtype=dtype, timeout=timeout)
+    pieces = exchange_edges(exchange, x, last, dtype=dtype)
     return cat([piece.to(dtype) for piece in pieces], last.dim)
 
 
@@ -187,7 +182,6 @@ def exchange_edges(
     *,
     fill: float = 0,
     dtype: torch.dtype | None = None,
-    timeout: float | None = None,
 ) -> list[Tensor]:
     """Exchange halos along one dimension and return the pieces of the padded shard.
 
@@ -195,7 +189,8 @@ def exchange_edges(
     pieces between them are views that together cover ``x``. The edges are sent as ``dtype``, which
     defaults to that of ``x``.
     """
-    dim, interior = halo.dim, x.shape[halo.dim] - halo.before - halo.after
+    dim = halo.dim
+    interior = x.shape[dim] - halo.before - halo.after
     if interior >= 0:
         # The backward of split allocates one full-size gradient; narrow allocates one per slice.
         parts = x.split([halo.after, interior, halo.before], dim)
@@ -205,7 +200,7 @@ def exchange_edges(
         edges = [x.narrow(dim, 0, halo.after), x.narrow(dim, interior + halo.after, halo.before)]
     if halo.before or halo.after:
         edges = edges if dtype is None else [edge.to(dtype) for edge in edges]
-        edges = list(communicate(exchange, halo.plan, edges, fill=fill, timeout=timeout))
+        edges = list(communicate(exchange, halo.plan, edges, fill=fill))
     for side, start, rows in halo.mirrored:
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.
         edges[side] = edges[side] + x.narrow(dim, start, rows).flip(dim)
@@ -241,17 +236,19 @@ def plan_halo(
     wrap: bool = True,
 ) -> Halo:
     """Plan the halo of a shard of ``size`` rows. ``wrap=False`` treats the axis as non-periodic."""
-    mesh, rank = cast("Cartesian", exchange.topology), exchange.rank
+    group = find_group(exchange.topology, exchange.rank, axis, operation)
     before, after = map(specialize, width)
-    left, right = mesh.neighbors(rank, axis, 1)
-    if not wrap:
-        ranks = mesh.along(axis, rank)
-        left, right = None if rank == ranks[0] else left, None if rank == ranks[-1] else right
-    options = f"width=({before}, {after}), mode={to_builtin(mode)!r}"
-    arguments = f"dim={dim}, axis={mesh.axes[axis]!r}, {options}"
-    receives = Transfer(right, 0), Transfer(left, 1)
-    plan = Plan(operation, (Transfer(left, 0), Transfer(right, 1)), receives, arguments)
-    mirrored, min_size = [], max(width)
+    left, right = group.mesh.neighbors(exchange.rank, axis, 1)
+    if not wrap and group.position == 0:
+        left = None
+    if not wrap and group.position == len(group.ranks) - 1:
+        right = None
+    arguments = format_arguments(dim=dim, axis=group.axis_name, width=(before, after), mode=mode)
+    sends = (Transfer(left, 0), Transfer(right, 1))
+    receives = (Transfer(right, 0), Transfer(left, 1))
+    plan = Plan(operation, sends, receives, arguments)
+    mirrored = []
+    min_size = max(width)
     for side, rows in enumerate((after, before)):
         if mode != "zeros" and rows and receives[side].peer is None:
             # "replicate" repeats the outermost row, whereas "reflect" skips it.
@@ -259,9 +256,11 @@ def plan_halo(
             mirrored.append((side, skip if side else size - skip - count, count))
             min_size = max(min_size, skip + count)
     if size < min_size:
-        raise ArgumentError(
-            f"{plan.operation}: expected shards of at least {min_size} rows, got {size}"
-            f" {exchange._communicator.here}; use a narrower halo or fewer ranks along this axis"
+        raise rank_error(
+            exchange,
+            plan.operation,
+            f"expected shards of at least {min_size} rows, got {size}",
+            "use a narrower halo or fewer ranks along this axis",
         )
     return Halo(dim, before, after, plan, mirrored)
 
@@ -286,17 +285,17 @@ def _plan_halos(
     layout = getattr(x, "layout", type(x))
     if layout is not torch.strided:
         expected = "a dense tensor (combine multiple fields with torch.stack)"
-        raise _invalid(exchange, f"{operation}: expected {expected}", layout)
+        raise _invalid(exchange, operation, f"expected {expected}", layout)
     if mode not in ("zeros", "replicate", "reflect"):
         expected = "'zeros', 'replicate' or 'reflect' (use a periodic axis for circular padding)"
-        raise _invalid(exchange, f"{operation}: mode must be {expected}", mode)
+        raise _invalid(exchange, operation, f"mode must be {expected}", mode)
     axes = sharded_axes(exchange, operation, x, dims)
     widths = _normalize_keys(x, width) if isinstance(width, Mapping) else dict.fromkeys(axes, width)
     pairs = {dim: w if isinstance(w, tuple) else (w, w) for dim, w in widths.items()}
     valid = all(len(p) == 2 and all(type(n) is int and n >= 0 for n in p) for p in pairs.values())
     if not valid or pairs.keys() != axes.keys():
         expected = "a non-negative int, a (before, after) pair, or one of these per sharded dim"
-        raise _invalid(exchange, f"{operation}: width must be {expected}", width)
+        raise _invalid(exchange, operation, f"width must be {expected}", width)
     halos = []
     for dim, axis in axes.items():
         size = x.shape[dim] - (sum(pairs[dim]) if is_padded else 0)
@@ -310,13 +309,14 @@ def sharded_axes(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> d
     axes = {dim: exchange.topology.axis_index(named[dim], operation) for dim in sorted(named)}
     if not axes or len(set(axes.values())) < len(dims):
         expected = f"distinct dimensions of a {x.dim()}-D tensor to distinct mesh axes"
-        raise _invalid(exchange, f"{operation}: dims must map {expected}", dims)
+        raise _invalid(exchange, operation, f"dims must map {expected}", dims)
     return axes
 
 
 def _normalize_keys(x: Tensor, by_dim: object) -> dict[int, Any]:
     """Make the keys of ``by_dim`` non-negative; return {} unless all are dimensions of ``x``."""
-    ndim, items = x.dim(), by_dim.items() if isinstance(by_dim, Mapping) else ()
+    ndim = x.dim()
+    items = by_dim.items() if isinstance(by_dim, Mapping) else ()
     valid = all(type(dim) is int and -ndim <= dim < ndim for dim, _ in items)
     return {dim % ndim: value for dim, value in items} if valid else {}
 
@@ -327,17 +327,15 @@ def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[Halo], out: Tensor
     actual = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
     if actual != expected or 0 in out.stride() or transforms_active():
         message = (
-            "halo_exchange: out= cannot be used in torch.func transforms, and must be a"
+            "out= cannot be used in torch.func transforms, and must be a"
             f" non-expanded tensor with (shape, dtype, device, requires_grad) = {expected}"
         )
-        raise _invalid(exchange, message, actual)
+        raise _invalid(exchange, "halo_exchange", message, actual)
     interior = _nested_views(x, halos, out)[0]
     is_interior = (interior.data_ptr(), interior.stride()) == (x.data_ptr(), x.stride())
     if storage_address(x) == storage_address(out) and not is_interior:
-        raise ArgumentError(
-            "halo_exchange: x shares memory with out= but is not its interior"
-            f" {exchange._communicator.here}; pass x.clone()"
-        )
+        problem = "x shares memory with out= but is not its interior"
+        raise rank_error(exchange, "halo_exchange", problem, "pass x.clone()")
 
 
 def _padded_shape(x: Tensor, halos: Sequence[Halo]) -> tuple[int, ...]:
@@ -345,8 +343,8 @@ def _padded_shape(x: Tensor, halos: Sequence[Halo]) -> tuple[int, ...]:
     return tuple([size + rows.get(dim, 0) for dim, size in enumerate(x.shape)])
 
 
-def _invalid(exchange: Exchange, message: str, actual: object) -> ArgumentError:
-    return ArgumentError(f"{message}, got {actual!r} {exchange._communicator.here}")
+def _invalid(exchange: Exchange, operation: str, rule: str, actual: object) -> CollectivesError:
+    return rank_error(exchange, operation, f"{rule}, got {actual!r}")
 
 
 def _nested_views(x: Tensor, halos: Sequence[Halo], padded: Tensor) -> list[Tensor]:

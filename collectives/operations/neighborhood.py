@@ -3,7 +3,7 @@
 On a Graph, results are ordered like ``graph.sources(rank)`` and inputs like
 ``graph.destinations(rank)``. On a Ring or Mesh, both are ordered by axis, with the left neighbor
 before the right one, and a missing neighbor yields zeros. A Schedule uses the graph that ``step``
-selects.
+selects. In grad mode, a tensor from a neighbor always requires grad.
 """
 
 from __future__ import annotations
@@ -23,20 +23,23 @@ from ..autograd.arguments import checked
 from ..autograd.compile import find
 from ..engine.messages import differentiable
 from ..engine.plan import Plan, Transfer, plan_edges
-from ..errors import ArgumentError, TopologyError
+from ..errors import TopologyError
 from ..topology import Schedule
 from ..topology.base import ROUNDING, check_int
+from ..topology.group import whole_group
 from ..topology.mesh import Cartesian
-from ..topology.schedule import random_partner
 from ..utils.compiler import assume_constant_result, disable_compile, specialize
 from ..utils.precision import cat, fan_out, upcast, with_dtypes
-from .p2p import send_trees
+from ..utils.reporting import rank_error
+from ..utils.values import format_arguments, join_arguments
+from .metadata import Subject, gather_sizes
+from .send import send_trees
 from .trees import flatten, unflatten
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
     from ..topology import Topology
-    from .p2p import Shapes
+    from .send import Shapes
 
 T = TypeVar("T")
 _WeightedPlan = tuple[Plan, tuple[float, ...]]
@@ -49,44 +52,41 @@ def neighbor_allgather(
     *,
     step: int | None = None,
     like: Sequence[T] | None = None,
-    out: Sequence[T] | None = None,
     shapes: Shapes = "same",
-    timeout: float | None = None,
 ) -> tuple[T, ...]:
     """Send the same pytree along every outgoing edge, and receive one per incoming edge.
 
     Every rank must call this. The gradient of ``tree`` is the sum over the outgoing edges,
     accumulated in at least float32. A rank without incoming edges gets it only through ``join``.
+    In grad mode, every received tensor requires grad.
 
     Args:
         tree: A tensor or a pytree of tensors.
         step: Selects the graph of a Schedule. Other topologies ignore it.
         like: One pytree per incoming edge with the shapes and dtypes to receive, if they differ
             from those of ``tree``.
-        out: One pytree of buffers per incoming edge.
         shapes: See :func:`~collectives.operations.p2p.shift`.
-        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
         A tuple with one pytree per incoming edge.
 
     Raises:
         TopologyError: If the topology is a Schedule and ``step`` is missing.
-        ArgumentError: If ``tree`` cannot be sent, or ``like`` or ``out`` has the wrong length.
+        ArgumentError: If ``tree`` cannot be sent, or ``like`` has the wrong length.
         ExchangeError: If communication fails or the calls of two ranks do not match.
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Graph.star, adapter)
+        ...     exchange = Exchange(Graph(3, [(1, 0), (2, 0), (0, 1)]), adapter)
         ...     local = torch.tensor(float(exchange.rank))
         ...     return [x.item() for x in exchange.neighbor_allgather(local)]
-        >>> simulate(4, program)
-        [[1.0, 2.0, 3.0], [0.0], [0.0], [0.0]]
+        >>> simulate(3, program)
+        [[1.0, 2.0], [0.0], []]
 
     Source: MPI_Neighbor_allgather.
     """
     plan, _ = _plan_and_weights(self, "neighbor_allgather", step)
-    return tuple(_send_to_all(self, plan, tree, timeout, like, out, shapes))
+    return tuple(_send_to_all(self, plan, tree, like=like, shapes=shapes))
 
 
 def neighbor_alltoall(
@@ -95,13 +95,12 @@ def neighbor_alltoall(
     *,
     step: int | None = None,
     like: Sequence[T] | None = None,
-    out: Sequence[T] | None = None,
     shapes: Shapes = "same",
-    timeout: float | None = None,
 ) -> tuple[T, ...]:
     """Send a different pytree along each outgoing edge, and receive one per incoming edge.
 
-    Every rank must call this. Gradients flow back to the senders.
+    Every rank must call this. Gradients flow back to the senders. In grad mode, every received
+    tensor requires grad.
 
     Args:
         trees: One pytree per outgoing edge. A Ring or Mesh always takes two per axis, even on a
@@ -110,14 +109,11 @@ def neighbor_alltoall(
         like: One pytree per incoming edge with the shapes and dtypes to receive. On a Graph, each
             defaults to ``trees[0]``. On a Ring or Mesh, the pytree from the left defaults to the
             shapes of the one sent to the right, and vice versa.
-        out: One pytree of buffers per incoming edge.
         shapes: See :func:`~collectives.operations.p2p.shift`. With ``"discover"``, a rank without
-            outgoing edges passes an empty list and receives a single tensor per edge.
-        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
+            outgoing edges passes an empty list, and receives whatever the others send.
 
     Returns:
         A tuple with one pytree per incoming edge. On a ring, this is ``(from_left, from_right)``.
-        A rank without outgoing edges always receives on the device of the Exchange.
 
     Raises:
         ArgumentError: If ``trees`` has the wrong length, or if a rank that only receives specifies
@@ -138,13 +134,16 @@ def neighbor_alltoall(
     if isinstance(self.topology, Cartesian):
         default: list[object] = [trees[i ^ 1] for i in range(len(trees))]
     else:
-        default = [trees[0] if trees else torch.empty(0, device=self.device)] * len(plan.receives)
+        default = [trees[0] if trees else None] * len(plan.receives)
     if not trees and plan.receives and like is None and shapes == "same":
-        raise ArgumentError(
-            f"{plan.operation}: cannot infer the incoming shapes on a rank without outgoing edges"
-            f" {self._communicator.here}; pass like=, or shapes='discover' on every rank"
+        raise rank_error(
+            self,
+            plan.operation,
+            "cannot infer the incoming shapes on a rank without outgoing edges",
+            "pass like=, or shapes='discover' on every rank",
         )
-    return tuple(_send(self, plan, trees, default, like, out, shapes, timeout))
+    _check_like(self, plan, like)
+    return tuple(send_trees(self, plan, trees, like=like, default_like=default, shapes=shapes))
 
 
 def neighbor_allreduce(
@@ -153,12 +152,12 @@ def neighbor_allreduce(
     weights: Sequence[float] | Tensor | None = None,
     *,
     step: int | None = None,
-    timeout: float | None = None,
 ) -> T:
     """Return the weighted sum of this rank's pytree and those of its incoming neighbors.
 
     By default, rank ``i`` computes ``sum_j W[i, j] * x_j``, where ``W`` is the mixing matrix of the
-    topology. Every rank must call this. The backward pass applies the transposed weights.
+    topology. Every rank must call this. The backward pass applies the transposed weights. In grad
+    mode, the result always requires grad.
 
     Sums are accumulated in edge order, in at least float32, and rounded once. To make this hold for
     gradients too, fp16 and bf16 tensors are sent as float32 while grad mode is enabled.
@@ -168,7 +167,6 @@ def neighbor_allreduce(
         weights: Constants that replace the mixing matrix: the weight of this rank, followed by one
             per incoming edge. They may differ between ranks and do not need to sum to one.
         step: Selects the graph of a Schedule. Other topologies ignore it.
-        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Returns:
         A pytree of new tensors with the structure, shapes and dtypes of ``tree``.
@@ -188,30 +186,32 @@ def neighbor_allreduce(
     """
     plan, default_weights = _plan_and_weights(self, "neighbor_allreduce", step)
     weights = default_weights if weights is None else _check_weights(self, plan, weights)
-    leaves: list[Tensor] = []
-    spec = flatten(tree, leaves, plan.operation)
+    leaves, values, spec = flatten(tree, self, plan.operation)
+    if values:
+        problem = f"only tensors can be averaged, got {values[0]!r}"
+        raise rank_error(self, plan.operation, problem, "convert it to a tensor, or remove it")
     _check_floating(self, plan.operation, leaves)
     receives = plan.receives
     if plan.sends and not receives:  # Adding zeros keeps the exchange in the graph of the result.
-        receives, weights = (Transfer(None),), (*weights, 0.0)
+        receives = (Transfer(None),)
+        weights = (*weights, 0.0)
     plan = Plan(plan.name, plan.sends, receives, with_dtypes(plan.arguments, leaves))
     sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
-    received: list[Tensor] = []
-    flatten(
-        _send_to_all(self, plan, unflatten(spec, iter(sent)), timeout), received, plan.operation
-    )
+    trees = _send_to_all(self, plan, unflatten(spec, sent))
+    received = [flatten(tree, self, plan.operation).tensors for tree in trees]
     # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
     edges = [i for i, edge in enumerate(plan.receives) if weights[i + 1] or edge.peer != self.rank]
     sums = []
     for index, leaf in enumerate(leaves):
-        neighbors = [(weights[i + 1], received[i * len(leaves) + index]) for i in edges]
+        neighbors = [(weights[i + 1], received[i][index]) for i in edges]
         sums.append(_weighted_sum([(weights[0], sent[index]), *neighbors], leaf.dtype))
-    return cast("T", unflatten(spec, iter(sums)))
+    return cast("T", unflatten(spec, sums))
 
 
 def _weighted_sum(terms: Sequence[tuple[float, Tensor]], dtype: torch.dtype) -> Tensor:
     """Sum ``weight * tensor`` over the terms in at least float32, and round once to ``dtype``."""
-    first_weight, first = terms[0][0], upcast(terms[0][1])
+    first_weight, first = terms[0]
+    first = upcast(first)
     if first.dtype == dtype or not first_weight:
         total = first_weight * first
         for weight, x in terms[1:]:
@@ -235,8 +235,6 @@ def gossip_(
     self: Exchange,
     params: Module | Iterable[Tensor],
     step: int | None = None,
-    *,
-    timeout: float | None = None,
 ) -> None:
     """Average parameters with the neighbors in place: ``x_i = sum_j W[i, j] * x_j``.
 
@@ -253,7 +251,6 @@ def gossip_(
             floating-point buffers such as batch norm statistics are averaged as well, and the
             names of the tensors must also match between ranks.
         step: Selects the graph of a Schedule. Other topologies ignore it.
-        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Raises:
         TopologyError: If the weights of a rank do not sum to one, or if the topology is a Schedule
@@ -280,7 +277,7 @@ def gossip_(
         plan, weights = _plan_step(self, "gossip_", step, _signature(params, groups))
         _check_mixing(self.topology)
         buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
-        received = _send_to_all(self, plan, buckets, timeout)
+        received = _send_to_all(self, plan, buckets)
         for group, bucket, *neighbors in zip(groups, buckets, *received, strict=True):
             for chunks in zip(*[x.split(_CHUNK_NUMEL) for x in (bucket, *neighbors)], strict=True):
                 terms = [(weight, x) for weight, x in zip(weights, chunks, strict=True) if weight]
@@ -290,9 +287,7 @@ def gossip_(
 
 
 @disable_compile
-def consensus_distance(
-    self: Exchange, params: Module | Iterable[Tensor], *, timeout: float | None = None
-) -> Tensor:
+def consensus_distance(self: Exchange, params: Module | Iterable[Tensor]) -> Tensor:
     """Return the root mean square distance of the ranks' parameters from their mean.
 
     This is ``sqrt(mean_i(|x_i - mean_j(x_j)|**2))``, where ``x_i`` is the flattened parameter
@@ -304,7 +299,6 @@ def consensus_distance(
 
     Args:
         params: See :func:`gossip_`.
-        timeout: Timeout in seconds. Defaults to the timeout of the Exchange.
 
     Raises:
         ArgumentError: If :func:`gossip_` would reject ``params``.
@@ -321,39 +315,34 @@ def consensus_distance(
     with torch.no_grad():
         groups = _group_by_dtype(self, "consensus_distance", params)
         buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
-        # Dictionary keys are compared between ranks, so differing shapes raise a mismatch.
-        key = f"consensus_distance({_signature(params, groups)})"
+        subject = Subject("consensus_distance", _signature(params, groups))
+        gather_sizes(self, whole_group(self.topology, self.rank), subject)
         squares = buckets[0].new_zeros(1, dtype=torch.float64)
-        for shards in self.all_to_all({key: buckets}, shapes="same", timeout=timeout)[key]:
+        for shards in self.all_to_all(buckets, shapes="same"):
             values = shards.to(torch.promote_types(shards.dtype, torch.float64)).view(self.size, -1)
             offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
             squares += (offsets - offsets.mean(0)).abs().square().sum()
-        return self.all_gather(squares, shapes="same", timeout=timeout).mean().sqrt()
+        return self.all_gather(squares, shapes="same").mean().sqrt()
 
 
 def _group_by_dtype(
     self: Exchange, operation: str, params: Module | Iterable[Tensor]
 ) -> list[list[Tensor]]:
     """Validate the parameters, detach them and group them by dtype."""
-    here = self._communicator.here
     if isinstance(params, Module):
         params = _named_tensors(params).values()
     groups: dict[torch.dtype, list[Tensor]] = {}
     for x in () if isinstance(params, Tensor) else params:
         if not isinstance(x, Tensor):
-            raise ArgumentError(
-                f"{operation}: params must contain tensors {here}, got {type(x).__name__}; pass"
-                " a module or a list of tensors"
-            )
+            problem = f"params must contain tensors, got {type(x).__name__}"
+            raise rank_error(self, operation, problem, "pass a module or a list of tensors")
         detached = checked(self._communicator, operation, x).detach()
         _check_writable(self, operation, detached)
         groups.setdefault(x.dtype, []).append(detached)
     _check_floating(self, operation, [group[0] for group in groups.values()])
     if not groups:
-        raise ArgumentError(
-            f"{operation}: params must be a module with parameters or a non-empty iterable of"
-            f" tensors {here}; wrap a single tensor in a list"
-        )
+        problem = "params must be a module with parameters or a non-empty iterable of tensors"
+        raise rank_error(self, operation, problem, "wrap a single tensor in a list")
     return list(groups.values())
 
 
@@ -365,18 +354,19 @@ def _named_tensors(module: Module) -> dict[str, Tensor]:
 
 def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
     """Raise if a tensor cannot safely be updated in place."""
-    problem = ""
     if self.size > 1 and x.device.type == "cpu" and x.is_shared():
-        problem = (
+        raise rank_error(
+            self,
+            operation,
             "a tensor is in shared memory (is_shared()), as after torch.multiprocessing.spawn, so"
-            " all ranks would overwrite it; clone it on each rank with copy.deepcopy(model)"
+            " all ranks would overwrite it",
+            "clone it on each rank with copy.deepcopy(model)",
         )
-    elif x.is_inference() and not torch.is_inference_mode_enabled():
-        problem = "cannot write into an inference tensor outside of inference mode; pass a clone"
-    elif any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
-        problem = "cannot write into an expanded tensor; pass a clone"
-    if problem:
-        raise ArgumentError(f"{operation}: {problem} {self._communicator.here}")
+    if x.is_inference() and not torch.is_inference_mode_enabled():
+        problem = "cannot write into an inference tensor outside of inference mode"
+        raise rank_error(self, operation, problem, "pass a clone")
+    if any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
+        raise rank_error(self, operation, "cannot write into an expanded tensor", "pass a clone")
 
 
 def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
@@ -391,10 +381,7 @@ def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
 
 @lru_cache(maxsize=64)
 def _check_mixing(topology: Topology) -> None:
-    """Raise unless each mixing matrix is row stochastic. Warn unless it is doubly stochastic.
-
-    A random matching stores no graphs, and is doubly stochastic by construction.
-    """
+    """Raise unless each mixing matrix is row stochastic. Warn unless it is doubly stochastic."""
     for graph in topology.graphs if isinstance(topology, Schedule) else [topology]:
         for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
             if abs(total - 1) > ROUNDING:
@@ -419,8 +406,8 @@ def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _Weig
         return _plan_step(self, operation, step)
     if not isinstance(self.topology, Schedule):
         step = None
-    elif step is not None and (period := self.topology.period):
-        step %= period  # This limits recompilation to one period.
+    elif step is not None:
+        step %= self.topology.period  # This limits recompilation to one period.
     return _plan_while_compiling(self._handle, operation, specialize(step))
 
 
@@ -432,18 +419,14 @@ def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _Wei
 def _plan_step(
     exchange: Exchange, operation: str, step: int | None, signature: str = ""
 ) -> _WeightedPlan:
-    topology, rank = exchange.topology, exchange.rank
-    arguments = [signature] if signature else []
-    if not isinstance(topology, Schedule):
-        plan, weights = _plan_graph(topology, rank, operation)
-    else:
+    topology = exchange.topology
+    arguments = signature
+    if isinstance(topology, Schedule):
         step = _check_step(operation, topology, step)
-        arguments.append(f"step={step}")
-        if topology.period:
-            plan, weights = _plan_graph(topology[step], rank, operation)
-        else:
-            plan, weights = _plan_pair(random_partner(topology, rank, step), operation)
-    return plan._replace(arguments=", ".join(arguments)), weights
+        arguments = join_arguments(signature, format_arguments(step=step))
+        topology = topology[step]
+    plan, weights = _plan_graph(topology, exchange.rank, operation)
+    return plan._replace(arguments=arguments), weights
 
 
 def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
@@ -454,14 +437,7 @@ def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
             " training step on all ranks"
         )
     step = check_int(operation, "step", step, low=0)
-    return step % schedule.period if schedule.period else step
-
-
-def _plan_pair(partner: int | None, operation: str) -> _WeightedPlan:
-    """Plan one step of a random matching without its graph, which takes linear time to build."""
-    if partner is None:
-        return Plan(operation, (), ()), (1.0,)
-    return Plan(operation, (Transfer(partner),), (Transfer(partner),)), (0.5, 0.5)
+    return step % schedule.period
 
 
 @lru_cache(maxsize=1024)
@@ -476,7 +452,8 @@ def _plan_graph(topology: Topology, rank: int, operation: str) -> _WeightedPlan:
     weights: list[float] = []
     for axis in range(len(topology.shape)):
         left, right = topology.neighbors(rank, axis, 1)
-        to_left, to_right = 2 * axis, 2 * axis + 1  # One channel per direction.
+        to_left = 2 * axis  # Each direction has a channel of its own.
+        to_right = to_left + 1
         sends += [Transfer(left, to_left), Transfer(right, to_right)]
         receives += [Transfer(left, to_right), Transfer(right, to_left)]
         weight = topology.edge_weight(axis)
@@ -489,45 +466,36 @@ def _send_to_all(
     self: Exchange,
     plan: Plan,
     tree: object,
-    timeout: float | None,
+    *,
     like: Sequence[object] | None = None,
-    out: Sequence[object] | None = None,
     shapes: Shapes = "same",
-) -> list[Any]:
+) -> Sequence[Any]:
     """Send the same pytree along every outgoing edge."""
     if not plan.sends:  # A send without a peer still validates the pytree.
         plan = Plan(plan.name, (Transfer(None),), plan.receives, plan.arguments)
-    leaves: list[Tensor] = []
-    spec = flatten(tree, leaves, plan.operation)
-    aliases = [fan_out(x, len(plan.sends)) for x in leaves]
-    trees = [unflatten(spec, iter([x[i] for x in aliases])) for i in range(len(plan.sends))]
-    return _send(self, plan, trees, [tree] * len(plan.receives), like, out, shapes, timeout)
+    _check_like(self, plan, like)
+    tensors, values, spec = flatten(tree, self, plan.operation)
+    aliases = [fan_out(x, len(plan.sends)) for x in tensors]
+    trees = [unflatten(spec, [x[i] for x in aliases], values) for i in range(len(plan.sends))]
+    default = [tree] * len(plan.receives)
+    return send_trees(self, plan, trees, like=like, default_like=default, shapes=shapes)
 
 
-def _send(
-    self: Exchange,
-    plan: Plan,
-    trees: Sequence[object],
-    default: Sequence[object],
-    like: Sequence[object] | None,
-    out: Sequence[object] | None,
-    shapes: Shapes,
-    timeout: float | None,
-) -> list[Any]:
-    for name, given in (("like=", like), ("out=", out)):
-        if given is not None:
-            _check_count(self, plan, name, given, len(plan.receives), "incoming")
-    return list(send_trees(self, plan, trees, like, out, 0, shapes, timeout, default))
+def _check_like(self: Exchange, plan: Plan, like: Sequence[object] | None) -> None:
+    if like is not None:
+        _check_count(self, plan, "like=", like, len(plan.receives), "incoming")
 
 
 def _check_count(
     self: Exchange, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
 ) -> None:
-    if not isinstance(trees, (list, tuple)) or len(trees) != count:
-        got = len(trees) if isinstance(trees, (list, tuple)) else type(trees).__name__
-        raise ArgumentError(
-            f"{plan.operation}: {name} must be a list with one pytree per {direction} edge"
-            f" {self._communicator.here}: expected {count}, got {got}"
+    actual = len(trees) if isinstance(trees, (list, tuple)) else type(trees).__name__
+    if actual != count:
+        raise rank_error(
+            self,
+            plan.operation,
+            f"{name} must be a list with one pytree per {direction} edge: expected {count}, got"
+            f" {actual}",
         )
 
 
@@ -535,17 +503,21 @@ def _check_weights(
     self: Exchange, plan: Plan, weights: Sequence[float] | Tensor
 ) -> tuple[float, ...]:
     if isinstance(weights, Tensor) and (weights.requires_grad or not weights.is_cpu):
-        raise ArgumentError(
-            f"{plan.operation}: weights must be constants on the CPU {self._communicator.here};"
-            " pass a list, or apply tensor weights to the result of neighbor_allgather"
+        raise rank_error(
+            self,
+            plan.operation,
+            "weights must be constants on the CPU",
+            "pass a list, or apply tensor weights to the result of neighbor_allgather",
         )
     count = len(plan.receives) + 1
     given = weights.tolist() if isinstance(weights, Tensor) else list(weights)
     finite = [isinstance(w, (int, float)) and math.isfinite(specialize(w)) for w in given]
     if len(given) != count or not all(finite):
-        raise ArgumentError(
-            f"{plan.operation}: weights must be {count} finite numbers {self._communicator.here},"
-            f" one for this rank followed by one per incoming edge, got {weights!r}"
+        raise rank_error(
+            self,
+            plan.operation,
+            f"weights must be {count} finite numbers, got {weights!r}",
+            "pass one for this rank, followed by one per incoming edge",
         )
     return tuple(given)
 
@@ -553,9 +525,10 @@ def _check_weights(
 def _check_floating(self: Exchange, operation: str, leaves: Sequence[Tensor]) -> None:
     """Raise if a tensor has an integer or boolean dtype."""
     for x in leaves:
-        if not (x.is_floating_point() or x.is_complex()):
-            raise ArgumentError(
-                f"{operation}: only floating-point and complex tensors can be averaged"
-                f" {self._communicator.here}, got {x.dtype}; convert it with x.float(), or remove"
-                " it"
+        if not differentiable(x.dtype):
+            raise rank_error(
+                self,
+                operation,
+                f"only floating-point and complex tensors can be averaged, got {x.dtype}",
+                "convert it with x.float(), or remove it",
             )

@@ -11,6 +11,7 @@ from ..errors import ExchangeError
 from ..transport.device import current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward, tensor_version
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ class Pending(Generic[T]):
         communicator: The communicator of the group.
         operation: The name of the operation, for error messages.
         sent: The input tensors.
-        out: The caller's receive buffers.
         wait: Waits for the received tensors and returns them.
         build: Builds the result from the received tensors.
     """
@@ -43,7 +43,6 @@ class Pending(Generic[T]):
         communicator: Communicator,
         operation: str,
         sent: Sequence[Tensor],
-        out: Sequence[Tensor] | None,
         wait: Callable[[], Sequence[Tensor]],
         build: Callable[[Sequence[Tensor]], T],
     ) -> None:
@@ -51,18 +50,13 @@ class Pending(Generic[T]):
         self._label = f"{operation} started at {find_call_site()}"
         self._wait: Callable[[], Sequence[Tensor]] | None = wait
         self._build = build
-        self._storages = {x.untyped_storage().data_ptr() for x in out or ()}
-        self._out = list(out or ())
-        communicator.receiving |= self._storages
         # Inference tensors have no version counter.
-        self._versions = [
-            (x, tensor_version(x)) for x in (*sent, *self._out) if not x.is_inference()
-        ]
+        self._versions = [(x, tensor_version(x)) for x in sent if not x.is_inference()]
         # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
-        self._number, self._grad = communicator.progress.count, torch.is_grad_enabled()
+        self._number = communicator.progress.count
+        self._grad = torch.is_grad_enabled()
         self._result: list[T] = []
-        self._device = next((x.device for x in sent), communicator.device)
         self._stream: Stream | None = None  # The stream that waited first.
         self._received: Sequence[Tensor] = ()
 
@@ -84,32 +78,37 @@ class Pending(Generic[T]):
         Raises:
             ExchangeError: The exchange failed, or an input was modified while it was in flight.
         """
-        wait, self._wait = self._wait, None
+        wait = self._wait
+        self._wait = None
         if wait is not None:
             modified = any(tensor_version(x) != version for x, version in self._versions)
-            modified |= self._storages != {x.untyped_storage().data_ptr() for x in self._out}
-            self._communicator.receiving -= self._storages
             # inference_mode(False) restores grad mode under no_grad, too.
             restores_grad = self._grad and not torch.is_grad_enabled()
             with torch.inference_mode(mode=False) if restores_grad else nullcontext():
                 received = wait()
             if modified:
-                raise ExchangeError(
-                    f"{self._label}: an input or out= tensor was modified in place before wait(),"
-                    " so the received values are undefined; modify it after wait(), or pass a clone"
+                raise rank_error(
+                    self._communicator,
+                    self._label,
+                    "an input was modified in place before wait(), so the received values are"
+                    " undefined",
+                    "modify it after wait(), or pass a clone",
+                    kind=ExchangeError,
                 )
-            self._versions, self._out = [], []
+            self._versions = []
             self._result.append(self._build(received))
-            self._stream, self._received = current_stream(self._device), received
+            self._received = [x for x in received if not x.is_cpu]
+            if self._received:
+                self._stream = current_stream(self._received[0].device)
         elif self._stream is not None:
             take_over_from(self._stream, self._received)
         if not self._result:
-            raise ExchangeError(f"{self._label}: an earlier wait() failed, so there is no result")
+            problem = "an earlier wait() failed, so there is no result"
+            raise rank_error(self._communicator, self._label, problem, kind=ExchangeError)
         return self._result[0]
 
     def __del__(self) -> None:
         if getattr(self, "_wait", None) is not None:
-            self._communicator.receiving -= self._storages
             expected = self._may_be_dropped or self._number <= self._communicator.forgotten
             label = "" if expected else self._label
             self._communicator.defer(cast("Any", self._wait), dropped=label)

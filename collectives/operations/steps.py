@@ -10,15 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
 
-import torch
+import numpy as np
 from torch.utils.data import DataLoader, IterableDataset
 
-from ..autograd.communicate import communicate
-from ..engine.loops import MAX_LOOPS, Loop
-from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ExchangeError
+from ..topology.group import whole_group
 from ..utils.compiler import disable_compile
-from ..utils.settings import check_timeout
+from ..utils.reporting import rank_error
+from .metadata import Subject, all_reduce_max
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -32,7 +31,7 @@ _UNSIZED: Final = -1  # Stands in for the length of a loader that has none.
 
 @overload
 def even_steps(
-    loader: DataLoader[T], exchange: Exchange, *, when: When = "first", timeout: float | None = None
+    loader: DataLoader[T], exchange: Exchange, *, when: When = "first"
 ) -> DataLoader[T]: ...
 
 
@@ -42,18 +41,17 @@ def even_steps(
     exchange: Exchange,
     *,
     when: Literal["first"] = "first",
-    timeout: float | None = None,
 ) -> Iterable[T]: ...
 
 
 @overload
 def even_steps(
-    loader: Iterable[T], exchange: Exchange, *, when: Literal["last"], timeout: float | None = None
+    loader: Iterable[T], exchange: Exchange, *, when: Literal["last"]
 ) -> Iterable[T | None]: ...
 
 
 def even_steps(
-    loader: Iterable[T], exchange: Exchange, *, when: When = "first", timeout: float | None = None
+    loader: Iterable[T], exchange: Exchange, *, when: When = "first"
 ) -> Iterable[T | None]:
     """Wrap ``loader`` so that it yields the same number of batches on every rank.
 
@@ -64,11 +62,12 @@ def even_steps(
     the number of steps when the loop starts, and ``len()`` returns that number. Before the first
     loop, ``len()`` is itself a collective call. If a loader has no length, reads an
     ``IterableDataset`` or can resume in mid-epoch (it has ``load_state_dict``), the ranks agree
-    before every step. An agreement takes ``ceil(log2(world_size))`` small CPU exchanges and does
+    before every step. An agreement takes ``ceil(log3(world_size))`` small CPU exchanges and does
     not synchronize the device.
 
-    Break out of the loop on all ranks at the same step, or on none. To stop all ranks on a
-    condition that only one of them observes, end that rank's iterator::
+    Break out of the loop on all ranks at the same step, or on none. A rank that alone breaks out
+    fails the job by the next step of its peers. To stop all ranks on a condition that only one of
+    them observes, end that rank's iterator::
 
         even_steps(itertools.takewhile(lambda _: not done(), loader), exchange)
 
@@ -79,8 +78,6 @@ def even_steps(
             ``"last"``, it ends when all have. An exhausted rank then gets ``None`` and must still
             take part in the step's exchanges, for example with zeros. The loader of an
             ``IterableDataset`` then has no ``len()``.
-        timeout: The timeout in seconds of each exchange of an agreement. Defaults to that of
-            ``exchange``.
 
     Returns:
         An iterable over the batches that also has the attributes of ``loader``.
@@ -106,20 +103,16 @@ def even_steps(
         )
     if when not in ("first", "last"):
         raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
-    if timeout is not None:
-        check_timeout(timeout)
     if any(base.__name__ == "CombinedLoader" for base in type(loader).__mro__):
         raise ArgumentError(
             "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
             " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
         )
     wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
-    return wrap(loader, exchange, when, timeout)
+    return wrap(loader, exchange, when)
 
 
-def _wrap_dataloader(
-    loader: Any, exchange: Exchange, when: When, timeout: float | None
-) -> Iterable[Any]:
+def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[Any]:
     """Return a view of ``loader`` that shares its state but iterates in step with other ranks."""
     base: Any = type(loader)
 
@@ -129,7 +122,7 @@ def _wrap_dataloader(
 
         def __new__(cls, *args: Any, **kwargs: Any) -> Any:
             # Lightning and Fabric inject a sampler by calling type(loader)(..., sampler=...).
-            return _wrap_dataloader(base(*args, **kwargs), exchange, when, timeout)
+            return _wrap_dataloader(base(*args, **kwargs), exchange, when)
 
         def __iter__(self) -> Iterator[Any]:
             return iter(self._steps)
@@ -138,28 +131,30 @@ def _wrap_dataloader(
             return len(self._steps)
 
         def __reduce__(self) -> tuple[Any, ...]:
-            return _wrap_dataloader, (self._steps.__wrapped__, exchange, when, timeout)
+            return _wrap_dataloader, (self._steps.__wrapped__, exchange, when)
 
     view = object.__new__(EvenStepsDataLoader)
     # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.
     object.__setattr__(view, "__dict__", vars(loader))
-    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, when, timeout))
+    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, when))
     return view
 
 
 class _EvenSteps:
     """An iterable that yields the same number of items on all ranks."""
 
-    def __init__(self, loader: Any, exchange: Exchange, when: When, timeout: float | None) -> None:
+    def __init__(self, loader: Any, exchange: Exchange, when: When) -> None:
         self.__wrapped__ = loader
-        self._exchange, self._when, self._timeout = exchange, when, timeout
+        self._exchange = exchange
+        self._when = when
         self._num_steps: int | None = None
         self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
         # Whether len() may differ from the number of batches; after an agreement, on any rank.
         self._inexact = self._is_stream or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
-            self.state_dict, self.load_state_dict = loader.state_dict, loader.load_state_dict
+            self.state_dict = loader.state_dict
+            self.load_state_dict = loader.load_state_dict
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -191,15 +186,11 @@ class _EvenSteps:
         garbage collector gets to it, which differs between ranks.
         """
         communicator = self._exchange._communicator
-        outer, loop = communicator.loops, Loop()
-        try:
-            for batch in batches:
-                loop.advance()
-                communicator.loops = (*outer, loop)[-MAX_LOOPS:]
-                yield batch
-        finally:
-            loop.finalized = True
-        communicator.loops = outer
+        outer = communicator.iteration
+        for iteration, batch in enumerate(batches):
+            communicator.iteration = iteration
+            yield batch
+        communicator.iteration = outer
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)
@@ -224,14 +215,15 @@ class _EvenSteps:
                 batch = next(batches, _EXHAUSTED)
 
     def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
-        message = (
-            f"even_steps: len(loader) is {length}, but the loader yielded {actual} batches"
-            f" {self._exchange._communicator.here}. Correct its __len__, or remove it so"
-            " that the ranks agree before every step"
+        error = rank_error(
+            self._exchange,
+            "even_steps",
+            f"len(loader) is {length}, but the loader yielded {actual} batches",
+            "correct its __len__, or remove it so that the ranks agree before every step",
         )
         if self._exchange.size > 1:
-            self._exchange.abort(message)
-        raise ArgumentError(message)
+            self._exchange.abort(str(error))
+        raise error
 
     def _agree_on_length(self) -> int:
         # Lightning stops after len() batches, which must not drop samples if that is an estimate.
@@ -239,31 +231,29 @@ class _EvenSteps:
         return self._agree("lengths", _UNSIZED if hide_length else _length(self.__wrapped__))
 
     @disable_compile
-    def _agree(self, subject: str, count: int) -> int:
+    def _agree(self, topic: str, count: int) -> int:
         """Return the smallest ("first") or largest ("last") batch count over all ranks.
 
-        The result is ``_UNSIZED`` if any count is. This uses the dissemination algorithm: after
-        round k, each rank has combined the counts of ``2 ** (k + 1)`` consecutive ranks.
+        The result is ``_UNSIZED`` if any count is.
         """
-        exchange, rank, size = self._exchange, self._exchange.rank, self._exchange.size
-        exchange._communicator.check_ready()
-        bounds = torch.tensor([count, -count, -self._inexact], device="cpu")
-        arguments = f"when={self._when!r}, {subject}"
+        exchange = self._exchange
+        exchange._communicator.check_ready()  # An earlier failure must not get the advice below.
+        group = whole_group(exchange.topology, exchange.rank)
+        subject = Subject("even_steps", f"when={self._when!r}, {topic}")
         try:
-            for hop in [2**k for k in range((size - 1).bit_length())]:
-                send, receive = Transfer((rank + hop) % size), Transfer((rank - hop) % size)
-                plan = Plan("even_steps", (send,), (receive,), arguments)
-                (received,) = communicate(exchange, plan, [bounds], timeout=self._timeout)
-                bounds = torch.minimum(bounds, received)
+            own = np.array([count, -count, self._inexact], dtype=np.int64)
+            largest, negated_smallest, inexact = all_reduce_max(exchange, group, subject, own)
         except ExchangeError as error:
             raise type(error)(
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
                 " same step. Before the first loop, len() must also be called on all ranks. To"
                 " read batches on one rank only, iterate over the unwrapped loader."
             ) from error
-        self._inexact = bool(bounds[2])
-        smallest, largest = int(bounds[0]), -int(bounds[1])
-        return smallest if self._when == "first" or smallest == _UNSIZED else largest
+        self._inexact = bool(inexact)
+        smallest = -int(negated_smallest)
+        if self._when == "first" or smallest == _UNSIZED:
+            return smallest
+        return int(largest)
 
 
 def _length(loader: Any) -> int:

@@ -1,4 +1,7 @@
-"""Flattening pytrees of tensors in an order that is the same on every rank.
+"""Flattens pytrees in an order that is the same on every rank.
+
+The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
+list of those, which may have a different length on each rank.
 
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
@@ -9,7 +12,7 @@ that ranks may insert their keys in different orders.
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, namedtuple
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import Any, NamedTuple
@@ -18,12 +21,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..errors import ArgumentError
+from ..utils.reporting import Ranked, rank_error
 from ..utils.torch_internals import pytree
 from ..utils.values import to_builtin
 
+Scalar = bool | int | float | str
+Value = Scalar | list[Scalar]
+
 _MAX_DEPTH = 100
-_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
+_NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
+_STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
 _Builder = Callable[[list[Any]], Any]
 
 
@@ -31,87 +38,176 @@ class TreeSpec(NamedTuple):
     """The structure of a pytree. Two pytrees match if their signatures are equal.
 
     Args:
-        signature: The container types, keys and static data, independent of key order. It is
-            empty for a single tensor.
-        size: The number of tensors.
-        build: Creates the root container from its children. ``None`` for a tensor or ``None``.
+        signature: The container types, keys and static data, independent of key order, as in
+            ``dict('name': value, 'x': *)``. It is empty for a single tensor.
+        num_tensors: The number of tensors.
+        num_values: The number of values.
+        build: Creates the root container from its children. ``None`` for a leaf or ``None``.
         children: The position and spec of each child, in the order in which they are sent.
     """
 
     signature: str
-    size: int
+    num_tensors: int = 0
+    num_values: int = 0
     build: _Builder | None = None
     children: tuple[tuple[int, TreeSpec], ...] = ()
 
 
-def flatten(
-    tree: object, leaves: list[Tensor], operation: str, path: tuple[str, ...] = ()
-) -> TreeSpec:
-    """Append the tensors of a pytree to ``leaves`` and return its spec.
+class FlatTree(NamedTuple):
+    """The leaves of a pytree and its structure."""
+
+    tensors: list[Tensor]
+    values: list[Value]
+    spec: TreeSpec
+
+
+class _Node(NamedTuple):
+    """A container: its children, their keys if it has any, its static data, and its builder."""
+
+    children: list[Any]
+    keys: list[str]
+    static: str
+    build: _Builder
+
+
+def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
+    """Return the leaves and the structure of a pytree.
 
     Raises:
-        ArgumentError: If a leaf is neither a tensor nor ``None``. The message gives its path.
+        ArgumentError: If a leaf is neither a tensor nor a value. The message gives its path.
     """
+    tensors: list[Tensor] = []
+    values: list[Value] = []
+    spec = _flatten_into(tree, tensors, values, where, operation, ())
+    return FlatTree(tensors, values, spec)
+
+
+def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object] = ()) -> Any:
+    """Build a pytree. From iterators, this consumes only as many leaves as the pytree has."""
+    return _build(spec, iter(tensors), iter(values))
+
+
+def is_value(node: object) -> bool:
+    """Return whether a node of a pytree is a Python scalar, or a list of them."""
+    if type(node) is list:
+        return all(_is_scalar(item) for item in node)
+    return _is_scalar(node)
+
+
+def _is_scalar(node: object) -> bool:
+    # A subclass, such as an enum, would silently arrive as its base class.
+    return type(node) in (bool, int, float, str) or isinstance(node, _NUMPY_SCALARS)
+
+
+def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
+    if spec.build is not None:
+        children = {i: _build(child, tensors, values) for i, child in spec.children}
+        return spec.build([children[i] for i in range(len(children))])
+    if spec.num_tensors:
+        return next(tensors)
+    if spec.num_values:
+        return next(values)
+    return None
+
+
+def _flatten_into(
+    tree: Any,
+    tensors: list[Tensor],
+    values: list[Value],
+    where: Ranked,
+    operation: str,
+    path: tuple[str, ...],
+) -> TreeSpec:
+    """Append the leaves of a pytree to ``tensors`` and ``values``, and return its spec."""
     if isinstance(tree, Tensor):
-        leaves.append(tree)
-        return TreeSpec("", 1)
+        tensors.append(tree)
+        return TreeSpec("", num_tensors=1)
     if tree is None:
-        return TreeSpec("None", 0)
+        return TreeSpec("None")
+    if is_value(tree):
+        values.append(_to_builtin_value(tree))
+        return TreeSpec("value", num_values=1)
     if len(path) > _MAX_DEPTH:
-        raise ArgumentError(f"{operation}: the tree contains itself at tree{''.join(path[:8])}...")
-    values, keys, static, build = _flatten_node(tree, operation, path)
-    order = sorted(range(len(keys)), key=lambda i: keys[i]) if keys else range(len(values))
-    children, entries = [], []
+        problem = f"the tree contains itself at tree{''.join(path[:8])}..."
+        raise rank_error(where, operation, problem, "remove the cycle")
+    node = _open_container(tree)
+    if node is None:
+        raise rank_error(
+            where,
+            operation,
+            "expected a tensor, a real number or a string, or a tuple, list, dict or dataclass"
+            f" (without init=False fields) of those, got {type(tree).__name__} at"
+            f" tree{''.join(path)}",
+            "convert it to a tensor, remove it, or register its class as a pytree node",
+        )
+    order = list(range(len(node.children)))
+    if node.keys:
+        order = sorted(order, key=lambda i: node.keys[i])
+    children = []
+    entries = []
     for i in order:
-        child = flatten(values[i], leaves, operation, (*path, f"[{keys[i] if keys else i}]"))
+        key = node.keys[i] if node.keys else i
+        child_path = (*path, f"[{key}]")
+        child = _flatten_into(node.children[i], tensors, values, where, operation, child_path)
         children.append((i, child))
         entry = child.signature or "*"
-        entries.append(f"{keys[i]}: {entry}" if keys else entry)
-    signature = f"{type(tree).__name__}{static}({', '.join(entries)})"
-    return TreeSpec(signature, sum([child.size for _, child in children]), build, tuple(children))
-
-
-def unflatten(spec: TreeSpec, leaves: Iterator[Tensor]) -> Any:
-    """Build a pytree from the next ``spec.size`` tensors of ``leaves``."""
-    if spec.build is None:
-        return next(leaves) if spec.size else None
-    values = {i: unflatten(child, leaves) for i, child in spec.children}
-    return spec.build([values[i] for i in range(len(values))])
-
-
-def _flatten_node(
-    node: Any, operation: str, path: tuple[str, ...]
-) -> tuple[list[Any], list[str], str, _Builder]:
-    """Return a container's children, their keys (if any), its static data, and its builder."""
-    kind = type(node)
-    is_namedtuple = (
-        isinstance(node, tuple) and kind not in pytree.SUPPORTED_NODES and hasattr(node, "_fields")
+        entries.append(f"{key}: {entry}" if node.keys else entry)
+    return TreeSpec(
+        signature=f"{type(tree).__name__}{node.static}({', '.join(entries)})",
+        num_tensors=sum([child.num_tensors for _, child in children]),
+        num_values=sum([child.num_values for _, child in children]),
+        build=node.build,
+        children=tuple(children),
     )
-    if is_namedtuple or kind in pytree.SUPPORTED_NODES:
+
+
+def _to_builtin_value(value: Any) -> Any:
+    if type(value) is list:
+        return [_to_builtin_value(item) for item in value]
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _open_container(node: Any) -> _Node | None:
+    """Return the contents of a container, or ``None`` if ``node`` is not one."""
+    kind = type(node)
+    is_registered = kind in pytree.SUPPORTED_NODES
+    is_namedtuple = isinstance(node, tuple) and not is_registered and hasattr(node, "_fields")
+    if is_registered or is_namedtuple:
         registry_key: Any = namedtuple if is_namedtuple else kind
         registered = pytree.SUPPORTED_NODES[registry_key]
-        values, context = registered.flatten_fn(node)
-        keys, static = [], ""
+        children, context = registered.flatten_fn(node)
+        keys = []
+        static = ""
         if kind in (dict, OrderedDict, defaultdict):
-            keys = [repr(to_builtin(key)) for key in node]
+            keys = _format_keys(node)
         elif context is not None:
             static = f"<{_describe(kind._fields if is_namedtuple else context)}>"
-        return list(values), keys, static, lambda new: registered.unflatten_fn(new, context)
+        return _Node(
+            list(children), keys, static, lambda new: registered.unflatten_fn(new, context)
+        )
     if isinstance(node, Mapping):
         names = list(node)
-        values, keys = list(node.values()), [repr(to_builtin(name)) for name in names]
-        return values, keys, "", lambda new: kind(dict(zip(names, new, strict=True)))
+        return _Node(
+            list(node.values()),
+            _format_keys(names),
+            "",
+            lambda new: kind(dict(zip(names, new, strict=True))),
+        )
     if isinstance(node, (tuple, list)):
-        return list(node), [], "", kind
+        return _Node(list(node), [], "", kind)
     if is_dataclass(kind) and all(field.init for field in fields(node)):
         names = [field.name for field in fields(node)]
-        values, keys = [getattr(node, name) for name in names], [repr(name) for name in names]
-        return values, keys, "", lambda new: kind(**dict(zip(names, new, strict=True)))
-    raise ArgumentError(
-        f"{operation}: expected a tensor, or a tuple, list, dict or dataclass (without init=False"
-        f" fields) of tensors, got {kind.__name__} at tree{''.join(path)}; convert it to a tensor,"
-        " remove it, or register its class as a pytree node"
-    )
+        return _Node(
+            [getattr(node, name) for name in names],
+            _format_keys(names),
+            "",
+            lambda new: kind(**dict(zip(names, new, strict=True))),
+        )
+    return None
+
+
+def _format_keys(keys: Iterable[object]) -> list[str]:
+    return [repr(to_builtin(key)) for key in keys]
 
 
 def _describe(context: Any) -> str:
@@ -120,7 +216,7 @@ def _describe(context: Any) -> str:
     Opaque objects are described by their type only, because their ``repr`` may contain a memory
     address or a device index that legitimately differs between ranks.
     """
-    if context is None or isinstance(context, _SCALARS):
+    if context is None or isinstance(context, _STATIC_SCALARS):
         return repr(to_builtin(context))
     if isinstance(context, (tuple, list)):
         return f"({', '.join([_describe(item) for item in context])})"

@@ -17,6 +17,8 @@ from torch.utils.data import Dataset, DistributedSampler
 
 from ..engine.plan import find_axis
 from ..errors import ArgumentError, ExchangeMismatch
+from ..operations.metadata import Subject, gather_sizes
+from ..topology.group import group_along
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -119,11 +121,9 @@ def is_replicated(
     for tensor in tensors:
         flat = tensor.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
         checksum = zlib.crc32(flat.view(torch.uint8).numpy().data, checksum)
-    checksums = {options: torch.tensor([checksum], device="cpu")}
-    with torch.no_grad():
-        for axis in _as_axes(axes):
-            checksums = exchange.all_gather(checksums, axis=axis, shapes="same")
-    return bool((checksums[options] == checksum).all())
+    group = group_along(exchange.topology, exchange.rank, _as_axes(axes))
+    checksums = gather_sizes(exchange, group, Subject("is_replicated", options), [checksum])
+    return all(other == [checksum] for other in checksums)
 
 
 def check_same_sample(
@@ -198,7 +198,7 @@ def share_random_state(
         states["device"] = accelerator.get_rng_state(device)
     with torch.no_grad():
         for axis in _as_axes(axes):
-            states = exchange.broadcast(states, 0, axis=axis)
+            states = exchange.broadcast(states, 0, axis=axis, shapes="same")
     # Received tensors can be views of one buffer, whose offset set_rng_state would ignore.
     torch.set_rng_state(states["torch"].clone())
     if accelerator:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from ..engine.plan import find_group
 from ..errors import ArgumentError
 from ..operations.halo import sharded_axes
 from ..utils.compiler import disable_compile
@@ -22,7 +23,7 @@ from .data import (
     share_random_state,
 )
 from .sharded import ShardedTensor
-from .sharded.layout import Layout, Split, group_along
+from .sharded.layout import Layout, Split
 from .sharded.local import relayout
 from .sharded.tensor import with_class_of
 
@@ -137,7 +138,7 @@ def shard(
     if isinstance(x, ShardedTensor):
         return x
     groups = {
-        dim - x.dim(): group_along(exchange, axis)
+        dim - x.dim(): find_group(exchange.topology, exchange.rank, axis, "shard")
         for dim, axis in sharded_axes(exchange, "shard", x, dims).items()
     }
     splits = {d: Split.even(g, x.shape[d], zigzag) for d, g in groups.items() if len(g.ranks) > 1}

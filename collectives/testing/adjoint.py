@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ..engine.messages import differentiable
 from ..operations.trees import flatten, unflatten
+from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -53,24 +54,17 @@ def check_adjoint(
         >>> simulate(3, program)
         [True, True, True]
     """
-    originals: list[Tensor] = []
-    structure = flatten(inputs, originals, "check_adjoint")
+    originals, values, structure = flatten(inputs, exchange, "check_adjoint")
     leaves = [x.detach().clone().requires_grad_(differentiable(x.dtype)) for x in originals]
     variables = [x for x in leaves if x.requires_grad]
     with torch.enable_grad():
-        outputs: list[Tensor] = []
-        flatten(operation(*unflatten(structure, iter(leaves))), outputs, "check_adjoint")
-        outputs = [y for y in outputs if differentiable(y.dtype)]
+        result = operation(*unflatten(structure, leaves, values))
+        results = flatten(result, exchange, "check_adjoint").tensors
+        outputs = [y for y in results if differentiable(y.dtype)]
         generator = torch.Generator().manual_seed(seed * 1009 + exchange.rank)
         cotangents = [_random_like(y, generator) for y in outputs]
         forward = _dot(outputs, cotangents)
-        loss = exchange.join(forward)
-        # Differentiating with respect to the root token runs the backward of every exchange,
-        # including those that do not depend on the inputs of this rank.
-        root_token = exchange._communicator.order.root_token
-        found: Sequence[Tensor | None] = [None] * len(variables)
-        if loss.requires_grad:
-            *found, _ = torch.autograd.grad(loss, [*variables, root_token], allow_unused=True)
+        found = exchange.grad(forward, variables)
     gradients = [
         torch.zeros_like(x) if g is None else g for x, g in zip(variables, found, strict=True)
     ]
@@ -82,7 +76,7 @@ def check_adjoint(
     error = abs(left - right) / (max(y * v, x * back) or 1.0)
     assert error <= tolerance, (
         f"check_adjoint: <Ax, v> = {left}, <x, A*v> = {right}: relative error {error:.3g} above"
-        f" {tolerance:.3g} (rank {exchange.rank} of {exchange.size})"
+        f" {tolerance:.3g} {at_rank(exchange)}"
     )
     return float(error)
 

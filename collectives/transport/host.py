@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not in __all__
 
 from ..errors import ContextError
+from ..utils.dissemination import dissemination
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import new_gloo_backend, process_groups
 from . import (
@@ -205,17 +206,15 @@ class HostTransport:
         gloo's own barrier takes the GIL on a worker thread after it returns, which aborts the
         process if the interpreter is shutting down by then.
         """
-        buffers, deadline = torch.zeros(2, 1, device="cpu"), time.monotonic() + timeout
-        for exponent in range((self.size - 1).bit_length()):
-            source = (self.rank - 2**exponent) % self.size
-            destination = (self.rank + 2**exponent) % self.size
-            for peer in sorted({source, destination}):
+        deadline = time.monotonic() + timeout
+        for peers in dissemination(self.rank, self.size):
+            messages = []
+            for peer in peers:
                 self.connect(peer, deadline)
-            messages = [
-                Message(buffers[0], source, receive=True),
-                Message(buffers[1], destination, receive=False),
-            ]
-            for work in [_GlooWork(self._backend, message, _BARRIER_TAG) for message in messages]:
+                messages.append(Message(torch.zeros(1, device="cpu"), peer, receive=True))
+                messages.append(Message(torch.zeros(1, device="cpu"), peer, receive=False))
+            works = [_GlooWork(self._backend, message, _BARRIER_TAG) for message in messages]
+            for work in works:
                 work.wait(deadline)
 
     def alive(self) -> bool:

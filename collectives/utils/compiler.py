@@ -19,6 +19,15 @@ def disable_compile(function: F) -> F:
     return cast("F", torch.compiler.disable(function))
 
 
+def runs_on_host(function: F) -> F:
+    """Like :func:`disable_compile`, but tell a user of ``fullgraph=True`` how to avoid the call."""
+    reason = (
+        "Shapes cannot be discovered in compiled code, and Python values cannot be sent. Pass"
+        " shapes='same', or sizes= to all_gather or gather, and send only tensors."
+    )
+    return cast("F", torch.compiler.disable(function, reason=reason))
+
+
 def assume_constant_result(function: F) -> F:
     """Apply ``torch.compiler.assume_constant_result``, preserving the type signature."""
     return cast("F", torch.compiler.assume_constant_result(function))

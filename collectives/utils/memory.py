@@ -1,13 +1,15 @@
-"""Tensor memory: storage addresses, and a caching allocator for large CPU receive buffers."""
+"""Tensor memory: addresses, capacity, and a caching allocator for large CPU receive buffers."""
 
 from __future__ import annotations
 
 import math
 import mmap
+import os
 import sys
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache
 
 import torch
 
@@ -41,6 +43,17 @@ def storage_address(tensor: torch.Tensor) -> int:
     if tensor.layout is not torch.strided or is_zero_tensor(tensor):
         return 0
     return tensor.untyped_storage().data_ptr()
+
+
+@lru_cache
+def total_memory(device: torch.device) -> float:
+    """Return the size of a device's memory in bytes, or infinity if the platform does not tell."""
+    try:
+        if device.type == "cpu":
+            return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return float(torch.get_device_module(device).get_device_properties(device).total_memory)
+    except (AttributeError, ValueError):
+        return math.inf
 
 
 def _find_block(nbytes: int) -> mmap.mmap:

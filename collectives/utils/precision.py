@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+
+from .values import join_arguments
 
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 
@@ -21,18 +22,7 @@ def with_dtypes(arguments: str, tensors: Sequence[Tensor]) -> str:
     if not any(x.dtype in HALF_DTYPES for x in tensors):
         return arguments
     dtypes = "/".join(sorted({str(x.dtype) for x in tensors}))
-    return f"{arguments}, dtype={dtypes}" if arguments else f"dtype={dtypes}"
-
-
-@contextmanager
-def no_autocast_cache() -> Iterator[None]:
-    """Make autocast cast a weight at each use, so that its gradients are summed in float32."""
-    enabled = torch.is_autocast_cache_enabled()
-    torch.set_autocast_cache_enabled(False)
-    try:
-        yield
-    finally:
-        torch.set_autocast_cache_enabled(enabled)
+    return join_arguments(arguments, f"dtype={dtypes}")
 
 
 def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:

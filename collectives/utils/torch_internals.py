@@ -57,6 +57,15 @@ def will_run_backward(node: Node | None) -> bool:
     return node is not None and torch._C._will_engine_execute_node(node)
 
 
+def inside_checkpoint() -> bool:
+    """Return whether a non-reentrant checkpoint saves the tensors of the running code.
+
+    Public API can install hooks for saved tensors, but not query them.
+    """
+    hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
+    return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
+
+
 def saved_tensors_freed(node: Node | None) -> bool:
     """Return whether a backward pass has freed the saved tensors of an autograd node.
 
@@ -150,6 +159,8 @@ def swap_tensors(first: Tensor, second: Tensor) -> None:
 
 # No public function tells whether a transform such as vmap is active.
 transforms_active: Callable[[], bool] = torch._C._are_functorch_transforms_active
+# Inside a transform, even a new tensor is a wrapper without memory, unless this context is active.
+disable_transforms: Callable[[], AbstractContextManager[object]] = torch._C._DisableFuncTorch
 
 
 # ---- pytrees -------------------------------------------------------------------------------------

@@ -10,6 +10,21 @@ from torch import Tensor
 from .compiler import specialize
 
 
+def format_arguments(**arguments: object) -> str:
+    """Format the options that all ranks must agree on, for the ``arguments`` of a plan.
+
+    Example:
+        >>> format_arguments(dim=np.int64(0), op="sum")
+        "dim=0, op='sum'"
+    """
+    return ", ".join([f"{name}={to_builtin(value)!r}" for name, value in arguments.items()])
+
+
+def join_arguments(*parts: str) -> str:
+    """Combine results of :func:`format_arguments`, some of which may be empty."""
+    return ", ".join([part for part in parts if part])
+
+
 def to_builtin(value: object) -> object:
     """Convert a scalar, or a tuple of scalars, to the equal value of a built-in type.
 

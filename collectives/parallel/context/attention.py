@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from ...nn.attention import Shards, autocast_inputs, zigzag
-from ...operations.ring import Route
 from ...utils.torch_internals import disable_subclass_functions
 from ..sharded import ShardedTensor
 from ..sharded.layout import Layout, Split, overlay
@@ -158,8 +157,7 @@ def attend_on_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecip
     size, ids = len(ring.group.ranks), band.document_ids
     if ids is not None:
         ids = torch.cat([zigzag(ids, position, size, dim=1) for position in range(size)], 1)
-    route = Route(ring.group.ranks, ring.group.position, periodic=True)
-    shards = Shards(context.exchange, route, ring.counts, True, ids, band.has_padding)  # noqa: FBT003
+    shards = Shards(context.exchange, ring.group, ring.counts, True, ids, band.has_padding)  # noqa: FBT003
     attend = partial(
         shards.attend,
         is_causal=band.is_causal,

@@ -24,6 +24,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
+from ...operations.algorithms import all_reduce
+from ...operations.participants import CollectiveCall
 from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
@@ -273,8 +275,9 @@ def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tens
             return None
         total = upcast(grad)
         for axis in layout.axes:
-            # The key makes ranks that reach different parameters raise a mismatch.
-            total = exchange.all_reduce({name: total}, axis=axis)[name]
+            # Ranks that reach different parameters must raise a mismatch.
+            call = CollectiveCall(exchange, "context_parallel", total, axis, gradient_of=name)
+            (total,) = call.run(partial(all_reduce, op="sum"))
         return total.div(_number_of_ranks(layout)).to(grad.dtype)
 
     if not internals.is_plain_backward():

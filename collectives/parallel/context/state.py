@@ -10,8 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...engine.plan import find_axis
+from ...engine.plan import find_axis, find_group
 from ...errors import ArgumentError
+from ...topology.group import Group
 from ...utils.compiler import disable_compile
 from ...utils.torch_internals import disable_subclass_functions
 from ..data import (
@@ -23,7 +24,7 @@ from ..data import (
     share_random_state,
 )
 from ..sharded import ShardedTensor
-from ..sharded.layout import Group, Layout, Split, group_along
+from ..sharded.layout import Layout, Split
 from ..sharded.local import relayout
 from .trl_head import intercept_trl_head
 
@@ -93,7 +94,8 @@ class Context:
     @property
     def ring_group(self) -> Group:
         """The ranks along the first axis."""
-        return group_along(self.exchange, self._axis_indices()[0])
+        axis = self._axis_indices()[0]
+        return find_group(self.exchange.topology, self.exchange.rank, axis, "context_parallel")
 
     @property
     def group(self) -> Group:

@@ -9,7 +9,6 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
 from ...nn.attention import Shards, autocast_inputs
-from ...operations.ring import Route
 from .layout import Layout, Split
 from .local import assemble, localize, replicate
 from .random import seed_shard
@@ -92,7 +91,7 @@ def _on_ring(
         mask = mask[..., :1, :].mT
         qkv = _with_mask_features(qkv, mask.any(-2, keepdim=True) & ~mask, key_layout, scale)
 
-    shards = Shards(layout.exchange, Route(group.ranks, group.position, True), keys.counts, zigzag)
+    shards = Shards(layout.exchange, group, keys.counts, zigzag)
     y = shards.attend(
         *(x[None, None].flatten(0, -4) for x in qkv), is_causal=is_causal, scale=scale
     )

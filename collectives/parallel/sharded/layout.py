@@ -9,49 +9,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from ...exchange import Exchange
-    from ...topology import Cartesian
+    from ...topology.group import Group
 
 Integers = NDArray[np.int64]
-
-
-class Group(NamedTuple):
-    """The ranks along one or more mesh axes, in row-major order. ``position`` locates this rank."""
-
-    mesh: Cartesian
-    axes: tuple[int, ...]
-    ranks: tuple[int, ...]
-    position: int
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """The number of ranks along each axis."""
-        return tuple(self.mesh.shape[axis] for axis in self.axes)
-
-    def along(self, axes: Iterable[int]) -> Group:
-        """Return this rank's group along other axes of the same mesh."""
-        return _make_group(self.mesh, self.ranks[self.position], tuple(sorted(axes)))
-
-
-def group_along(exchange: Exchange, axis: int) -> Group:
-    """Return this rank's group along one axis of the exchange's mesh."""
-    return _make_group(cast("Cartesian", exchange.topology), exchange.rank, (axis,))
-
-
-@lru_cache(maxsize=256)
-def _make_group(mesh: Cartesian, rank: int, axes: tuple[int, ...]) -> Group:
-    ranks = [rank]
-    for axis in axes:
-        ranks = [peer for first in ranks for peer in mesh.along(axis, first)]
-    return Group(mesh, axes, tuple(ranks), ranks.index(rank))
 
 
 class Split:

@@ -1,0 +1,196 @@
+"""Describes a pytree to a rank that knows nothing about it, and encodes Python values.
+
+A description is JSON. It names no class and holds no code, and every field is checked before it is
+used. For ``{"x": torch.ones(2, 3), "names": ["a", "b"]}``, it is::
+
+    {"structure": ["dict", ["x", "names"], ["tensor", "value"]],
+     "tensors": [["float32", [2, 3], "cpu"]],
+     "values": [["a", "b"]]}
+
+The leaves are in the order of ``trees.flatten``. A receiver cannot create other containers than
+tuples, lists and dictionaries, so for those the structure is ``["custom", signature]``. The
+receiver must then have a pytree with the same signature.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..engine.messages import Spec
+from ..errors import ArgumentError
+from .metadata import check_allocation, reject_metadata
+from .trees import FlatTree, TreeSpec, Value, flatten, is_value
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..exchange import Exchange
+
+_SEQUENCES = {"tuple": tuple, "list": list}
+_DICTIONARIES = {"dict": dict, "OrderedDict": OrderedDict}
+_KEY_TYPES = (str, int, float, bool, type(None))
+_DTYPES = {
+    str(dtype).removeprefix("torch."): dtype
+    for dtype in vars(torch).values()
+    if isinstance(dtype, torch.dtype) and not str(dtype).startswith("torch.q")  # Not quantized.
+}
+_ANY_TENSOR = torch.empty(0, device="cpu")
+# What malformed JSON, or JSON of an unexpected form, raises while it is read.
+_MALFORMED = (ArgumentError, ValueError, TypeError, KeyError, RecursionError)
+
+
+class IncomingTree(NamedTuple):
+    """Everything about a pytree but the contents of its tensors.
+
+    Args:
+        spec: Its structure.
+        tensors: The shape and dtype of each tensor.
+        devices: The device of this rank on which each tensor arrives.
+        values: Its Python values.
+    """
+
+    spec: TreeSpec
+    tensors: list[Spec]
+    devices: list[torch.device]
+    values: Sequence[Value | None]
+
+
+class _CustomContainerError(Exception):
+    """A pytree has a container that a receiver could not create."""
+
+
+def encode_tree(tree: object, flat: FlatTree) -> bytes:
+    """Return the description of a pytree, given the result of flattening it."""
+    try:
+        structure = _encode_structure(tree)
+    except _CustomContainerError:
+        structure = ["custom", flat.spec.signature]
+    tensors = []
+    for x in flat.tensors:
+        dtype = str(x.dtype).removeprefix("torch.")
+        tensors.append([dtype, list(x.shape), "cpu" if x.is_cpu else "accelerator"])
+    return _dump({"structure": structure, "tensors": tensors, "values": flat.values})
+
+
+def decode_tree(
+    exchange: Exchange, operation: str, message: bytes, placeholder: TreeSpec
+) -> IncomingTree:
+    """Read the description that another rank has sent.
+
+    Args:
+        exchange: The Exchange of this rank.
+        operation: The operation to name in errors.
+        message: The result of :func:`encode_tree`.
+        placeholder: The structure of this rank's own pytree, which provides custom containers.
+
+    Raises:
+        ExchangeError: The description is malformed, or has a container that ``placeholder`` lacks.
+            The other ranks then fail too.
+    """
+    devices = {"cpu": torch.device("cpu"), "accelerator": exchange.device}
+    try:
+        description = json.loads(message)
+        match description["structure"]:
+            case ["custom", str(signature)]:
+                spec = placeholder
+            case structure:
+                spec = flatten(_decode_structure(structure), exchange, operation).spec
+                signature = spec.signature
+        incoming = IncomingTree(
+            spec=spec,
+            tensors=[_decode_spec(dtype, shape) for dtype, shape, _ in description["tensors"]],
+            devices=[devices[device] for _, _, device in description["tensors"]],
+            values=_check_values(description["values"]),
+        )
+    except _MALFORMED as error:
+        raise reject_metadata(exchange, operation, _malformed(error)) from error
+    if signature != spec.signature:
+        raise reject_metadata(
+            exchange,
+            operation,
+            f"the sender's pytree is {signature[:200]}, but this rank's is"
+            f" {spec.signature[:200] or 'a tensor'}",
+            "pass a placeholder with the sender's structure, or send only tuples, lists and dicts"
+            " whose keys are strings or numbers",
+        )
+    if (len(incoming.tensors), len(incoming.values)) != (spec.num_tensors, spec.num_values):
+        raise reject_metadata(
+            exchange, operation, _malformed("its leaves do not fit its structure")
+        )
+    check_allocation(exchange, operation, incoming.tensors, incoming.devices)
+    return incoming
+
+
+def encode_values(values: Sequence[object]) -> bytes:
+    """Encode the Python values of a pytree whose structure the receiver knows."""
+    return _dump(values)
+
+
+def decode_values(exchange: Exchange, operation: str, message: bytes, count: int) -> list[Value]:
+    """Read the ``count`` values that another rank has sent, or fail as :func:`decode_tree` does."""
+    try:
+        values = _check_values(json.loads(message))
+    except _MALFORMED as error:
+        raise reject_metadata(exchange, operation, _malformed(error)) from error
+    if len(values) != count:
+        reason = f"expected {count} values, got {len(values)}"
+        raise reject_metadata(exchange, operation, _malformed(reason))
+    return values
+
+
+def _dump(data: object) -> bytes:
+    return json.dumps(data, separators=(",", ":")).encode()
+
+
+def _malformed(reason: object) -> str:
+    return f"another rank sent a malformed description: {str(reason)[:200]}"
+
+
+def _encode_structure(node: Any) -> Any:
+    if node is None:
+        return None
+    if isinstance(node, Tensor):
+        return "tensor"
+    if is_value(node):
+        return "value"
+    kind = type(node)
+    if kind in _SEQUENCES.values():
+        return [kind.__name__, [_encode_structure(child) for child in node]]
+    if kind in _DICTIONARIES.values() and all(type(key) in _KEY_TYPES for key in node):
+        return [kind.__name__, list(node), [_encode_structure(child) for child in node.values()]]
+    raise _CustomContainerError
+
+
+def _decode_structure(structure: object) -> object:
+    """Return a pytree with the given structure, whose leaves are only stand-ins."""
+    match structure:
+        case None:
+            return None
+        case "tensor":
+            return _ANY_TENSOR
+        case "value":
+            return []  # A list of scalars would count as a single value, but one of lists does not.
+        case [str(kind), list(children)]:
+            return _SEQUENCES[kind]([_decode_structure(child) for child in children])
+        case [str(kind), list(keys), list(children)]:
+            decoded = [_decode_structure(child) for child in children]
+            return _DICTIONARIES[kind](zip(keys, decoded, strict=True))
+        case _:
+            raise ValueError("unknown structure")
+
+
+def _decode_spec(dtype: str, shape: object) -> Spec:
+    if type(shape) is not list or any(type(size) is not int for size in shape):
+        raise ValueError("a shape is not a list of integers")
+    return Spec(tuple(shape), _DTYPES[dtype])
+
+
+def _check_values(values: object) -> list[Value]:
+    if type(values) is not list or not all(is_value(value) for value in values):
+        raise ValueError("a value is not a number, a string or a list of those")
+    return values

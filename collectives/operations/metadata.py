@@ -1,0 +1,235 @@
+"""Exchanges the small data that ranks need on the host: sizes, flags and encoded descriptions.
+
+All of it travels in CPU tensors, outside of autograd, so reading it never synchronizes a device.
+
+The ranks of a group learn each other's data in a logarithmic number of rounds, through
+:func:`all_reduce_max`. These exchanges also carry the operation's ``arguments``, as every plan
+does, so ranks whose options differ raise a mismatch. Neighbors use :func:`send_bytes` instead.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+
+from ..engine import request
+from ..engine.call import prepare_call
+from ..engine.messages import Spec, spec_of
+from ..engine.plan import Plan, Transfer
+from ..errors import ExchangeError
+from ..utils.compiler import runs_on_host
+from ..utils.dissemination import dissemination
+from ..utils.memory import total_memory
+from ..utils.reporting import rank_error
+from ..utils.torch_internals import disable_transforms
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from numpy.typing import NDArray
+
+    from ..errors import CollectivesError
+    from ..exchange import Exchange
+    from ..topology.group import Group
+
+MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of one pytree.
+_CPU = torch.device("cpu")
+_LENGTH_BYTES = 8
+_FIRST_BLOCK_BYTES = 512  # A message to a neighbor that fits into this takes a single exchange.
+_MAX_DIMS = 64
+_MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
+
+
+class Subject(NamedTuple):
+    """The call that some metadata belongs to. Ranks compare all of it.
+
+    Args:
+        name: The name of the operation.
+        arguments: Its options, from ``format_arguments``.
+        tree: The signature of its pytree, if that must be the same on all ranks.
+    """
+
+    name: str
+    arguments: str = ""
+    tree: str = ""
+
+    @property
+    def operation(self) -> str:
+        """The call as it appears in messages."""
+        return Plan(self.name, (), (), self.arguments).operation
+
+
+@runs_on_host
+def all_reduce_max(
+    exchange: Exchange, group: Group, subject: Subject, array: NDArray[Any]
+) -> NDArray[Any]:
+    """Return the elementwise maximum of an array over the ranks of a group."""
+    exchange._communicator.check_ready()
+    for positions in dissemination(group.position, len(group.ranks)):
+        transfers = tuple(Transfer(group.ranks[i], tree=subject.tree) for i in positions)
+        plan = Plan(subject.name, transfers, transfers, subject.arguments)
+        arrays = [array] * len(transfers)
+        for received in _exchange_arrays(exchange, plan, arrays, like=arrays):
+            array = np.maximum(array, received)
+    return array
+
+
+@runs_on_host
+def gather_sizes(
+    exchange: Exchange, group: Group, subject: Subject, sizes: Sequence[int] = ()
+) -> list[list[int]]:
+    """Return the non-negative integers of each rank of a group, which all pass equally many.
+
+    Without ``sizes``, this only verifies that the ranks agree on ``subject``.
+    """
+    table = np.zeros((len(group.ranks), len(sizes)), dtype=np.int64)
+    table[group.position] = sizes
+    rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
+    return rows
+
+
+@runs_on_host
+def gather_bytes(exchange: Exchange, group: Group, subject: Subject, message: bytes) -> list[bytes]:
+    """Return the message of each rank of a group. Their lengths may differ.
+
+    Raises:
+        ArgumentError: ``message`` is too long.
+        ExchangeError: Another rank has announced a message that is.
+    """
+    _check_own_length(exchange, subject.operation, message)
+    lengths = [length for (length,) in gather_sizes(exchange, group, subject, [len(message)])]
+    for length in lengths:
+        _check_announced_length(exchange, subject.operation, length)
+    check_allocation(exchange, subject.operation, [Spec((sum(lengths),), torch.uint8)], [_CPU])
+    ends = np.cumsum(lengths)
+    slots = [slice(end - length, end) for end, length in zip(ends, lengths, strict=True)]
+    combined = np.zeros(sum(lengths), dtype=np.uint8)
+    combined[slots[group.position]] = _to_array(message)
+    combined = all_reduce_max(exchange, group, subject, combined)
+    return [combined[slot].tobytes() for slot in slots]
+
+
+@runs_on_host
+def send_bytes(exchange: Exchange, plan: Plan, messages: Sequence[bytes]) -> list[bytes]:
+    """Send one message per send of a plan, and return one per receive. Lengths may differ.
+
+    A first exchange carries the length and the beginning of each message. Only the pairs of ranks
+    that have a longer one run a second exchange. A receive without a sender gives ``b""``.
+
+    Raises:
+        ArgumentError: A message is too long.
+        ExchangeError: Another rank has announced a message that is.
+    """
+    room = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
+    blocks = []
+    for message in messages:
+        _check_own_length(exchange, plan.operation, message)
+        block = len(message).to_bytes(_LENGTH_BYTES, "little") + message[:room]
+        blocks.append(_to_array(block.ljust(_FIRST_BLOCK_BYTES, b"\0")))
+    like = [np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)] * len(plan.receives)
+    lengths = []
+    received = []
+    for array in _exchange_arrays(exchange, plan, blocks, like):
+        length = int.from_bytes(array[:_LENGTH_BYTES].tobytes(), "little")
+        _check_announced_length(exchange, plan.operation, length)
+        lengths.append(length)
+        received.append(array[_LENGTH_BYTES:][:length].tobytes())
+
+    long_sends = [i for i, message in enumerate(messages) if len(message) > room]
+    long_receives = [j for j, length in enumerate(lengths) if length > room]
+    if long_sends or long_receives:
+        remainders = _exchange_arrays(
+            exchange,
+            plan.select(long_sends, long_receives),
+            [_to_array(messages[i][room:]) for i in long_sends],
+            like=[np.empty(lengths[j] - room, dtype=np.uint8) for j in long_receives],
+        )
+        for j, remainder in zip(long_receives, remainders, strict=True):
+            received[j] += remainder.tobytes()
+    return received
+
+
+@runs_on_host
+def check_allocation(
+    exchange: Exchange, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
+) -> None:
+    """Fail the group if other ranks have announced tensors that their devices can never hold."""
+    for spec in specs:
+        if not _is_possible_shape(spec.shape):
+            problem = f"another rank announced a tensor of the impossible shape {spec.shape[:8]}"
+            raise reject_metadata(exchange, operation, problem)
+    for device in set(devices):
+        needed = sum(spec.nbytes for spec, on in zip(specs, devices, strict=True) if on == device)
+        capacity = total_memory(device)
+        if needed > capacity:
+            raise reject_metadata(
+                exchange,
+                operation,
+                f"the tensors that other ranks announced need {needed / 2**30:.4g} GiB, but"
+                f" {device} has {capacity / 2**30:.4g} GiB",
+                "send them in several parts",
+            )
+
+
+def reject_metadata(
+    exchange: Exchange,
+    operation: str,
+    problem: str,
+    remedy: str = "check that all ranks run the same version of this library",
+) -> CollectivesError:
+    """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
+    error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
+    exchange._communicator.leave(f"raised ExchangeError: {error}", failed=True)
+    return error
+
+
+def _is_possible_shape(shape: Sequence[int]) -> bool:
+    if len(shape) > _MAX_DIMS or any(size < 0 for size in shape):
+        return False
+    return math.prod([max(size, 1) for size in shape]) <= _MAX_EXTENT
+
+
+def _check_own_length(exchange: Exchange, operation: str, message: bytes) -> None:
+    if len(message) > MAX_MESSAGE_BYTES:
+        raise rank_error(
+            exchange,
+            operation,
+            f"the Python values and the description of a pytree may take {MAX_MESSAGE_BYTES} bytes,"
+            f" but these take {len(message)}",
+            "convert long lists to tensors, or send the pytree in several parts",
+        )
+
+
+def _check_announced_length(exchange: Exchange, operation: str, length: int) -> None:
+    if not 0 <= length <= MAX_MESSAGE_BYTES:
+        problem = (
+            f"another rank announced a description of {length} bytes, but the limit is"
+            f" {MAX_MESSAGE_BYTES}"
+        )
+        raise reject_metadata(exchange, operation, problem)
+
+
+def _to_array(message: bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(bytearray(message), dtype=np.uint8)  # torch wants a writable buffer.
+
+
+def _exchange_arrays(
+    exchange: Exchange, plan: Plan, arrays: Sequence[NDArray[Any]], like: Sequence[NDArray[Any]]
+) -> list[NDArray[Any]]:
+    """Send one array per send of a plan, and return arrays with the shapes of ``like``."""
+    with disable_transforms():
+        tensors = [torch.from_numpy(array) for array in arrays]
+        call = prepare_call(
+            exchange,
+            plan,
+            tuple([spec_of(x) for x in tensors]),
+            [spec_of(torch.from_numpy(array)) for array in like],
+            device=_CPU,
+            grad=False,
+            phase="metadata",
+        )
+        _, results = request.run(call, tensors, request.Options())
+        return [x.numpy() for x in results]

@@ -1,0 +1,305 @@
+"""One call of a collective: its ranks, its checked arguments, and what they agree on beforehand."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, SupportsIndex, cast
+
+import torch
+from torch import Tensor
+
+from ..autograd.absent import stand_ins
+from ..autograd.sparse import accept_sparse_gradients
+from ..engine.messages import STANDARD_DTYPES, Spec, differentiable, spec_of
+from ..engine.plan import find_group
+from ..errors import ArgumentError, CollectivesError
+from ..topology.group import whole_group
+from ..utils.compiler import runs_on_host, specialize
+from ..utils.precision import with_dtypes
+from ..utils.reporting import rank_error
+from ..utils.values import format_arguments, join_arguments
+from .algorithms import Steps, part_length, resized
+from .discovery import decode_tree, decode_values, encode_tree, encode_values
+from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
+from .send import check_shapes_option, flatten_checked, posting_order
+from .trees import FlatTree, unflatten
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ..engine.plan import Axis
+    from ..exchange import Exchange
+    from .send import Shapes
+    from .trees import Value
+
+Sizes = Sequence[SupportsIndex]
+
+
+class CollectiveCall:
+    """One call of a collective.
+
+    Args:
+        exchange: The Exchange to communicate over.
+        name: The name of the operation.
+        tree: The input pytree.
+        axis: The mesh axis, or ``None`` for all ranks.
+        options: The options that must be the same on all ranks.
+
+    Attributes:
+        size: The number of participants.
+        position: The position of this rank among them: its coordinate on ``axis``, or its rank.
+        tensors: The tensors of the pytree.
+        values: Its Python values.
+    """
+
+    def __init__(
+        self, exchange: Exchange, name: str, tree: object, axis: Axis, **options: object
+    ) -> None:
+        self._exchange = exchange
+        self._name = name
+        self._tree = tree
+        self._options = options
+        if axis is None:
+            self._group = whole_group(exchange.topology, exchange.rank)
+        else:
+            self._group = find_group(exchange.topology, exchange.rank, axis, name)
+            self._options["axis"] = self._group.axis_name
+        self._operation = f"{name}({format_arguments(**self._options)})"
+        self.size = len(self._group.ranks)
+        self.position = self._group.position
+        self.tensors, self.values, self._spec = flatten_checked(exchange, self._operation, tree)
+
+    def run(self, algorithm: Callable[..., Sequence[Tensor]], *per_leaf: Sequence[Any]) -> Any:
+        """Call ``algorithm(steps, tensors, *per_leaf)`` for the tensors on each device in turn.
+
+        Returns:
+            The results in the order of the tensors and in their dtypes, if there are any.
+        """
+        subject = self._subject()
+        results = {}
+        devices = [x.device for x in self.tensors]
+        for device in posting_order(self._exchange, devices):
+            indices = [i for i, other in enumerate(devices) if other.type == device.type]
+            steps = Steps(self._exchange, self._group, subject, indices, device)
+            selected = [[items[i] for i in indices] for items in (self.tensors, *per_leaf)]
+            for i, result in enumerate(algorithm(steps, *selected)):
+                results[indices[i]] = result.to(self.tensors[indices[i]].dtype)
+        return accept_sparse_gradients([results[i] for i in range(len(results))])
+
+    def unflatten(self, tensors: Sequence[Tensor], values: Sequence[object] = ()) -> Any:
+        """Build the resulting pytree."""
+        return unflatten(self._spec, tensors, values)
+
+    def _subject(self, extra_arguments: str = "") -> Subject:
+        options = dict(self._options)
+        for key in ("dim", "cat_dim"):
+            if key in options:
+                options[key] = self._canonical_dim(options[key])
+        arguments = join_arguments(format_arguments(**options), extra_arguments)
+        if "op" in options:
+            arguments = with_dtypes(arguments, self.tensors)
+        return Subject(self._name, arguments, self._spec.signature)
+
+    def _canonical_dim(self, dim: object) -> object:
+        """Return ``dim`` as a non-negative index if it selects the same one in every tensor."""
+        if isinstance(dim, int) and dim < 0 and len({x.dim() for x in self.tensors}) == 1:
+            return dim + self.tensors[0].dim()
+        return dim
+
+    # ---- metadata --------------------------------------------------------------------------------
+
+    def gather_rows(self, row: list[int], shapes: Shapes, arguments: str = "") -> list[list[int]]:
+        """Return the sizes of each participant, which are ``row`` unless they are discovered."""
+        check_shapes_option(self._exchange, self._operation, shapes)
+        if shapes == "same" or self.size == 1 or not self.tensors:
+            return [row] * self.size
+        subject = self._subject(join_arguments(arguments, format_arguments(shapes=shapes)))
+        return gather_sizes(self._exchange, self._group, subject, row)
+
+    def gather_lengths(self, dim: int, sizes: Sizes | None, shapes: Shapes) -> list[list[int]]:
+        """Return, for each tensor, its size along ``dim`` on each participant."""
+        self.check_dim(dim)
+        if sizes is not None:
+            given = self._check_sizes(sizes)
+            self._check_length(dim, given[self.position])
+            return [given] * len(self.tensors)
+        rows = self.gather_rows([x.shape[dim] for x in self.tensors], shapes)
+        lengths = [[row[i] for row in rows] for i in range(len(self.tensors))]
+        if shapes == "discover":
+            pairs = zip(self.tensors, lengths, strict=True)
+            self.check_results([resized(x, dim, sum(parts)) for x, parts in pairs])
+        return lengths
+
+    def check_results(self, specs: Sequence[Spec]) -> None:
+        """Check that the result for each tensor, whose size the peers have announced, can exist."""
+        if self.size > 1:
+            devices = [x.device for x in self.tensors]
+            check_allocation(self._exchange, self._operation, specs, devices)
+
+    def gather_values(self) -> list[list[Value]]:
+        """Return, for each Python value, its counterpart on each participant."""
+        return self._gather_values() if self.values else []
+
+    @runs_on_host
+    def _gather_values(self) -> list[list[Value]]:
+        count = len(self.values)
+        own = encode_values(self.values)
+        messages = gather_bytes(self._exchange, self._group, self._subject(), own)
+        rows = [decode_values(self._exchange, self._operation, m, count) for m in messages]
+        return [[row[i] for row in rows] for i in range(count)]
+
+    def follow_source(self, root: int, shapes: Shapes, sizes: Sizes | None = None) -> Sizes | None:
+        """Take over the Python values of ``root`` and, with discovery, its whole description.
+
+        Returns:
+            The ``sizes`` that apply, which are those of ``root`` with discovery.
+        """
+        check_shapes_option(self._exchange, self._operation, shapes)
+        if self.size == 1:
+            return sizes
+        if shapes == "discover":
+            return self._discover(root, sizes)
+        if self._tree is None:
+            remedy = "pass shapes='discover' on all ranks, or a placeholder such as torch.empty(3)"
+            raise self.error("expected tensors, got None", remedy)
+        if self.values:
+            self._receive_values(root)
+        return sizes
+
+    @runs_on_host
+    def _receive_values(self, root: int) -> None:
+        own = encode_values(self.values) if self.position == root else b""
+        message = gather_bytes(self._exchange, self._group, self._subject(), own)[root]
+        self.values = decode_values(self._exchange, self._operation, message, len(self.values))
+
+    @runs_on_host
+    def _discover(self, root: int, sizes: Sizes | None) -> Sizes | None:
+        exchange = self._exchange
+        is_source = self.position == root
+        own = b""
+        if is_source:
+            given = [] if sizes is None else self._check_sizes(sizes)
+            flat = FlatTree(self.tensors, self.values, self._spec)
+            own = encode_values([given]) + b"\n" + encode_tree(self._tree, flat)
+        # Only the source has the tensors that a negative dim refers to, so that is compared later.
+        options = {key: value for key, value in self._options.items() if key != "dim"}
+        subject = Subject(self._name, format_arguments(**options, shapes="discover"))
+        message = gather_bytes(exchange, self._group, subject, own)[root]
+        if is_source:
+            return sizes
+
+        encoded_sizes, _, description = message.partition(b"\n")
+        incoming = decode_tree(exchange, self._operation, description, self._spec)
+        placeholders = [(spec_of(x), x.device) for x in self.tensors]
+        if placeholders != list(zip(incoming.tensors, incoming.devices, strict=True)):
+            self.tensors = stand_ins(incoming.tensors, incoming.devices, self.tensors)
+        self.values = cast("list[Value]", incoming.values)
+        self._spec = incoming.spec
+        (received_sizes,) = decode_values(exchange, self._operation, encoded_sizes, 1)
+        return cast("Sizes", received_sizes) or None
+
+    # ---- arguments -------------------------------------------------------------------------------
+
+    def split_lengths(self, dim: int, sizes: Sizes | None) -> list[list[int]]:
+        """Return, for each tensor, the size along ``dim`` of the part for each participant."""
+        self.check_dim(dim)
+        if sizes is None:
+            return [self._even_lengths(x.shape[dim]) for x in self.tensors]
+        given = self._check_sizes(sizes)
+        self._check_length(dim, sum(given))
+        return [given] * len(self.tensors)
+
+    def split_values(self, sizes: Sizes | None) -> list[Value]:
+        """Return this participant's part of each list, and the other Python values as they are."""
+        parts: list[Value] = []
+        for value in self.values:
+            if not isinstance(value, list):
+                parts.append(value)
+                continue
+            lengths = self._even_lengths(len(value)) if sizes is None else self._check_sizes(sizes)
+            if sum(lengths) != len(value):
+                raise self.error(
+                    f"sizes= implies {sum(lengths)} items, but a list has {len(value)}"
+                )
+            start = sum(lengths[: self.position])
+            parts.append(value[start : start + lengths[self.position]])
+        return parts
+
+    def check_has_tree(self) -> None:
+        """Check that this rank contributes a pytree."""
+        if self._tree is None:
+            remedy = "pass a pytree on every rank, whose tensors may have no rows"
+            raise self.error("expected tensors, got None", remedy)
+
+    def check_only_tensors(self) -> None:
+        """Check that the pytree has no Python values."""
+        self.check_has_tree()
+        if self.values:
+            problem = f"expected only tensors, got {self.values[0]!r:.80}"
+            raise self.error(problem, "convert it to a tensor, or remove it")
+
+    def check_dim(self, dim: object) -> None:
+        """Check that ``dim`` is a valid dimension of every tensor."""
+        if isinstance(dim, bool) or not isinstance(dim, int):
+            raise self.error(f"dim must be an int, got {dim!r}")
+        for x in self.tensors:
+            if not -x.dim() <= dim < x.dim():
+                problem = f"every tensor must have dim {dim}, got shape {tuple(x.shape)}"
+                raise self.error(problem, "use x.unsqueeze(0) for a scalar")
+
+    def check_root(self, name: str, root: SupportsIndex) -> int:
+        """Check that ``root`` is the position of a participant, and return it as an int."""
+        root = specialize(root)
+        is_index = hasattr(root, "__index__") and not isinstance(root, bool)
+        position = operator.index(root) if is_index else -1
+        if not 0 <= position < self.size:
+            raise self.error(f"{name} must be in 0..{self.size - 1}, got {root!r}")
+        return position
+
+    def check_op(self, op: str) -> None:
+        """Check that every leaf supports the reduction."""
+        if op not in ("sum", "mean", "max", "min"):
+            raise self.error(f"op must be 'sum', 'mean', 'max' or 'min', got {op!r}")
+        for x in self.tensors:
+            supported = {
+                "sum": x.dtype != torch.bool,
+                "mean": differentiable(x.dtype),
+                "max": not x.is_complex(),
+                "min": not x.is_complex(),
+            }
+            if x.dtype not in STANDARD_DTYPES or not supported[op]:
+                problem = f"{op} is not supported for {x.dtype}"
+                raise self.error(problem, "convert the tensor, as in x.float()")
+        for value in self.values:
+            items = value if isinstance(value, list) else [value]
+            if any(isinstance(item, str) for item in items):
+                problem = f"only tensors and numbers can be reduced, got {value!r:.80}"
+                raise self.error(problem, "collect strings with all_gather")
+
+    def error(
+        self, problem: str, remedy: str = "", *, kind: type[CollectivesError] = ArgumentError
+    ) -> CollectivesError:
+        """Return an error that names this call."""
+        return rank_error(self._exchange, self._operation, problem, remedy, kind=kind)
+
+    def _even_lengths(self, total: int) -> list[int]:
+        return [part_length(total, self.size, position) for position in range(self.size)]
+
+    def _check_sizes(self, sizes: Sizes) -> list[int]:
+        try:
+            given = [operator.index(size) for size in sizes]
+        except TypeError:
+            given = []
+        if len(given) != self.size or min(given) < 0:
+            problem = f"sizes must be {self.size} non-negative ints, one per rank, got {sizes!r}"
+            raise self.error(problem)
+        return given
+
+    def _check_length(self, dim: int, expected: int) -> None:
+        for x in self.tensors:
+            if x.shape[dim] != expected:
+                raise self.error(
+                    f"sizes= implies {expected} elements in dim {dim}, but a tensor has"
+                    f" {x.shape[dim]}"
+                )

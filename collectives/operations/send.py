@@ -1,0 +1,287 @@
+"""Sends pytrees along a plan that has one transfer per pytree. All neighbor operations use this.
+
+A call has up to three parts, and every rank runs them in the same order:
+
+1. The Python values travel on the host. With ``shapes="discover"``, whole descriptions do.
+2. One exchange carries the tensors that are on the CPU.
+3. Another one carries those on the accelerator.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..autograd.arguments import check_fill, checked
+from ..autograd.communicate import communicate, start_communicate
+from ..engine.messages import Spec, spec_of
+from ..engine.plan import Plan, Transfer
+from ..utils.compiler import cached_unless_compiling, disable_compile, runs_on_host
+from ..utils.reporting import rank_error
+from ..utils.values import format_arguments, join_arguments
+from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
+from .metadata import send_bytes
+from .pending import Pending
+from .trees import FlatTree, TreeSpec, flatten, unflatten
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..exchange import Exchange
+
+Shapes = Literal["same", "discover"]
+
+
+def send_trees(
+    exchange: Exchange,
+    plan: Plan,
+    trees: Sequence[object],
+    *,
+    like: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
+    fill: float = 0,
+    shapes: Shapes = "same",
+) -> Sequence[Any]:
+    """Send one pytree per send of the plan, and return one per receive.
+
+    Args:
+        exchange: The Exchange to communicate over.
+        plan: A plan with one transfer per pytree.
+        trees: The pytrees to send.
+        like: The user's templates for the incoming pytrees.
+        default_like: The templates to use if ``like`` is ``None``. Defaults to ``trees``.
+        fill: The value of the tensors that have no sender.
+        shapes: See :func:`~collectives.operations.p2p.shift`.
+    """
+    if shapes == "same" and like is None and default_like is None and _are_plain_tensors(trees):
+        return communicate(exchange, plan, trees, fill=fill)  # type: ignore[arg-type]
+    if shapes != "same" and torch.compiler.is_dynamo_compiling():
+        # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
+        pending = start_trees(
+            exchange, plan, trees, like=like, default_like=default_like, fill=fill, shapes=shapes
+        )
+        return pending.wait()
+    call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
+    received: list[Tensor] = []
+    for part in call.parts:
+        received += communicate(
+            exchange, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+        )
+    return call.build(received)
+
+
+@disable_compile
+def start_trees(
+    exchange: Exchange,
+    plan: Plan,
+    trees: Sequence[object],
+    *,
+    like: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
+    fill: float = 0,
+    shapes: Shapes = "same",
+) -> Pending[list[Any]]:
+    """Start an asynchronous :func:`send_trees`."""
+    call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
+    waits = [
+        start_communicate(
+            exchange, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+        )
+        for part in call.parts
+    ]
+
+    def wait_for_all() -> list[Tensor]:
+        return [x for wait in waits for x in wait()]
+
+    sent = [x for part in call.parts for x in part.tensors]
+    return Pending(exchange._communicator, plan.operation, sent, wait_for_all, call.build)
+
+
+def check_shapes_option(exchange: Exchange, operation: str, shapes: object) -> None:
+    """Raise an ArgumentError unless ``shapes`` is "same" or "discover"."""
+    if shapes not in ("same", "discover"):
+        problem = f"shapes must be 'same' or 'discover', got {shapes!r}"
+        raise rank_error(exchange, operation, problem)
+
+
+def flatten_checked(exchange: Exchange, operation: str, tree: object) -> FlatTree:
+    """Flatten a pytree, and raise an ArgumentError unless all of its tensors can be sent."""
+    flat = flatten(tree, exchange, operation)
+    if torch.compiler.is_compiling():
+        return flat
+    communicator = exchange._communicator
+    tensors = [checked(communicator, operation, x) for x in flat.tensors]
+    return FlatTree(tensors, flat.values, flat.spec)
+
+
+def posting_order(exchange: Exchange, devices: Sequence[torch.device]) -> list[torch.device]:
+    """Return one device of each type, in the order in which all ranks use them: the CPU is first.
+
+    There is always one, because even a rank without tensors must join the group's first exchange.
+    """
+    cpu = [device for device in devices if device.type == "cpu"]
+    accelerator = [device for device in devices if device.type != "cpu"]
+    return cpu[:1] + accelerator[:1] or [exchange.device]
+
+
+class _Part(NamedTuple):
+    """The tensors of a call that are on one device, with one transfer per tensor.
+
+    Args:
+        plan: Their transfers.
+        tensors: The tensors to send.
+        expected: The specs of the results.
+        device: The device.
+        results: The index of each result among those of the whole call.
+    """
+
+    plan: Plan
+    tensors: list[Tensor]
+    expected: list[Spec]
+    device: torch.device
+    results: list[int]
+
+
+class _PreparedCall(NamedTuple):
+    """A call of which only the tensors remain to be sent."""
+
+    parts: list[_Part]
+    incoming: list[IncomingTree]
+
+    def build(self, received: Sequence[Tensor]) -> list[Any]:
+        """Assemble the pytrees from the tensors that the parts have received, one after another."""
+        indices = [index for part in self.parts for index in part.results]
+        by_index = dict(zip(indices, received, strict=True))
+        tensors = iter([by_index[index] for index in range(len(indices))])
+        return [unflatten(tree.spec, tensors, tree.values) for tree in self.incoming]
+
+
+def _are_plain_tensors(trees: Sequence[Any]) -> bool:
+    """Return whether there is nothing to flatten, and only one device."""
+    return all(type(x) is Tensor and x.is_cpu == trees[0].is_cpu for x in trees)
+
+
+def _prepare(
+    exchange: Exchange,
+    plan: Plan,
+    trees: Sequence[object],
+    like: Sequence[object] | None,
+    default_like: Sequence[object] | None,
+    fill: float,
+    shapes: Shapes,
+) -> _PreparedCall:
+    """Validate the arguments, exchange the metadata, and divide the tensors by device."""
+    operation = plan.operation
+    check_shapes_option(exchange, operation, shapes)
+    if shapes == "discover" and like is not None:
+        problem = "shapes='discover' cannot be combined with like=, which already gives the shapes"
+        raise rank_error(exchange, operation, problem, "remove one of them")
+    outgoing = [flatten_checked(exchange, operation, tree) for tree in trees]
+    tensors = [x for tree in outgoing for x in tree.tensors]
+
+    templates = outgoing
+    if (given := default_like if like is None else like) is not None:
+        templates = [flatten(tree, exchange, operation) for tree in given]
+    meta_device = tensors[0].device if tensors else exchange.device
+    incoming = [_resembling(exchange, template, meta_device) for template in templates]
+    if not torch.compiler.is_compiling():
+        specs = [spec for tree in incoming for spec in tree.tensors]
+        check_fill(exchange._communicator, operation, specs, fill)
+
+    if shapes == "discover":
+        incoming = _discover(exchange, plan, trees, outgoing, incoming)
+    elif any(tree.spec.num_values for tree in [*outgoing, *templates]):
+        incoming = _send_values(exchange, plan, outgoing, incoming)
+
+    sends = _per_tensor(plan.sends, [tree.spec for tree in outgoing])
+    receives = _per_tensor(plan.receives, [tree.spec for tree in incoming])
+    flat_plan = Plan(plan.name, sends, receives, plan.arguments)
+    return _PreparedCall(_divide_by_device(exchange, flat_plan, tensors, incoming), incoming)
+
+
+def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.device) -> IncomingTree:
+    """Return what a rank expects from a template. Without a sender, the values stay ``None``."""
+    devices = []
+    for x in template.tensors:
+        if x.is_meta:
+            devices.append(meta_device)
+        else:
+            devices.append(x.device if x.is_cpu else exchange.device)
+    specs = [spec_of(x) for x in template.tensors]
+    return IncomingTree(template.spec, specs, devices, [None] * template.spec.num_values)
+
+
+def _discover(
+    exchange: Exchange,
+    plan: Plan,
+    trees: Sequence[object],
+    outgoing: Sequence[FlatTree],
+    templates: Sequence[IncomingTree],
+) -> list[IncomingTree]:
+    """Exchange descriptions. A result without a sender resembles its template."""
+    arguments = join_arguments(plan.arguments, format_arguments(shapes="discover"))
+    descriptions = [encode_tree(tree, flat) for tree, flat in zip(trees, outgoing, strict=True)]
+    messages = send_bytes(exchange, plan._replace(arguments=arguments), descriptions)
+    incoming = list(templates)
+    for j, transfer in enumerate(plan.receives):
+        if transfer.peer is not None:
+            incoming[j] = decode_tree(exchange, plan.operation, messages[j], templates[j].spec)
+    return incoming
+
+
+@runs_on_host
+def _send_values(
+    exchange: Exchange, plan: Plan, outgoing: Sequence[FlatTree], templates: Sequence[IncomingTree]
+) -> list[IncomingTree]:
+    """Exchange the Python values of the pytrees that have any."""
+    sends = [i for i, tree in enumerate(outgoing) if tree.values]
+    receives = [j for j, tree in enumerate(templates) if tree.values]
+    values_plan = plan._replace(
+        sends=tuple(plan.sends[i]._replace(tree=outgoing[i].spec.signature) for i in sends),
+        receives=tuple(
+            plan.receives[j]._replace(tree=templates[j].spec.signature) for j in receives
+        ),
+    )
+    messages = send_bytes(exchange, values_plan, [encode_values(outgoing[i].values) for i in sends])
+    incoming = list(templates)
+    for j, message in zip(receives, messages, strict=True):
+        if plan.receives[j].peer is not None:
+            values = decode_values(exchange, plan.operation, message, len(templates[j].values))
+            incoming[j] = templates[j]._replace(values=values)
+    return incoming
+
+
+def _divide_by_device(
+    exchange: Exchange, plan: Plan, tensors: Sequence[Tensor], incoming: Sequence[IncomingTree]
+) -> list[_Part]:
+    specs = [spec for tree in incoming for spec in tree.tensors]
+    send_devices = [x.device for x in tensors]
+    receive_devices = [device for tree in incoming for device in tree.devices]
+    parts = []
+    for device in posting_order(exchange, send_devices + receive_devices):
+        sends = [i for i, other in enumerate(send_devices) if other.type == device.type]
+        receives = [j for j, other in enumerate(receive_devices) if other.type == device.type]
+        part = _Part(
+            plan=plan.select(sends, receives),
+            tensors=[tensors[i] for i in sends],
+            expected=[specs[j] for j in receives],
+            device=device,
+            results=receives,
+        )
+        parts.append(part)
+    return parts
+
+
+def _per_tensor(transfers: Sequence[Transfer], specs: Sequence[TreeSpec]) -> tuple[Transfer, ...]:
+    """Expand one transfer per pytree into one transfer per tensor."""
+    expanded: list[Transfer] = []
+    for transfer, spec in zip(transfers, specs, strict=True):
+        expanded += _leaf_transfers(transfer, spec.signature, spec.num_tensors)
+    return tuple(expanded)
+
+
+@cached_unless_compiling
+def _leaf_transfers(transfer: Transfer, tree: str, count: int) -> tuple[Transfer, ...]:
+    return tuple([Transfer(transfer.peer, transfer.channel, leaf, tree) for leaf in range(count)])

@@ -1,0 +1,82 @@
+"""The ranks that take part in an operation, and the position of this rank among them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from .base import Topology
+    from .mesh import Cartesian
+
+
+class Group(NamedTuple):
+    """The ranks along some axes of a mesh, or all ranks of any topology, as one of them sees it.
+
+    Args:
+        topology: The topology that the ranks belong to.
+        axes: The indices of the axes in ascending order. It is empty for the whole topology.
+        ranks: The ranks in row-major order.
+        position: The index of this rank in ``ranks``.
+
+    Example:
+        >>> group = group_along(Mesh((2, 3), axes=("y", "x")), 4, ["y"])
+        >>> group.ranks, group.position
+        ((1, 4), 1)
+    """
+
+    topology: Topology
+    axes: tuple[int, ...]
+    ranks: tuple[int, ...]
+    position: int
+
+    @property
+    def mesh(self) -> Cartesian:
+        """The topology of a group that has axes."""
+        return cast("Cartesian", self.topology)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The number of ranks along each axis."""
+        return tuple([self.mesh.shape[axis] for axis in self.axes])
+
+    @property
+    def axis_name(self) -> str:
+        """The name of the axis of a group that has only one."""
+        (axis,) = self.axes
+        return self.mesh.axes[axis]
+
+    @property
+    def periodic(self) -> bool:
+        """Whether the axis of a group that has only one wraps around."""
+        (axis,) = self.axes
+        return self.mesh.periodic_axes[axis]
+
+    def along(self, axes: Iterable[int]) -> Group:
+        """Return this rank's group along other axes of the same mesh."""
+        return group_along(self.topology, self.ranks[self.position], axes)
+
+
+def group_along(
+    topology: Topology,
+    rank: int,
+    axes: Iterable[str | int | None],
+    operation: str = "group_along",
+) -> Group:
+    """Return the ranks whose coordinates differ from those of ``rank`` only along ``axes``.
+
+    Raises:
+        TopologyError: An axis does not exist. The message names ``operation``.
+    """
+    indices = sorted([topology.axis_index(axis, operation) for axis in axes])
+    mesh = cast("Cartesian", topology)
+    ranks = [rank]
+    for index in indices:
+        ranks = [peer for first in ranks for peer in mesh.along(index, first)]
+    return Group(topology, tuple(indices), tuple(ranks), ranks.index(rank))
+
+
+def whole_group(topology: Topology, rank: int) -> Group:
+    """Return all ranks of a topology, which need not have axes."""
+    return Group(topology, (), tuple(range(topology.size)), rank)

@@ -1,0 +1,41 @@
+"""Builds the error messages that name the operation, the rank and a remedy."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from ..errors import ArgumentError, CollectivesError
+
+
+class Ranked(Protocol):
+    """Anything that knows the rank of this process, such as an Exchange or a Context."""
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process."""
+        ...
+
+    @property
+    def size(self) -> int:
+        """The number of ranks."""
+        ...
+
+
+def at_rank(where: Ranked) -> str:
+    """Return the rank as it appears in every message, such as ``(rank 0 of 2)``."""
+    return f"(rank {where.rank} of {where.size})"
+
+
+def rank_error(
+    where: Ranked,
+    operation: str,
+    problem: str,
+    remedy: str = "",
+    *,
+    kind: type[CollectivesError] = ArgumentError,
+) -> CollectivesError:
+    """Return an exception with the message ``operation: problem (rank r of n); remedy``."""
+    message = f"{operation}: {problem} {at_rank(where)}"
+    if remedy:
+        message = f"{message}; {remedy}"
+    return kind(message)
