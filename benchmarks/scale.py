@@ -29,7 +29,6 @@ FLAT: dict[str, Call] = {
 # Operations that connect every rank to all others, so their traffic grows.
 GROWING: dict[str, Call] = {
     "ring_pass": lambda e, x: list(e.ring_pass(x)),
-    "ring_fold": lambda e, x: e.ring_fold(lambda _, block: block, x),
     "all_gather": lambda e, x: e.all_gather(x, shapes="same"),
     "all_reduce": lambda e, x: e.all_reduce(x),
     "reduce_scatter": lambda e, x: e.reduce_scatter(x),

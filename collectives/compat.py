@@ -10,8 +10,6 @@ not hang when a rank's loss ignores a received tensor::
     ...
     join(loss).backward()
 
-``RingComm`` replaces the class of that name in ring-flash-attention and long-context-attention.
-
 As in the originals, ranks are **global** ranks and ``group`` defaults to the default process group.
 A single process without a process group can exchange with itself as rank 0.
 """
@@ -29,16 +27,13 @@ from torch import distributed as dist
 
 from .autograd.communicate import communicate
 from .engine.plan import Plan, Transfer
-from .errors import ArgumentError, ExchangeError
+from .errors import ArgumentError
 from .exchange import Exchange
-from .operations.p2p import start_trees
 from .runtime.bind import GroupAdapter, GroupOrFunction, default_group
 from .topology import Graph
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
-
-    from .operations.pending import Pending
 
 
 def neighbour_exchange(
@@ -140,120 +135,6 @@ class _RaiseInBackward(torch.autograd.Function):
             " neighbour_exchange_bidir are not differentiable; use"
             " neighbour_exchange_with_grad or neighbour_exchange_bidir_with_grad"
         )
-
-
-class RingComm:
-    """Sends tensors to the next rank of a ring with ``send_recv``, ``commit`` and ``wait``.
-
-    This class is not differentiable. It is meant for existing ``autograd.Function`` subclasses that
-    implement their own backward; new code should use ``Exchange.ring_pass``. Unlike the original,
-    it supports world size 1 and non-contiguous tensors, and detects mismatched calls.
-
-    Args:
-        process_group: The group that forms the ring, or ``None`` for the default group.
-
-    Attributes:
-        rank: The rank of this process in the group.
-        world_size: The size of the group.
-        send_rank: The global rank of the next process in the ring.
-        recv_rank: The global rank of the previous process in the ring.
-
-    Raises:
-        ContextError: This process is not a member of the group, or the group was destroyed.
-
-    Example:
-        >>> comm = RingComm()  # Without a process group, the ring has one rank.
-        >>> key, value = torch.ones(2), torch.zeros(2)
-        >>> next_key, next_value = comm.send_recv_kv(key, value)
-        >>> # Computation on key and value can overlap with the transfer here.
-        >>> comm.wait()
-        >>> next_key
-        tensor([1., 1.])
-
-    Source: ring_flash_attn/utils.py and yunchang/ring/utils.py.
-    """
-
-    def __init__(self, process_group: ProcessGroup | None = None) -> None:
-        self._group = process_group or default_group()
-        context = GroupAdapter(_weak(self._group), None).context()
-        self.rank, self.world_size = context.rank, context.size
-        self._next, self._previous = (self.rank + 1) % context.size, (self.rank - 1) % context.size
-        members = _global_ranks(self._group)
-        self.send_rank, self.recv_rank = members[self._next], members[self._previous]
-        self._rank_label = f"(rank {self.rank} of {self.world_size})"
-        self._sends: list[Tensor] = []
-        self._buffers: list[Tensor] = []
-        self._pending: Pending[Any] | None = None
-
-    def send_recv(self, to_send: Tensor, recv_tensor: Tensor | None = None) -> Tensor:
-        """Queue a tensor to be sent by :meth:`commit`.
-
-        Args:
-            to_send: A tensor with the same shape and dtype on all ranks. It must not be modified
-                before :meth:`wait`.
-            recv_tensor: An optional receive buffer, which must not also be sent.
-
-        Returns:
-            The receive buffer, which holds the previous rank's tensor after :meth:`wait`.
-        """
-        self._check_not_in_flight("send_recv")
-        _warn_if_detaching("RingComm.send_recv", "Exchange.ring_pass", self._group, to_send)
-        if recv_tensor is None:
-            recv_tensor = torch.empty(to_send.shape, dtype=to_send.dtype, device=to_send.device)
-        self._sends.append(to_send)
-        self._buffers.append(recv_tensor)
-        return recv_tensor
-
-    def commit(self) -> None:
-        """Start the queued transfers. Every rank must have queued the same number of tensors.
-
-        Raises:
-            ArgumentError: A tensor or receive buffer is invalid.
-            ExchangeError: The queue is empty, or the previous commit is still in flight.
-        """
-        self._check_not_in_flight("commit")
-        if not self._sends:
-            raise ExchangeError(
-                f"RingComm.commit: nothing is queued {self._rank_label}; call send_recv first"
-            )
-        sends, buffers, self._sends, self._buffers = self._sends, self._buffers, [], []
-        exchange = _exchange_for(_weak(self._group), sends[0].device)
-        plan = Plan("RingComm", (Transfer(self._next),), (Transfer(self._previous),))
-        with torch.no_grad():
-            self._pending = start_trees(exchange, plan, [sends], [buffers], [buffers])
-
-    def wait(self) -> None:
-        """Block until the committed transfers are complete.
-
-        Raises:
-            ExchangeError: The communication failed, or nothing was committed.
-        """
-        pending, self._pending = self._pending, None
-        if pending is None:
-            raise ExchangeError(
-                f"RingComm.wait: nothing is in flight {self._rank_label}; call commit first"
-            )
-        with torch.no_grad():
-            pending.wait()
-
-    def send_recv_kv(
-        self,
-        k: Tensor,
-        v: Tensor,
-        k_buffer: Tensor | None = None,
-        v_buffer: Tensor | None = None,
-    ) -> tuple[Tensor, Tensor]:
-        """Call :meth:`send_recv` for a key and a value, and then :meth:`commit`."""
-        next_k, next_v = self.send_recv(k, k_buffer), self.send_recv(v, v_buffer)
-        self.commit()
-        return next_k, next_v
-
-    def _check_not_in_flight(self, method: str) -> None:
-        if self._pending is not None:
-            raise ExchangeError(
-                f"RingComm.{method}: the previous commit is in flight {self._rank_label}; call"
-                " wait() first"
-            )
 
 
 # ---- helpers -------------------------------------------------------------------------------------

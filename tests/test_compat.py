@@ -1,4 +1,4 @@
-"""Tests for the drop-in replacements of open_clip's functions and RingComm."""
+"""Tests for the drop-in replacements of open_clip's functions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from collectives import compat
-from collectives.errors import ArgumentError, ContextError, ExchangeError
+from collectives.errors import ArgumentError, ContextError
 
 
 @pytest.mark.ranks(1, 2, 3, 5)
@@ -70,7 +70,6 @@ def test_non_differentiable_loss_error_names_the_with_grad_variant() -> None:
     [
         ("neighbour_exchange_with_grad", lambda x: compat.neighbour_exchange(0, 0, x)),
         ("bidir_with_grad", lambda x: compat.neighbour_exchange_bidir(0, 0, x.detach(), x)),
-        ("Exchange.ring_pass", lambda x: compat.RingComm().send_recv(x)),
     ],
 )
 def test_dropping_a_gradient_warns(remedy: str, call: Callable[[Tensor], object]) -> None:
@@ -90,45 +89,5 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
     with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):
         compat.neighbour_exchange(peer, (rank + 1) % 4, torch.tensor(rank), group=group)
-    comm = compat.RingComm(group)
-    assert (comm.rank, comm.world_size, comm.send_rank, comm.recv_rank) == (
-        rank // 2,
-        2,
-        peer,
-        peer,
-    )
     with pytest.raises(ContextError, match="not a member"):
-        compat.RingComm(groups[1 - rank % 2])
-
-
-@pytest.mark.ranks(1, 2, 3)
-def test_ring_comm_visits_every_block(rank: int, world_size: int) -> None:
-    """This is ring_flash_attn's double-buffered loop."""
-    comm = compat.RingComm()
-    k, v = torch.full((2,), float(rank)), torch.full((2,), -float(rank))
-    seen = []
-    buffers: tuple[Tensor | None, Tensor | None] = None, None
-    for step in range(world_size):
-        next_k, next_v = comm.send_recv_kv(k, v, *buffers)
-        assert torch.equal(k, -v)
-        seen.append(int(k[0].item()))
-        comm.wait()
-        buffers = (k, v) if step > 0 else buffers
-        k, v = next_k, next_v
-    assert seen == [(rank - hop) % world_size for hop in range(world_size)]
-
-
-@pytest.mark.ranks(1, 2)
-def test_ring_comm_rejects_out_of_order_calls() -> None:
-    comm, x = compat.RingComm(), torch.ones(2)
-    with pytest.raises(ExchangeError, match="commit: nothing is queued"):
-        comm.commit()
-    with pytest.raises(ExchangeError, match="wait: nothing is in flight"):
-        comm.wait()
-    comm.send_recv(x)
-    comm.commit()
-    with pytest.raises(ExchangeError, match=r"send_recv: .* is in flight"):
-        comm.send_recv(x)
-    x.add_(1)
-    with pytest.raises(ExchangeError, match=r"RingComm.*modified in place before"):
-        comm.wait()
+        compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=groups[1 - rank % 2])

@@ -23,7 +23,7 @@ PUBLIC_NAMES = {
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": "Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps",
     "collectives.compat": """
-        RingComm join neighbour_exchange neighbour_exchange_bidir
+        join neighbour_exchange neighbour_exchange_bidir
         neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
     """,
     "collectives.errors": """
@@ -45,8 +45,8 @@ PUBLIC_NAMES = {
 
 EXCHANGE_MEMBERS = """
     abort all_gather all_reduce all_to_all broadcast close consensus_distance device exchange
-    explain from_device_mesh gossip_ halo_exchange halo_reduce join mark_step neighbor_allgather
-    neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_fold ring_pass ring_scan
+    from_device_mesh gossip_ halo_exchange halo_reduce join mark_step neighbor_allgather
+    neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
     shift size start_exchange start_shift stats topology
 """
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import doctest
 import importlib
 import pkgutil
@@ -60,6 +61,24 @@ assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytes
 assert not roots & {"accelerate", "transformers", "trl"}, roots
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_no_module_inspects_bytecode() -> None:
+    """Bytecode changes with every release of Python, so nothing may depend on it."""
+    paths = [*ROOT.glob("collectives/**/*.py"), *ROOT.glob("adapters/*.py")]
+    offenders = [path for path in paths if imported_modules(path) & {"dis", "opcode"}]
+    assert offenders == []
+
+
+def imported_modules(path: Path) -> set[str | None]:
+    """Return the modules that a file imports by their absolute names."""
+    modules: set[str | None] = set()
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            modules.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.level == 0:
+            modules.add(node.module)
+    return modules
 
 
 def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:

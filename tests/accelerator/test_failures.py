@@ -30,10 +30,10 @@ def data(size: int = 2) -> Tensor:
 
 def make_warmed_up_ring(name: str = "a", timeout: float = 30) -> Exchange:
     """Return a ring that has already run forward and backward with the shapes of these tests."""
-    ring = Exchange(Ring, RawDDPAdapter(), name=name)
+    ring = Exchange(Ring, RawDDPAdapter(), name=name, timeout=timeout)
     dist.barrier()
     for _ in range(2):
-        ring.shift(data(), timeout=timeout)
+        ring.shift(data())
         ring.join(ring.shift(data().requires_grad_()).sum()).backward()
     dist.barrier()
     return ring
@@ -114,19 +114,21 @@ def test_peer_exception_is_reported_with_its_cause(rank: int, size: int) -> None
 
 
 @accelerator.ranks(2)
-def test_call_can_extend_the_timeout(rank: int) -> None:
-    ring = make_warmed_up_ring(timeout=3)
+def test_second_exchange_can_have_a_longer_timeout(rank: int) -> None:
+    make_warmed_up_ring(timeout=3)
+    patient = Exchange(Ring, RawDDPAdapter(), timeout=60)
     time.sleep(3.5 * rank)
-    assert ring.shift(data(), timeout=60).tolist() == [2 - rank] * 2
+    assert patient.shift(data()).tolist() == [2 - rank] * 2
 
 
 @accelerator.ranks(2)
-def test_call_can_shorten_the_timeout(rank: int) -> None:
-    ring = make_warmed_up_ring()
+def test_second_exchange_can_have_a_shorter_timeout(rank: int) -> None:
+    make_warmed_up_ring()
+    impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.3)
     if rank == 0:
         start = time.monotonic()
         with pytest.raises(ExchangeTimeout):
-            ring.shift(data(), timeout=0.3)
+            impatient.shift(data())
         assert 0.3 <= time.monotonic() - start < 3.3
     check_default_group_works()
 
@@ -209,8 +211,9 @@ def test_peer_stops_before_nccl_has_connected(
         monkeypatch.setattr(dist, function, lambda *_, **__: stop())
 
     def train(timeout: float) -> None:
+        timed = Exchange(Ring, RawDDPAdapter(), timeout=timeout)
         for _ in range(world_size):  # Distant ranks post their first payload without rank 1.
-            CONNECTING_CALLS[function](ring, x, timeout=timeout)
+            CONNECTING_CALLS[function](timed, x)
 
     start = time.monotonic()
     if fate == "dies":

@@ -169,7 +169,7 @@ LAYERS: dict[str, Callable[[Exchange], Forward]] = {
 VARIANTS: dict[str, Call] = {
     "causal attention": partial(attention, zigzag=False),
     "zigzag attention": partial(attention, zigzag=True),
-    "fold that skips": lambda e, x: e.ring_fold(lambda s, y: y.sin() * x if s == 0 else None, x),
+    "ring_pass that skips": lambda e, x: dict(e.ring_pass(x))[0].sin() * x,
     "neighbor_alltoall": lambda e, x: torch.stack(e.neighbor_alltoall([x, x.sin()])),
     "gossip_": gossip,
     "consensus_distance": lambda e, x: x * e.consensus_distance([x.detach()]),

@@ -217,7 +217,8 @@ def gradient_of_some_inputs_completes_every_exchange(exchange: Exchange) -> None
     pending = exchange.start_shift(other)
     loss = exchange.shift(x).sum() + pending.wait().sum()
     close(torch.autograd.grad(exchange.join(loss), x)[0], torch.ones_like(x))
-    loss = exchange.ring_fold(lambda _, block: (block + x).sum(), other)
+    blocks = torch.stack([block + own for _, (block, own) in exchange.ring_pass((other, x))])
+    loss = exchange.join(blocks.sum())
     close(torch.autograd.grad(loss, x)[0], torch.full_like(x, exchange.size))
     # An exchange sends its envelope when it starts, and enters the statistics when it completes.
     started = envelopes[right] - before if exchange.size > 1 else 4
@@ -378,19 +379,17 @@ def test_autocast_and_anomaly_mode_change_nothing() -> None:
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo reads .grad of non-leaf tensors.
 @pytest.mark.ranks(1, 2, timeout=120)
 def test_untraceable_operations_cause_graph_breaks() -> None:
-    exchange, out = Exchange(Ring, RawDDPAdapter()), torch.empty(2, dtype=torch.float64)
+    exchange = Exchange(Ring, RawDDPAdapter())
 
     def loss(x: Tensor) -> Tensor:
         pending = exchange.start_shift(x * 2)
         asked = exchange.shift(x.sin(), shapes="discover")
-        given = exchange.shift(x.cos(), out=out)
-        return exchange.join((pending.wait() * (x + 1) + asked * given).sum())
+        return exchange.join((pending.wait() * (x + 1) + asked * x.cos()).sum())
 
     x = leaf(exchange)
-    expected = torch.autograd.grad(loss(x), x)[0], out.clone()
-    out.zero_()
+    (expected,) = torch.autograd.grad(loss(x), x)
     (found,) = torch.autograd.grad(torch.compile(loss, backend="eager")(x), x)
-    close((found, out), expected)
+    close(found, expected)
 
 
 def test_compiled_fill_values_match_eager_mode() -> None:
@@ -400,11 +399,11 @@ def test_compiled_fill_values_match_eager_mode() -> None:
         torch.testing.assert_close(shift(x), torch.full((2,), float(fill)), equal_nan=True)
 
 
-@pytest.mark.parametrize("wrong", [{"timeout": 0}, {"fill": 300}])
-def test_compiled_code_rejects_invalid_options(wrong: dict[str, Any]) -> None:
-    exchange, x = Exchange(Ring, RawDDPAdapter()), torch.ones(2, dtype=torch.uint8)
-    with pytest.raises(ArgumentError, match=next(iter(wrong))):
-        torch.compile(lambda x: exchange.shift(x, **wrong), backend="eager", fullgraph=True)(x)
+def test_compiled_code_rejects_an_invalid_fill_value() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    shift = torch.compile(lambda x: exchange.shift(x, fill=300), backend="eager", fullgraph=True)
+    with pytest.raises(ArgumentError, match="fill"):
+        shift(torch.ones(2, dtype=torch.uint8))
 
 
 def test_operator_does_not_evaluate_its_string_argument() -> None:

@@ -41,6 +41,13 @@ def exclusive_scan(xs: list[Tensor], rank: int) -> Tensor:
     return state
 
 
+def causal_ring_pass(exchange: Exchange, x: Tensor) -> Tensor:
+    """Sum over the blocks up to this rank's own. No rank uses the second leaf of a block."""
+    blocks = exchange.ring_pass((x, infinite_slope(x)))
+    terms = [block[0].sin() for source, block in blocks if source <= exchange.rank]
+    return torch.stack(terms).sum(0)
+
+
 LOCAL: dict[str, Callable[[Tensor], Tensor]] = {
     "identity": lambda x: x,
     "sin": torch.sin,
@@ -66,12 +73,8 @@ DISTRIBUTED = {
         lambda e, x: e.permute(x, [(r, r + 1) for r in range(e.size - 1)]),
         lambda xs, r: xs[r - 1] if r else torch.zeros_like(xs[0]),
     ),
-    "causal fold": Operation(
-        lambda e, x: e.ring_fold(
-            lambda source, block: block[0].sin() if source <= e.rank else None,
-            (x, infinite_slope(x)),
-        ),
-        lambda xs, r: torch.stack(xs[: r + 1]).sin().sum(0),
+    "causal ring_pass": Operation(
+        causal_ring_pass, lambda xs, r: torch.stack(xs[: r + 1]).sin().sum(0)
     ),
 }
 

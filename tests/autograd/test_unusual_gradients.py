@@ -11,7 +11,7 @@ from torch.nn.functional import embedding
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
-from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.errors import ExchangeMismatch
 from collectives.operations import collective
 from collectives.testing import simulate
 
@@ -29,12 +29,8 @@ def test_zero_tensors_are_sent_as_zeros() -> None:
     (zeros,) = torch.autograd.grad(x.sgn().sum(), x)
     assert exchange.shift(zeros).tolist() == [0, 0, 0]
     assert exchange.shift(zeros[1:]).tolist() == [0, 0]  # This data pointer is 4.
-    assert exchange.shift(zeros, out=torch.ones(3)).tolist() == [0, 0, 0]
-    assert exchange.ring_fold(lambda _, block, other: block + other, zeros, zeros).eq(0).all()
+    assert all(block.eq(0).all() for _, block in exchange.ring_pass(zeros))
     assert exchange.halo_exchange(zeros, {0: "ring"}, out=torch.ones(5)).eq(0).all()
-    with pytest.raises(ArgumentError, match=r"out= .* use torch.empty"):
-        exchange.shift(x, out=zeros)
-    assert exchange.shift(x, out=torch.empty(3)).tolist() == [1, 1, 1]
 
 
 # ---- sparse gradients ----------------------------------------------------------------------------
@@ -53,9 +49,6 @@ LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
     "exchange": (lambda e, w: look_up(e.exchange(to_left=w, to_right=w)[0]), [1, 1, 1]),
     "neighbor_allgather": (lambda e, w: look_up(e.neighbor_allgather(w)[0]), [1, 1, 1]),
     "ring_pass": (lambda e, w: look_up(dict(e.ring_pass(w))[1]), [0, 3, 0]),
-    "ring_fold": (lambda e, w: e.ring_fold(lambda _, b: look_up(b), w), [3, 3, 3]),
-    "ring_fold argument": (lambda e, w: e.ring_fold(lambda _, b, t: look_up(t), IDS, w), [3, 3, 3]),
-    "ring_scan": (lambda e, w: e.ring_scan(lambda _, c, b: c + look_up(b), IDS[0], w), [3, 3, 3]),
     "all_gather": (lambda e, w: look_up(e.all_gather(w)), [3, 0, 0]),
     "broadcast": (lambda e, w: look_up(e.broadcast(w, 1)), [0, 3, 0]),
     "all_reduce": (lambda e, w: look_up(e.all_reduce(w, "mean")), [1, 1, 1]),
@@ -89,15 +82,6 @@ def test_sparse_gradient_can_be_differentiated_again() -> None:
         (gradient,) = torch.autograd.grad(exchange.shift(w * w), w, upstream, create_graph=True)
         exchange.join(gradient.sum()).backward()
         torch.testing.assert_close(scale.grad, torch.full((2, 2), 2.0))
-
-    simulate(2, program)
-
-
-def test_ring_fold_accepts_a_sparse_argument() -> None:
-    def program(adapter: Adapter) -> None:
-        x, adjacency = torch.ones(2, 2, requires_grad=True), torch.eye(2).to_sparse()
-        Exchange(Ring, adapter).ring_fold(lambda _, b, a: a @ b, x, adjacency).sum().backward()
-        torch.testing.assert_close(x.grad, torch.full((2, 2), 2.0))
 
     simulate(2, program)
 

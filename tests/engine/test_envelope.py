@@ -100,7 +100,6 @@ def test_backward_meets_only_the_backward_of_the_same_exchange(rank: int, compil
 
 HAND_WRITTEN: dict[str, Callable[[Exchange, Tensor], Tensor]] = {
     "ring_attention": lambda e, x: ring_attention(x, x, x, e),
-    "ring_fold": lambda e, x: e.ring_fold(lambda _, block: block.sin(), x),
     "ClipLoss": lambda e, x: ClipLoss(e)(x[0, 0], x[0, 0], torch.tensor(1.0)),
 }
 

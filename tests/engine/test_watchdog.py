@@ -86,8 +86,9 @@ def test_cpu_tensors_are_verified_and_time_out_without_verify(rank: int) -> None
     exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
     exchange.shift(torch.ones(1))
     if rank == 0:
+        impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.5, verify=False)
         with pytest.raises(
             ExchangeTimeout, match=r"rank 0 got no response from rank 1 within 0\.5 s"
         ):
-            exchange.shift(torch.ones(1), timeout=0.5)
+            impatient.shift(torch.ones(1))
     dist.barrier()

@@ -237,21 +237,22 @@ def raise_and_catch(worker: Worker) -> None:
         raise_error(worker)
 
 
-def shift_64_mib(worker: Worker, out: torch.Tensor | None = None) -> None:
-    worker.exchange.shift(torch.ones(1 << 24), out=out)
+def shift_64_mib(worker: Worker) -> None:
+    worker.exchange.shift(torch.ones(1 << 24))
 
 
 def die_while_receiving(worker: Worker) -> None:
-    out = torch.zeros(1 << 24)
+    result = torch.zeros(1 << 24)
 
     def die_after_first_bytes() -> None:
-        while out[0] == 0:
+        while result[0] == 0:
             time.sleep(0.001)
         worker.report("fault")
         die(worker)
 
     threading.Thread(target=die_after_first_bytes).start()
-    shift_64_mib(worker, out)
+    with mock.patch("collectives.engine.request.allocate", return_value=result):
+        shift_64_mib(worker)
     idle(worker)
 
 

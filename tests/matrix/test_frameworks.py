@@ -173,7 +173,7 @@ def train_sharded(runtime: str, recipe: Recipe) -> Weights:
 @runtimes("FSDP2 and tensor parallel, 2-D device mesh", slow=["fabric", "raw"])
 @pytest.mark.ranks(4, timeout=100)
 def test_exchange_along_the_data_parallel_dimension(runtime: str) -> None:
-    kinds = ["shift"] if runtime != "raw" else ["shift", "start_shift", "ring_fold", "checkpoint"]
+    kinds = ["shift"] if runtime != "raw" else ["shift", "start_shift", "ring_pass", "checkpoint"]
     for kind in kinds:
         recipe = Recipe(kind=kind)
         assert_weights_close(train_sharded(runtime, recipe), reference(recipe, 2))

@@ -86,8 +86,6 @@ LOCAL_INPUTS: dict[str, Callable[[Exchange, Tensor, Tensor], Tensor]] = {
     "query": lambda e, a, b: ring_attention(a[None, None], b[None, None], b[None, None], e),
     "ClipLoss": lambda e, a, b: ClipLoss(e)(a, b, 1.0),
     "SigLipLoss": lambda e, a, b: SigLipLoss(e)(a, b, 1.0, 0.0),
-    "captured": lambda e, a, b: e.ring_fold(lambda _, block: a * block, b),
-    "carry": lambda e, a, b: e.ring_scan(lambda _, carry, block: carry * block, a, b),
 }
 
 

@@ -24,7 +24,7 @@ CALLS: dict[str, Call] = {
 }
 WITH_NUMBER: list[Call] = [
     lambda e, x, n: e.shift(x, n, axis=0),
-    lambda e, x, n: e.shift(x, axis=0, fill=n / 2, timeout=n + 60.5),
+    lambda e, x, n: e.shift(x, axis=0, fill=n / 2),
     lambda e, x, n: e.permute(x, [(n % 2, 1 - n % 2)]),
     lambda e, x, n: e.broadcast(x, n % 2),
     lambda e, x, n: e.all_gather(x, dim=n - 1, shapes="same"),

@@ -17,7 +17,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Graph, Mesh, Received, Ring
+from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.errors import ArgumentError, CollectivesError, ExchangeClosed, TopologyError
 from collectives.testing import Simulation
 from tests.support import accelerator
@@ -96,27 +96,13 @@ INVALID_CALLS = [
     argument("pairs must contain", lambda e: e.permute(X, [(0, "0")])),
     argument("pairs must contain", lambda e: e.permute(X, [(0, 0, 0)])),
     argument("each source may appear in only one", lambda e: e.permute(X, [(0, 0), (0, 0)])),
-    argument("expected shift, exchange or permute", lambda e: e.explain("foo")),
     argument("expected tensors, got None", lambda e: e.broadcast(None, 0)),
     # options
     argument("shapes must be 'same' or 'discover'", lambda e: e.shift(X, shapes="any")),
     argument("cannot be combined with like=", lambda e: e.shift(X, like=X, shapes="discover")),
-    argument("timeout must be a positive", lambda e: e.shift(X, timeout=0)),
-    argument("timeout must be a positive", lambda e: e.shift(X, timeout=float("nan"))),
-    argument("timeout must be a positive", lambda e: e.start_shift(X, timeout="3")),
     argument("fill must be a number", lambda e: e.shift(X, fill=X)),
     argument("fill=0.5 cannot be represented in", lambda e: e.shift(X.int(), fill=0.5)),
     argument("fill=300 cannot be represented in", lambda e: e.shift(X.byte(), fill=300)),
-    # buffers
-    argument(r"must hold a float32\[2, 3\]", lambda e: e.shift(X, out=torch.ones(3))),
-    argument(r"got float64\[2, 3\]", lambda e: e.shift(X, out=Y.double())),
-    argument("same structure as the result", lambda e: e.shift([X], out=[Y, Y])),
-    argument("must be pairs", lambda e: e.exchange(to_left=X, to_right=X, out=X)),
-    argument("shares memory", lambda e: e.shift(X, out=X)),
-    argument("shares memory", lambda e: e.exchange(to_left=X, to_right=X, out=Received(Y, Y))),
-    argument("requires_grad=True", lambda e: e.shift(X, out=X.clone().requires_grad_())),
-    argument("is expanded", lambda e: e.shift(X, out=torch.ones(1).expand(2, 3))),
-    argument("view that conjugates", lambda e: e.shift(X * 1j, out=(X * 1j).conj())),
     # losses and steps
     argument("join: expected a floating-point tensor", lambda e: e.join(torch.tensor(1))),
     argument("join: expected a floating-point tensor", lambda e: e.join(3.0)),
@@ -162,9 +148,11 @@ INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("expected a topology", lambda: Exchange(3, ADAPTER)),
     ("True or False, got 'no'", lambda: Exchange(Ring, ADAPTER, verify="no")),  # type: ignore[arg-type]
     ("finite number of seconds", lambda: Exchange(Ring, ADAPTER, timeout=float("inf"))),
+    ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout=0)),
+    ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout=float("nan"))),
+    ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout="3")),  # type: ignore[arg-type]
     ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
     ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[type-var]
-    ("not known yet", lambda: Exchange(Ring, ADAPTER).explain("shift")),
     ("'y', 'x'", lambda: Exchange(Mesh((1, 1), axes=("y", "x")), ADAPTER).shift(X)),
     ("which has no axes; use permute", lambda: Exchange(Graph(1, []), ADAPTER).shift(X)),
 ]

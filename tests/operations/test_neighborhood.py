@@ -60,10 +60,8 @@ def check_edges(adapter: Adapter, graph: Graph) -> None:
     uneven = exchange.neighbor_allgather(sample(rank, size=rank), shapes="discover")
     assert [len(x) for x in uneven] == list(sources)
     like = [torch.empty(s, dtype=torch.float64) for s in sources]
-    out = [torch.empty_like(x) for x in like]
-    into = exchange.neighbor_allgather(sample(rank, size=rank), like=like, out=out)
-    assert all(torch.equal(x, sample(s, size=s)) for x, s in zip(out, sources, strict=True))
-    assert [x.data_ptr() for x in into] == [x.data_ptr() for x in out]
+    known = exchange.neighbor_allgather(sample(rank, size=rank), like=like)
+    assert all(torch.equal(x, sample(s, size=s)) for x, s in zip(known, sources, strict=True))
 
     outgoing = [number for number, (source, _) in enumerate(graph.edges) if source == rank]
     incoming = [(number, s) for number, (s, d) in enumerate(graph.edges) if d == rank]
@@ -246,7 +244,6 @@ INVALID_CALLS: list[tuple[Any, Callable[[Any], object], str]] = [
     (Ring, lambda e: e.neighbor_alltoall([X]), "trees must .* expected 2, got 1"),
     (Ring, lambda e: e.neighbor_alltoall(X), "trees must .* expected 2, got Tensor"),
     (Ring, lambda e: e.neighbor_allgather(X, like=[X] * 3), "like= must .* per incoming edge"),
-    (Ring, lambda e: e.neighbor_allgather(X, out=[X]), "out= must .* expected 2, got 1"),
     (ONE_WAY, lambda e: e.neighbor_allgather([X, "x"]), r"got str at tree\[1\]"),
     (ONE_WAY, lambda e: e.neighbor_alltoall([]), "without outgoing edges|expected 2, got 0"),
     (Ring, lambda e: e.neighbor_allgather(X, shapes="any"), "shapes must be 'same'"),

@@ -15,7 +15,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Pending, Ring
 from collectives.engine import request
-from collectives.errors import ArgumentError, ExchangeClosed, ExchangeError, PendingDropped
+from collectives.errors import ExchangeClosed, ExchangeError, PendingDropped
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian
 
@@ -122,19 +122,6 @@ def shapes_are_discovered(exchange: Exchange) -> None:
         assert torch.equal(received.detach(), x)
 
 
-def out_buffers_are_filled(exchange: Exchange) -> None:
-    out, source = torch.zeros(4, 2).t(), (exchange.rank - 1) % exchange.size
-    local = [full(exchange.rank, 2, 4), full(1)]
-    used = out * torch.ones(2, 4, requires_grad=True)  # saved for backward
-    big, _ = exchange.shift(local, out=[out, torch.zeros(())])
-    assert big.data_ptr() == out.data_ptr()
-    assert out.eq(source).all()
-    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
-        used.sum().backward()
-    row = torch.empty(3).as_strided((1, 3), (0, 1))  # NumPy produces such strides.
-    assert exchange.shift(full(exchange.rank, 1, 3), out=row).eq(source).all()
-
-
 def results_are_contiguous_and_new(exchange: Exchange) -> None:
     x = torch.arange(6.0).view(2, 3).t()
     for received in (exchange.shift(x), exchange.start_shift(x).wait(), exchange.shift([x, x])[1]):
@@ -148,7 +135,6 @@ def results_are_contiguous_and_new(exchange: Exchange) -> None:
     [
         like_sets_incoming_shapes,
         shapes_are_discovered,
-        out_buffers_are_filled,
         results_are_contiguous_and_new,
     ],
 )
@@ -160,7 +146,7 @@ def test_shapes_and_buffers(size: int, program: Callable[[Exchange], None]) -> N
 
 @pytest.mark.ranks(2, 3)
 def test_shapes_and_buffers_on_real_ranks() -> None:
-    for program in (like_sets_incoming_shapes, shapes_are_discovered, out_buffers_are_filled):
+    for program in (like_sets_incoming_shapes, shapes_are_discovered):
         program(Exchange(Ring, RawDDPAdapter()))
 
 
@@ -237,22 +223,17 @@ def in_flight_during_backward(exchange: Exchange) -> None:
     exchange.mark_step()
 
 
-def buffer_in_flight_is_rejected(exchange: Exchange) -> None:
-    out, local = torch.zeros(2), torch.ones(2)
-    pending = exchange.start_shift(local, out=out)
+def repr_shows_the_state(exchange: Exchange) -> None:
+    pending = exchange.start_shift(torch.ones(2))
     assert repr(pending).endswith("in flight>")
-    for again in (exchange.start_shift, exchange.shift):
-        with pytest.raises(ArgumentError, match="has not been waited for"):
-            again(2 * local, out=out)
     pending.wait()
     assert repr(pending).endswith("completed>")
-    assert exchange.shift(3 * local, out=out).sum() == 6
 
 
-def replaced_buffer_storage_raises(exchange: Exchange) -> None:
-    out = torch.zeros(100_000)
-    pending = exchange.start_shift(torch.ones(100_000), out=out)
-    out.data = torch.zeros(100_000)
+def failed_wait_has_no_result(exchange: Exchange) -> None:
+    x = torch.ones(100_000)
+    pending = exchange.start_shift(x)
+    x.zero_()
     with pytest.raises(ExchangeError, match="modified in place before wait"):
         pending.wait()
     with pytest.raises(ExchangeError, match="there is no result"):
@@ -278,8 +259,8 @@ def dropped_handle_raises(exchange: Exchange) -> None:
     "program",
     [
         in_flight_during_backward,
-        buffer_in_flight_is_rejected,
-        replaced_buffer_storage_raises,
+        repr_shows_the_state,
+        failed_wait_has_no_result,
         dropped_handle_raises,
     ],
 )
@@ -303,7 +284,7 @@ def test_async_exchanges_can_be_waited_on_out_of_order() -> None:
     assert simulate(3, program) == [[10 * k + (r - k) % 3 for k in range(4)] for r in range(3)]
 
 
-# ---- threads and explain -------------------------------------------------------------------------
+# ---- threads -------------------------------------------------------------------------------------
 
 
 def test_group_is_owned_by_one_thread_until_it_exits() -> None:
@@ -331,22 +312,3 @@ def test_group_is_owned_by_one_thread_until_it_exits() -> None:
 
     ((error,),) = simulate(1, program)
     assert "this group is already used by thread 'simulated rank 0'" in error
-
-
-def test_explain_lists_the_sends_of_each_rank() -> None:
-    exchange = Exchange(line(3), RawDDPAdapter())
-    assert exchange.explain("exchange").splitlines() == [
-        "exchange(axis='ring')",
-        "rank 0: to_left -> nobody, to_right -> rank 1",
-        "rank 1: to_left -> rank 0, to_right -> rank 2",
-        "rank 2: to_left -> rank 1, to_right -> nobody",
-    ]
-    marked = simulate(2, lambda adapter: explained(Exchange(Ring, adapter)))
-    for rank, text in enumerate(marked):
-        (marked_line,) = [row for row in text.splitlines() if row.endswith("<- this rank")]
-        assert marked_line.startswith(f"rank {rank}:")
-
-
-def explained(exchange: Exchange) -> str:
-    exchange.shift(full(1))
-    return exchange.explain("permute", pairs=[(0, 1)])

@@ -46,15 +46,12 @@ LINEAR = {
     "reduce_scatter, mean": Operation(
         lambda e, x: e.reduce_scatter(x, op="mean"), lambda xs, r: mean(xs, r).chunk(len(xs))[r]
     ),
-    "ring_fold, sum": Operation(
-        lambda e, x: e.ring_fold(lambda _, block: block, x), OPERATIONS["all_reduce"].reference
-    ),
     "scan_states, constant decay": Operation(
         lambda e, x: scan_states(x.new_full((), 0.875), x, e), decayed_prefix
     ),
 }
 # These are compared with torch computing the same formula in one process and in the same dtype.
-LOOPS = ["ring_pass", "ring_fold", "ring_scan", "scan_states"]
+LOOPS = ["ring_pass", "scan_states"]
 CASES = LINEAR | {name: OPERATIONS[name] for name in LOOPS}
 # Attention needs centered inputs. Otherwise all rows have nearly the same output and the same
 # rounding error, which then does not average out.
@@ -152,16 +149,3 @@ def test_rows_in_several_halos_are_rounded_once(shape: tuple[int, ...], mode: Mo
     size = Mesh(shape).size
     actual, exact = simulate(size, program, torch.float16), simulate(size, program, torch.float64)
     torch.testing.assert_close(actual, exact, rtol=0, atol=0)
-
-
-def test_ring_fold_sums_weight_gradients_in_float32_under_autocast() -> None:
-    def program(adapter: Adapter) -> float:
-        weight, x = torch.ones(1, 1, requires_grad=True), torch.tensor([[1.3671875]])
-        with torch.autocast("cpu", torch.bfloat16):
-            y = Exchange(Ring, adapter).ring_fold(lambda _, block: block @ weight, x)
-            assert torch.is_autocast_cache_enabled()
-        y.backward()
-        assert weight.grad is not None
-        return weight.grad.item()
-
-    assert simulate(8, program) == [8 * 1.3671875] * 8

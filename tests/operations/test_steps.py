@@ -15,12 +15,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Ring, even_steps
-from collectives.engine.loops import MAX_LOOPS
 from collectives.errors import (
     ArgumentError,
     ContextError,
     ExchangeError,
     ExchangeMismatch,
+    PeerLost,
 )
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
@@ -175,15 +175,17 @@ def leave_by_next(steps: Iterable[int], stop: int, call: Callable[[], object]) -
 
 @pytest.mark.parametrize("sized", [True, False])
 @pytest.mark.parametrize(
-    "leave", [leave_by_break, leave_wrappers, leave_by_exception, leave_in_generator]
+    "leave", [leave_by_break, leave_wrappers, leave_by_exception, leave_in_generator, leave_by_next]
 )
+@pytest.mark.parametrize("stop", [2, 4], ids=["middle", "last"])
 @pytest.mark.parametrize("size", [2, 3])
-def test_leaving_before_the_exchange_of_a_step_raises_at_once(
-    size: int, leave: Callable[..., None], sized: bool
+def test_leaving_before_the_exchange_of_a_step_raises_by_the_next_step(
+    size: int, stop: int, leave: Callable[..., None], sized: bool
 ) -> None:
+    """The first call after leaving may meet an equal call of the same iteration, but no other."""
     completed = [0] * size
 
-    def program(adapter: Adapter, stops: list[int]) -> None:
+    def program(adapter: Adapter, leaving: list[int]) -> None:
         exchange = Exchange(Ring, adapter)
 
         def call() -> None:
@@ -191,13 +193,42 @@ def test_leaving_before_the_exchange_of_a_step_raises_at_once(
             completed[exchange.rank] += 1
 
         steps = even_steps(range(5) if sized else iter(range(5)), exchange)
-        leave(steps, stops[exchange.rank], call)
+        if exchange.rank in leaving:
+            leave(steps, stop, call)
+        else:
+            for _ in steps:
+                call()
+        call()
         call()
 
-    with pytest.raises(ExchangeMismatch, match=r"(?s)rank 1 has left a loop.*iteration 2.*Break"):
-        simulate(size, program, [4, 2, 4])
-    assert max(completed) == 2
-    simulate(size, program, [2, 2, 2])
+    # The peers of an unsized loader are agreeing on the next step, so the operations differ.
+    detail = "Break out of an even_steps loop" if sized else r"is in .*even_steps\("
+    with pytest.raises(ExchangeMismatch, match=rf"(?s)(?=.*iteration {stop}).*{detail}"):
+        simulate(size, program, [1])
+    assert max(completed) == stop + 1
+    simulate(size, program, list(range(size)))
+
+
+@pytest.mark.parametrize("sized", [True, False])
+@pytest.mark.ranks(2, 3)
+def test_rank_that_leaves_the_loop_and_finishes_fails_its_peers(rank: int, sized: bool) -> None:
+    steps_begun = []
+
+    def train() -> None:
+        with Exchange(Ring, RawDDPAdapter()) as exchange:
+            for step in even_steps(range(5) if sized else iter(range(5)), exchange):
+                steps_begun.append(step)
+                if rank == 1 and step == 2:
+                    break
+                exchange.shift(torch.ones(1))
+            exchange.shift(torch.ones(1))
+
+    if rank == 1:
+        train()
+    else:
+        with pytest.raises(PeerLost, match="rank 1"):
+            train()
+    assert max(steps_begun) <= 3
 
 
 @pytest.mark.ranks(2, 3)
@@ -212,9 +243,10 @@ def test_leaving_an_outer_loop_raises_after_all_ranks_left_an_inner_one(rank: in
                 break
             exchange.shift(torch.ones(1))
         if rank == 1:
-            exchange.shift(torch.ones(1))
+            exchange.shift(torch.ones(1))  # This meets the call inside the outer loop.
+        exchange.shift(torch.ones(1))
 
-    with pytest.raises(ExchangeError, match="rank 1 has left a loop"):
+    with pytest.raises((ExchangeMismatch, PeerLost), match="even_steps iteration 0"):
         train()
 
 
@@ -226,45 +258,16 @@ def test_ranks_may_write_and_free_the_same_loop_differently() -> None:
         def call() -> None:
             received.append(int(exchange.shift(torch.tensor(len(received)))))
 
-        for _ in range(2 * MAX_LOOPS + 1):
+        for _ in range(3):
             steps: Iterable[int] = even_steps(range(5), exchange)
             if exchange.rank % 2:
                 steps = iter(steps)  # This outlives the loop.
             if exchange.rank == 4:
                 steps = progress_bar(steps)
             (leave_by_next if exchange.rank in (2, 3) else leave_by_break)(steps, 1, call)
-            leave_by_break([0], 1, call)  # The same statement runs with another iterator.
         return received
 
-    assert simulate(5, program) == [list(range(6 * (2 * MAX_LOOPS + 1)))] * 5
-
-
-def test_statement_of_an_abandoned_loop_may_run_again_at_once() -> None:
-    def program(adapter: Adapter) -> list[int]:
-        exchange, received = Exchange(Ring, adapter), []
-        kept = [iter(even_steps(range(5), exchange))]
-        for repeated in (False, True):
-            for step in [7] if repeated else kept.pop() if exchange.rank else kept[0]:
-                received.append(int(exchange.shift(torch.tensor(step))))
-                break
-        return received
-
-    assert simulate(2, program) == [[0, 7]] * 2
-
-
-def test_a_rank_may_exchange_in_an_exception_handler_of_the_loop() -> None:
-    """Python 3.12 moves the bytecode of a handler out of the loop."""
-
-    def program(adapter: Adapter) -> list[float]:
-        exchange, received = Exchange(Ring, adapter), []
-        for step in even_steps(range(2), exchange):
-            try:
-                received.append(exchange.shift(torch.tensor(1 / (step - exchange.rank))).item())
-            except ZeroDivisionError:  # noqa: PERF203
-                received.append(exchange.shift(torch.tensor(0.0)).item())
-        return received
-
-    assert simulate(2, program) == [[-1, 0], [0, 1]]
+    assert simulate(5, program) == [list(range(3 * 3))] * 5
 
 
 class WrongLength(list[int]):

@@ -60,17 +60,6 @@ def stack_sides(received: Received[Tensor, Tensor]) -> Tensor:
     return torch.stack([received.from_left, received.from_right])
 
 
-def scan_step(_: int, carry: Tensor, block: Tensor) -> Tensor:
-    return 0.5 * carry + block.sin()
-
-
-def scanned(xs: list[Tensor], rank: int) -> Tensor:
-    carry = torch.zeros_like(xs[0])
-    for hop in range(len(xs)):
-        carry = scan_step(0, carry, xs[rank - hop])
-    return carry
-
-
 def initial_state(xs: list[Tensor], rank: int) -> Tensor:
     state = 0 * xs[rank]
     for x in xs[:rank]:
@@ -123,15 +112,6 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: torch.stack([block for _, block in e.ring_pass(x)]),
         lambda xs, r: torch.stack([xs[r - hop] for hop in range(len(xs))]),
         compiles=False,
-    ),
-    "ring_fold": Operation(
-        lambda e, x: e.ring_fold(lambda source, block, mine: (1 + source) * block * mine, x, x),
-        lambda xs, r: torch.stack([(1 + s) * x * xs[r] for s, x in enumerate(xs)]).sum(0),
-        exact=False, compiles=False,
-    ),
-    "ring_scan": Operation(
-        lambda e, x: e.ring_scan(scan_step, torch.zeros_like(x), x), scanned,
-        exact=False, compiles=False,
     ),
     "scan_states": Operation(
         lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False
@@ -229,11 +209,6 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
             lambda e, x: total(x, [block for _, block in e.ring_pass(x)]),
             lambda xs, r: total(xs[r], xs[r::-1]),
             compiles=False,
-        ),
-        "ring_fold": Operation(
-            lambda e, x: e.ring_fold(lambda _, block: block * x, x),
-            lambda xs, r: torch.stack(xs[: r + 1]).sum(0) * xs[r],
-            exact=False, compiles=False,
         ),
     },
 }  # fmt: skip

@@ -38,8 +38,9 @@ class StackedRanks:
     def exchange(self, *, to_left: Tensor, to_right: Tensor) -> Received[Tensor, Tensor]:
         return Received(from_left=to_right.roll(1, 0), from_right=to_left.roll(-1, 0))
 
-    def ring_fold(self, fn: Callable[..., Tensor], x: Tensor, *args: Tensor) -> Tensor:
-        return torch.stack([fn(0, x.roll(hop, 0), *args) for hop in range(self.size)]).sum(0)
+    def ring_pass(self, x: Tensor) -> Iterable[tuple[int, Tensor]]:
+        """Return the blocks in the order of their arrival. The sources are placeholders."""
+        return [(0, x.roll(hop, 0)) for hop in range(self.size)]
 
     def all_reduce(self, mean: Tensor, op: str) -> Tensor:
         del op
@@ -57,7 +58,7 @@ class Net(nn.Module):
 
     Args:
         exchange: The Exchange or its single-process reference.
-        kind: "shift", "start_shift" and "ring_fold" select the operation. "checkpoint" and
+        kind: "shift", "start_shift" and "ring_pass" select the operation. "checkpoint" and
             "reentrant" run a shift under activation checkpointing. "skip" adds a layer that only
             odd ranks use. "gossip" exchanges nothing in the forward pass.
     """
@@ -82,11 +83,10 @@ class Net(nn.Module):
 
     def compute(self, batch: Tensor) -> Tensor:
         hidden = self.encoder(batch).tanh()
-        if self.kind == "ring_fold":
-            term: Callable[..., Tensor] = lambda _, block, local: self.head(block * local)  # noqa: E731
-            output: Tensor = self.exchange.ring_fold(term, hidden, hidden)
-            return output
-        output = self.head(hidden)
+        if self.kind == "ring_pass":
+            terms = [self.head(block * hidden) for _, block in self.exchange.ring_pass(hidden)]
+            return torch.stack(terms).sum(0)
+        output: Tensor = self.head(hidden)
         if self.kind == "gossip":
             return output
         if self.kind == "start_shift" and isinstance(self.exchange, Exchange):

@@ -50,13 +50,13 @@ def bare_annotation_accepts_any_topology(ring: Exchange[Ring], unknown: Exchange
 
 
 def pairs_may_be_plain_tuples(exchange: Exchange, x: Tensor, xs: list[Tensor]) -> None:
-    received = exchange.exchange(to_left=x, to_right=xs, like=(xs, x), out=(xs, x))
+    received = exchange.exchange(to_left=x, to_right=xs, like=(xs, x))
     assert_type(received, Received[list[Tensor], Tensor])
-    pending = exchange.start_exchange(to_left=x, to_right=xs, like=(xs, x), out=received)
+    pending = exchange.start_exchange(to_left=x, to_right=xs, like=received)
     assert_type(pending, Pending[Received[list[Tensor], Tensor]])
 
     exchange.exchange(to_left=x, to_right=x, like=x)  # type: ignore[arg-type]
-    exchange.start_exchange(to_left=x, to_right=x, out=(x, x, x))  # type: ignore[arg-type]
+    exchange.start_exchange(to_left=x, to_right=x, like=(x, x, x))  # type: ignore[arg-type]
 
 
 def adapters_accept_both_packages(module: lightning.pytorch.LightningModule) -> None:
@@ -77,23 +77,8 @@ def adapters_accept_both_packages(module: lightning.pytorch.LightningModule) -> 
 
 
 def callbacks_match_their_arguments(exchange: Exchange, x: Tensor) -> None:
-    def term(source: int, block: Tensor, scale: float) -> Tensor | None:
-        return scale * block if source else None
-
-    def step(source: int, carry: Tensor, block: list[Tensor], scale: float) -> Tensor:
-        return carry + scale * block[source]
-
-    assert_type(exchange.ring_fold(lambda _, block: block.sum(), x), Tensor)
-    assert_type(exchange.ring_fold(term, x, 0.5), Tensor)
-    assert_type(exchange.ring_scan(lambda _, carry, block: carry + block, x, x), Tensor)
-    assert_type(exchange.ring_scan(step, x, [x], 0.5), Tensor)
     check_adjoint(exchange, lambda a, b: exchange.shift(a + b), x, x)
     assert_type(simulate(2, lambda adapter: adapter.rank), list[int])
 
-    exchange.ring_fold(lambda: x, x)  # type: ignore[arg-type, misc]
-    exchange.ring_fold(term, x)  # type: ignore[arg-type]
-    exchange.ring_fold(term, x, "half")  # type: ignore[arg-type]
-    exchange.ring_scan(lambda _, block: block, x, x)  # type: ignore[arg-type, misc]
-    exchange.ring_scan(step, x, x, 0.5)  # type: ignore[arg-type]
     check_adjoint(exchange, lambda: x, x)  # type: ignore[arg-type, misc]
     simulate(2, lambda: x)  # type: ignore[arg-type, misc]

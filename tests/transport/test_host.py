@@ -230,11 +230,12 @@ def test_mismatch_is_detected_while_connecting(rank: int, monkeypatch: pytest.Mo
 
 @pytest.mark.ranks(4)
 def test_timeout_applies_while_connecting(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    exchange = lazy_ring(monkeypatch)
+    lazy_ring(monkeypatch)
+    impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.3)
     dist.barrier()
     if rank == 0:
         start = time.monotonic()
         with pytest.raises(ExchangeTimeout, match="rank 2"):
-            exchange.shift(torch.ones(1), 2, timeout=0.3)
+            impatient.shift(torch.ones(1), 2)
         assert time.monotonic() - start < 0.3 + 3
     dist.barrier()
