@@ -15,7 +15,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, transport
 from collectives.engine.communicator import State
 
-pytest_plugins = ["collectives.testing.plugin", "pytester", "tests.support.accelerator"]
+pytest_plugins = ["tests.support.plugin", "pytester", "tests.support.accelerator"]
 
 settings.register_profile("deterministic", deadline=None, derandomize=True)
 settings.load_profile("deterministic")

@@ -23,7 +23,7 @@ from tests.support.docs import ROOT, blocks
 MODULES = [
     importlib.import_module(info.name)
     for info in pkgutil.walk_packages(collectives.__path__, "collectives.")
-    if not info.name.endswith(("__main__", "plugin", "rank_server"))
+    if not info.name.endswith("__main__")
 ]
 
 

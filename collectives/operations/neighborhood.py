@@ -27,7 +27,6 @@ from ..errors import ArgumentError, TopologyError
 from ..topology import Schedule
 from ..topology.base import ROUNDING, check_int
 from ..topology.mesh import Cartesian
-from ..topology.schedule import random_partner
 from ..utils.compiler import assume_constant_result, disable_compile, specialize
 from ..utils.precision import cat, fan_out, upcast, with_dtypes
 from .p2p import send_trees
@@ -77,11 +76,12 @@ def neighbor_allgather(
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Graph.star, adapter)
+        ...     star = Graph(3, [(0, 1), (1, 0), (0, 2), (2, 0)])
+        ...     exchange = Exchange(star, adapter)
         ...     local = torch.tensor(float(exchange.rank))
         ...     return [x.item() for x in exchange.neighbor_allgather(local)]
-        >>> simulate(4, program)
-        [[1.0, 2.0, 3.0], [0.0], [0.0], [0.0]]
+        >>> simulate(3, program)
+        [[1.0, 2.0], [0.0], [0.0]]
 
     Source: MPI_Neighbor_allgather.
     """
@@ -419,8 +419,8 @@ def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _Weig
         return _plan_step(self, operation, step)
     if not isinstance(self.topology, Schedule):
         step = None
-    elif step is not None and (period := self.topology.period):
-        step %= period  # This limits recompilation to one period.
+    elif step is not None:
+        step %= self.topology.period  # This limits recompilation to one period.
     return _plan_while_compiling(self._handle, operation, specialize(step))
 
 
@@ -439,10 +439,7 @@ def _plan_step(
     else:
         step = _check_step(operation, topology, step)
         arguments.append(f"step={step}")
-        if topology.period:
-            plan, weights = _plan_graph(topology[step], rank, operation)
-        else:
-            plan, weights = _plan_pair(random_partner(topology, rank, step), operation)
+        plan, weights = _plan_graph(topology[step], rank, operation)
     return plan._replace(arguments=", ".join(arguments)), weights
 
 
@@ -454,14 +451,7 @@ def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
             " training step on all ranks"
         )
     step = check_int(operation, "step", step, low=0)
-    return step % schedule.period if schedule.period else step
-
-
-def _plan_pair(partner: int | None, operation: str) -> _WeightedPlan:
-    """Plan one step of a random matching without its graph, which takes linear time to build."""
-    if partner is None:
-        return Plan(operation, (), ()), (1.0,)
-    return Plan(operation, (Transfer(partner),), (Transfer(partner),)), (0.5, 0.5)
+    return step % schedule.period
 
 
 @lru_cache(maxsize=1024)

@@ -1,7 +1,7 @@
 """Utilities for testing distributed code.
 
 ``simulate`` runs several ranks in one process, and ``check_adjoint`` verifies a backward pass.
-Neither needs a test framework. The pytest plugin is in ``collectives.testing.plugin``.
+Neither needs a test framework.
 """
 
 from ..transport.simulator import Traffic

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
@@ -13,8 +13,6 @@ from .base import ROUNDING, Topology, check_int, check_sequence
 
 if TYPE_CHECKING:
     import networkx
-
-    from .mesh import Cartesian
 
 Edges = tuple[tuple[int, int], ...]
 Weights = tuple[float, ...]
@@ -28,6 +26,8 @@ class Graph(Topology):
 
     In one averaging step, a rank computes ``self_weights[rank]`` times its own value plus the
     weighted sum of the values on its incoming edges. An unweighted graph averages them uniformly.
+
+    For standard graphs such as stars, grids and hypercubes, see :meth:`from_networkx`.
 
     Args:
         size: The number of ranks.
@@ -55,7 +55,7 @@ class Graph(Topology):
     edges: Edges
     weights: Weights | None
     self_weights: Weights | None
-    _short_repr: str = field(compare=False)  # For example "Graph.star(4)"; empty if unnamed.
+    _short_repr: str = field(compare=False)  # For example "Graph.complete(4)"; empty if unnamed.
 
     def __init__(
         self,
@@ -65,18 +65,16 @@ class Graph(Topology):
         self_weights: Sequence[SupportsFloat] | None = None,
     ) -> None:
         size = check_int("Graph", "size", size, low=1)
-        pairs = tuple(
-            _check_edge(index, edge, size)
-            for index, edge in enumerate(check_sequence("Graph", "edges", edges))
-        )
+        given_edges = check_sequence("Graph", "edges", edges)
+        pairs = tuple(_check_edge(index, edge, size) for index, edge in enumerate(given_edges))
         if weights is None and self_weights is not None:
             raise TopologyError(
                 f"Graph: self_weights= requires weights=, got only {self_weights!r}; pass both"
             )
         if weights is not None:
-            weights = _check_weights("weights", weights, len(pairs))
+            weights = _check_weights("weights", weights, count=len(pairs))
         if self_weights is not None:
-            self_weights = _check_weights("self_weights", self_weights, size)
+            self_weights = _check_weights("self_weights", self_weights, count=size)
         self._init_fields(size, pairs, weights, self_weights)
 
     def _init_fields(
@@ -85,20 +83,20 @@ class Graph(Topology):
         edges: Iterable[tuple[int, int]],
         weights: Iterable[float] | None = None,
         self_weights: Iterable[float] | None = None,
-    ) -> Graph:
+    ) -> None:
         """Initialize the fields without validating them."""
         edges = tuple(edges)
         if weights is not None:
             weights = tuple(weights)
-            self_weights = tuple(self_weights or _default_self_weights(size, edges, weights))
-        fields = {"size": size, "edges": edges, "weights": weights, "self_weights": self_weights}
-        for name, value in {**fields, "_short_repr": ""}.items():
-            object.__setattr__(self, name, value)
-        return self
-
-    def _named(self, short_repr: str) -> Graph:
-        object.__setattr__(self, "_short_repr", short_repr)
-        return self
+            if self_weights is None:
+                self_weights = _default_self_weights(size, edges, weights)
+            self_weights = tuple(self_weights)
+        # The dataclass is frozen, so plain assignments would raise.
+        object.__setattr__(self, "size", size)
+        object.__setattr__(self, "edges", edges)
+        object.__setattr__(self, "weights", weights)
+        object.__setattr__(self, "self_weights", self_weights)
+        object.__setattr__(self, "_short_repr", "")
 
     # ---- standard graphs -------------------------------------------------------------------------
 
@@ -111,86 +109,13 @@ class Graph(Topology):
         Source: Ying et al., "Exponential Graph is Provably Efficient", 2021.
         """
         size = check_int("Graph.exponential", "size", size, low=1)
-        edges = [(rank, (rank + hop) % size) for hop in powers_of_two(size) for rank in range(size)]
-        return make_graph(size, edges).weighted()._named(f"Graph.exponential({size})")
-
-    @staticmethod
-    def star(size: SupportsIndex, centre: SupportsIndex = 0) -> Graph:
-        """Return a bidirectional star graph around ``centre``, with Metropolis weights."""
-        size = check_int("Graph.star", "size", size, low=1)
-        centre = check_int("Graph.star", "centre", centre, 0, size - 1)
-        others = [rank for rank in range(size) if rank != centre]
-        edges = [edge for rank in others for edge in ((centre, rank), (rank, centre))]
-        option = f", centre={centre}" if centre else ""
-        return make_graph(size, edges).metropolis()._named(f"Graph.star({size}{option})")
+        return _circulant(size, hops=powers_of_two(size), name=f"Graph.exponential({size})")
 
     @staticmethod
     def complete(size: SupportsIndex) -> Graph:
         """Return a fully connected graph, on which one averaging step computes the exact mean."""
         size = check_int("Graph.complete", "size", size, low=1)
-        edges = [(rank, (rank + hop) % size) for hop in range(1, size) for rank in range(size)]
-        return make_graph(size, edges).weighted()._named(f"Graph.complete({size})")
-
-    @staticmethod
-    def hypercube(size: SupportsIndex) -> Graph:
-        """Return a uniformly weighted graph that connects ranks that differ in exactly one bit."""
-        size = check_int("Graph.hypercube", "size", size, low=1)
-        if size & (size - 1):
-            raise TopologyError(
-                f"Graph.hypercube: size must be a power of two, got {size}; Graph.exponential takes"
-                " any size"
-            )
-        edges = [(rank, rank ^ bit) for bit in powers_of_two(size) for rank in range(size)]
-        return make_graph(size, edges).weighted()._named(f"Graph.hypercube({size})")
-
-    @staticmethod
-    def grid(shape: Sequence[SupportsIndex]) -> Graph:
-        """Return a non-periodic grid in row-major order, with Metropolis weights.
-
-        Use :class:`Mesh` for a grid with named or periodic axes.
-        """
-        extents = tuple(
-            check_int("Graph.grid", f"extent {index}", extent, low=1)
-            for index, extent in enumerate(check_sequence("Graph.grid", "shape", shape))
-        )
-        size, edges = math.prod(extents), []
-        for axis, extent in enumerate(extents):
-            stride = math.prod(extents[axis + 1 :])
-            for rank in range(size):
-                if rank // stride % extent < extent - 1:
-                    edges += [(rank, rank + stride), (rank + stride, rank)]
-        return make_graph(size, edges).metropolis()._named(f"Graph.grid({extents!r})")
-
-    @staticmethod
-    def along(mesh: Cartesian, axis: str | int | None, make: Callable[[int], Topology]) -> Graph:
-        """Return a graph that repeats one topology within each group of ranks along a mesh axis.
-
-        Args:
-            mesh: A ``Mesh`` or ``Ring``.
-            axis: The name or index of the axis.
-            make: A function from the size of the axis to a topology, such as ``Graph.complete``.
-
-        Example:
-            >>> hosts = Mesh((2, 2), axes=("host", "device"))
-            >>> Graph.along(hosts, "device", Graph.complete).edges
-            ((0, 1), (2, 3), (1, 0), (3, 2))
-        """
-        index = mesh.axis_index(axis, "Graph.along")
-        extent = mesh.shape[index]
-        line = make(extent).to_graph()
-        if line.size != extent:
-            raise TopologyError(
-                f"Graph.along: make must return a graph of {extent} ranks, the extent of axis"
-                f" {mesh.axes[index]!r}, got {line.size}; pass a function such as Graph.complete"
-            )
-        weights, self_weights = line.all_weights()
-        lines = sorted({mesh.along(index, rank) for rank in range(mesh.size)})
-        return make_graph(
-            mesh.size,
-            [(ranks[s], ranks[d]) for s, d in line.edges for ranks in lines],
-            [weight for weight in weights for _ in lines],
-            [self_weights[mesh.coords(rank)[index]] for rank in range(mesh.size)],
-        )
+        return _circulant(size, hops=range(1, size), name=f"Graph.complete({size})")
 
     @staticmethod
     def from_networkx(network: networkx.Graph, *, weight: str | None = None) -> Graph:
@@ -203,29 +128,42 @@ class Graph(Topology):
 
         Raises:
             TopologyError: A node is not a valid rank, or an edge lacks the weight attribute.
+
+        Example:
+            >>> import networkx
+            >>> Graph.from_networkx(networkx.star_graph(2))
+            Graph(3, ((0, 1), (0, 2), (1, 0), (2, 0)))
         """
         try:
-            nodes, directed = list(network.nodes), network.is_directed()
+            nodes = list(network.nodes)
+            is_directed = network.is_directed()
             edges = list(network.edges(data=weight))  # (source, destination, weight or None)
         except (AttributeError, TypeError) as error:
             raise TopologyError(
                 f"Graph.from_networkx: expected a networkx graph, got {network!r}; for pairs of"
                 " ranks, use Graph(size, edges)"
             ) from error
+        size = len(nodes)
         remedy = "; relabel the nodes with networkx.convert_node_labels_to_integers"
         for node in nodes:
-            check_int("Graph.from_networkx", "every node", node, 0, len(nodes) - 1, remedy)
+            check_int(
+                "Graph.from_networkx", "every node", node, low=0, high=size - 1, remedy=remedy
+            )
         for source, destination, value in edges:
             if weight is not None and value is None:
                 raise TopologyError(
                     f"Graph.from_networkx: every edge must have a {weight!r}, got none on"
                     f" {source}->{destination}; set it, or omit weight="
                 )
-        if not directed:
-            edges += [(d, s, value) for s, d, value in edges if s != d]
+        if not is_directed:
+            for source, destination, value in edges.copy():
+                if source != destination:
+                    edges.append((destination, source, value))
         edges.sort()
-        weights = None if weight is None else [value for _, _, value in edges]
-        return Graph(len(nodes), [(s, d) for s, d, _ in edges], weights)
+        pairs = [(source, destination) for source, destination, _ in edges]
+        if weight is None:
+            return Graph(size, pairs)
+        return Graph(size, pairs, weights=[value for _, _, value in edges])
 
     # ---- edges and weights -----------------------------------------------------------------------
 
@@ -258,15 +196,20 @@ class Graph(Topology):
         """
         if self.weights is not None and self.self_weights is not None:
             return self.weights, self.self_weights
-        degrees = Counter(destination for _, destination in self.edges)
-        shares = tuple(1 / (degrees[rank] + 1) for rank in range(self.size))
-        return tuple(shares[destination] for _, destination in self.edges), shares
+        degrees = self._in_degrees()
+        self_weights = tuple(1 / (degrees[rank] + 1) for rank in range(self.size))
+        weights = tuple(self_weights[destination] for _, destination in self.edges)
+        return weights, self_weights
+
+    def _in_degrees(self) -> Counter[int]:
+        return Counter(destination for _, destination in self.edges)
 
     def weighted(self) -> Graph:
         """Return an equivalent graph with the explicit weights from :meth:`all_weights`."""
         if self.weights is not None:
             return self
-        return make_graph(self.size, self.edges, *self.all_weights())
+        weights, self_weights = self.all_weights()
+        return make_graph(self.size, self.edges, weights, self_weights)
 
     def metropolis(self) -> Graph:
         """Return the graph with Metropolis weights, ``1 / (1 + max(degree[i], degree[j]))``.
@@ -280,15 +223,18 @@ class Graph(Topology):
         """
         counts = Counter(self.edges)
         for (source, destination), count in counts.items():
-            back = counts[destination, source]
-            if back != count:
+            reverse_count = counts[destination, source]
+            if reverse_count != count:
                 raise TopologyError(
                     f"Graph.metropolis: every edge must have a reverse edge, got {count} of"
-                    f" {source}->{destination} and {back} of {destination}->{source}; add the"
-                    " missing edges, or pass weights="
+                    f" {source}->{destination} and {reverse_count} of {destination}->{source};"
+                    " add the missing edges, or pass weights="
                 )
-        degrees = Counter(destination for _, destination in self.edges)
-        weights = [1 / (1 + max(degrees[s], degrees[d])) for s, d in self.edges]
+        degrees = self._in_degrees()
+        weights = []
+        for source, destination in self.edges:
+            larger_degree = max(degrees[source], degrees[destination])
+            weights.append(1 / (1 + larger_degree))
         return make_graph(self.size, self.edges, weights)
 
     def __hash__(self) -> int:
@@ -298,8 +244,9 @@ class Graph(Topology):
     def __repr__(self) -> str:
         if self._short_repr:
             return self._short_repr
-        weights = "" if self.weights is None else f", {self.weights!r}, {self.self_weights!r}"
-        return f"Graph({self.size}, {self.edges!r}{weights})"
+        if self.weights is None:
+            return f"Graph({self.size}, {self.edges!r})"
+        return f"Graph({self.size}, {self.edges!r}, {self.weights!r}, {self.self_weights!r})"
 
 
 def make_graph(
@@ -309,12 +256,30 @@ def make_graph(
     self_weights: Iterable[float] | None = None,
 ) -> Graph:
     """Build a ``Graph`` from trusted arguments, skipping the comparatively slow validation."""
-    return Graph.__new__(Graph)._init_fields(size, edges, weights, self_weights)
+    graph = Graph.__new__(Graph)
+    graph._init_fields(size, edges, weights, self_weights)
+    return graph
 
 
 def powers_of_two(size: int) -> list[int]:
     """Return the powers of two that are less than ``size``."""
-    return [2**k for k in range((size - 1).bit_length())]
+    count = (size - 1).bit_length()
+    return [2**exponent for exponent in range(count)]
+
+
+def shifted_edges(size: int, hop: int) -> list[tuple[int, int]]:
+    """Return an edge from every rank to ``rank + hop``, wrapping around."""
+    return [(rank, (rank + hop) % size) for rank in range(size)]
+
+
+def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:
+    """Return the uniformly weighted graph in which every rank sends over each of the hops."""
+    edges = []
+    for hop in hops:
+        edges += shifted_edges(size, hop)
+    graph = make_graph(size, edges).weighted()
+    object.__setattr__(graph, "_short_repr", name)
+    return graph
 
 
 def _check_edge(index: int, edge: Sequence[SupportsIndex], size: int) -> tuple[int, int]:
@@ -322,9 +287,8 @@ def _check_edge(index: int, edge: Sequence[SupportsIndex], size: int) -> tuple[i
     ends = check_sequence("Graph", name, edge)
     if len(ends) != 2:
         raise TopologyError(f"Graph: {name} must be (source, destination), got {ends!r}")
-    source, destination = (
-        check_int("Graph", f"each end of {name}", end, 0, size - 1) for end in ends
-    )
+    source = check_int("Graph", f"each end of {name}", ends[0], low=0, high=size - 1)
+    destination = check_int("Graph", f"each end of {name}", ends[1], low=0, high=size - 1)
     return source, destination
 
 
@@ -334,7 +298,8 @@ def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> We
         weights = tuple(float(value) for value in given)
     except (TypeError, ValueError):
         weights = (math.nan,)  # The check below rejects NaN.
-    if len(weights) != count or not all(map(math.isfinite, weights)):
+    are_finite = all(math.isfinite(weight) for weight in weights)
+    if len(weights) != count or not are_finite:
         raise TopologyError(f"Graph: {name} must be {count} finite numbers, got {values!r}")
     return weights
 
@@ -344,10 +309,11 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     incoming: list[list[float]] = [[] for _ in range(size)]
     for (_, destination), weight in zip(edges, weights, strict=True):
         incoming[destination].append(weight)
-    totals = [math.fsum(weights) for weights in incoming]
-    if max(totals) > 1 + ROUNDING:
+    totals = [math.fsum(rank_weights) for rank_weights in incoming]
+    largest = max(totals)
+    if largest > 1 + ROUNDING:
         raise TopologyError(
-            f"Graph: the incoming weights of a rank must sum to at most 1, got {max(totals)} at"
-            f" rank {totals.index(max(totals))}; reduce them, or pass self_weights="
+            f"Graph: the incoming weights of a rank must sum to at most 1, got {largest} at"
+            f" rank {totals.index(largest)}; reduce them, or pass self_weights="
         )
     return tuple(max(0.0, 1 - total) for total in totals)

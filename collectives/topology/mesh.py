@@ -15,8 +15,6 @@ from .base import Topology, check_int, check_sequence
 from .graph import make_graph
 
 if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-
     from .graph import Graph
 
 Periodic = bool | Sequence[bool] | Mapping[str, bool]
@@ -255,35 +253,6 @@ class Mesh(Cartesian):
         shapes = _factorizations(size, ndim, largest=size)
         shape = min(shapes, key=lambda shape: (shape[0] - shape[-1], shape))
         return Mesh(shape, axes=axes, periodic=periodic)
-
-    @staticmethod
-    def from_device_mesh(device_mesh: DeviceMesh, *, periodic: Periodic = False) -> Mesh:
-        """Return a mesh with the shape and axis names of a ``DeviceMesh``.
-
-        Ranks are renumbered from 0, so use the result with a process group that contains exactly
-        the ranks of ``device_mesh``.
-
-        Args:
-            device_mesh: A mesh whose ranks ascend in row-major order, as from ``init_device_mesh``.
-            periodic: See :class:`Mesh`.
-
-        Raises:
-            TopologyError: The argument is not a ``DeviceMesh``, or its ranks do not ascend.
-        """
-        try:
-            ranks, shape = device_mesh.mesh.flatten().tolist(), tuple(device_mesh.mesh.shape)
-            names = device_mesh.mesh_dim_names
-        except AttributeError as error:
-            raise TopologyError(
-                "Mesh.from_device_mesh: device_mesh must be a torch DeviceMesh, got"
-                f" {device_mesh!r}; to build a mesh from a shape, use Mesh(shape)"
-            ) from error
-        if ranks != sorted(set(ranks)):  # Process groups sort their ranks by default.
-            raise TopologyError(
-                "Mesh.from_device_mesh: ranks must ascend in row-major order, got"
-                f" {ranks} for shape {shape}; create the mesh with init_device_mesh"
-            )
-        return Mesh(shape, axes=names, periodic=periodic)
 
     def shift(
         self, rank: SupportsIndex, axis: str | int | None, offset: SupportsIndex = 1

@@ -419,6 +419,6 @@ def test_reports_and_skips_fail_a_test(pytester: pytest.Pytester) -> None:
         def test_correct():
             pass
     """)
-    plugins = ["-p", "collectives.testing.plugin", "-p", "tests.support.accelerator"]
+    plugins = ["-p", "tests.support.plugin", "-p", "tests.support.accelerator"]
     result = pytester.runpytest_subprocess(*plugins, "-o", f"pythonpath={ROOT}", timeout=200)
     result.assert_outcomes(failed=3, passed=1)

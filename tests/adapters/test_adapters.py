@@ -236,12 +236,13 @@ def test_mesh_axis_selects_the_group_of_that_dimension(rank: int) -> None:
 @pytest.mark.ranks(4, timeout=60)
 def test_exchange_from_device_mesh(rank: int) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "cp"))
-    exchange, x = Exchange.from_device_mesh(mesh), torch.tensor(rank)
+    exchange = Exchange.from_device_mesh(mesh, periodic=True)
+    x = torch.tensor(rank)
     assert exchange.topology == Mesh((2, 2), axes=("dp", "cp"), periodic=True)
     for axis, neighbor in (("dp", rank ^ 2), ("cp", rank ^ 1)):
         assert exchange.shift(x, axis=axis) == neighbor
-        assert Exchange.from_device_mesh(mesh[axis]).shift(x, axis=axis) == neighbor
-    unnamed = Exchange.from_device_mesh(init_device_mesh("cpu", (4,)), periodic=False)
+        assert Exchange.from_device_mesh(mesh[axis], periodic=True).shift(x, axis=axis) == neighbor
+    unnamed = Exchange.from_device_mesh(init_device_mesh("cpu", (4,)))
     assert unnamed.topology == Mesh((4,))
 
 

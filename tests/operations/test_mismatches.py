@@ -124,7 +124,7 @@ def test_equal_values_of_different_types_match(size: int, name: str) -> None:
     call, plain, others = SPELLINGS[name]
 
     def program(adapter: Adapter) -> None:
-        topology = Schedule.random_matching(size, seed=0) if name == "step" else Ring(size)
+        topology = Schedule.cycle([Ring(size)] * 3) if name == "step" else Ring(size)
         exchange = Exchange(topology, adapter)
         for other in others:
             call(exchange, plain if exchange.rank else other)

@@ -7,7 +7,6 @@ import random
 import sys
 import warnings
 from collections.abc import Callable, Iterable
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from types import FrameType
@@ -23,6 +22,7 @@ from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
 from collectives.operations import neighborhood
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
+from tests.support.graphs import hypercube, star
 
 SIZES = (1, 2, 3, 5)
 MESHES: list[Cartesian] = [
@@ -41,7 +41,7 @@ def random_multigraph(size: int) -> Graph:
     return Graph(size, edges, weights, [rng.uniform(-1, 1) for _ in range(size)])
 
 
-GRAPHS = [*map(random_multigraph, SIZES), Graph.exponential(5), Graph.star(3), Graph(3, [(0, 1)])]
+GRAPHS = [*map(random_multigraph, SIZES), Graph.exponential(5), star(3), Graph(3, [(0, 1)])]
 
 
 def sample(rank: int, edge: int = 0, size: int = 3) -> Tensor:
@@ -150,8 +150,8 @@ def gossip(topology: Any, size: int, steps: int) -> tuple[list[float], list[Tens
 
 @pytest.mark.parametrize(
     "topology",
-    [Ring(8), Ring(5, periodic=False), Graph.exponential(12), Graph.hypercube(8)],
-    ids=repr,
+    [Ring(8), Ring(5, periodic=False), Graph.exponential(12), hypercube(8)],
+    ids=lambda topology: repr(topology)[:30],
 )
 def test_convergence_rate_matches_spectral_gap(topology: Topology) -> None:
     size, rate = topology.size, 1 - topology.spectral_gap()
@@ -285,12 +285,12 @@ def test_bad_input_is_refused_before_anything_is_sent(size: int) -> None:
 
 
 def test_gossip_warns_unless_the_graph_is_doubly_stochastic() -> None:
-    star = Graph(3, [(0, 1), (1, 0), (0, 2), (2, 0)])
+    unweighted = Graph(3, [(0, 1), (1, 0), (0, 2), (2, 0)])
     with pytest.warns(UserWarning, match=r"will not converge to their mean; use graph\.metropolis"):
-        gossip(star, 3, 1)
+        gossip(unweighted, 3, 1)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        gossip(star.metropolis(), 3, 1)
+        gossip(unweighted.metropolis(), 3, 1)
 
 
 @pytest.mark.parametrize("call", [Exchange.gossip_, Exchange.consensus_distance])
@@ -325,14 +325,13 @@ def count_lines(function: Callable[[], object]) -> int:
 @pytest.mark.parametrize(
     "make",
     [
-        partial(Schedule.random_matching, seed=0),
         Schedule.one_peer_exponential,
         lambda size: Schedule.cycle(
             [Graph(size, [(0, 1), (1, 0)], [w / 128] * 2) for w in range(70)]
         ),
         Ring,
     ],
-    ids=["random matching", "exponential", "long period", "ring"],
+    ids=["exponential", "long period", "ring"],
 )
 def test_work_per_gossip_step_is_independent_of_the_world_size(
     make: Callable[[int], Topology],
@@ -349,8 +348,8 @@ def test_work_per_gossip_step_is_independent_of_the_world_size(
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 6])
-def test_random_matching_follows_its_graphs(size: int) -> None:
-    schedule = Schedule.random_matching(size, seed=3)
+def test_schedule_follows_its_graphs(size: int) -> None:
+    schedule = Schedule.cycle([star(size), Graph(size, ()), Schedule.one_peer_exponential(size)[0]])
 
     def program(adapter: Adapter) -> float:
         exchange = Exchange(schedule, adapter)
@@ -362,4 +361,4 @@ def test_random_matching_follows_its_graphs(size: int) -> None:
     expected = 2.0 ** np.arange(size)
     for step in range(4):
         expected = schedule[step].mixing_matrix() @ expected
-    assert simulate(size, program) == expected.tolist()
+    np.testing.assert_allclose(simulate(size, program), expected, rtol=1e-14)

@@ -7,13 +7,14 @@ import sys
 import pytest
 from matplotlib import pyplot
 
-from collectives import Graph, Mesh, Ring, Schedule
+from collectives import Mesh, Ring, Schedule
 from collectives.errors import ContextError
 from collectives.topology import Topology
+from tests.support.graphs import star
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
-@pytest.mark.parametrize("make", [Ring, lambda size: Mesh((size, 2), periodic=True), Graph.star])
+@pytest.mark.parametrize("make", [Ring, lambda size: Mesh((size, 2), periodic=True), star])
 def test_every_rank_is_drawn(size: int, make: type[Ring]) -> None:
     topology: Topology = make(size)
     ax = topology.plot()

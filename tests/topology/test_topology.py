@@ -9,7 +9,6 @@ import pickle
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import FrozenInstanceError
-from types import SimpleNamespace
 from typing import Any
 
 import networkx
@@ -20,6 +19,7 @@ from hypothesis import strategies as st
 
 from collectives.errors import TopologyError
 from collectives.topology import Cartesian, Graph, Mesh, Ring, Schedule, Shift, Topology
+from tests.support.graphs import hypercube, star
 
 MAX_SIZE = 24
 # Fixed examples and no deadline keep the tests reliable on a loaded machine.
@@ -53,13 +53,12 @@ def graphs(draw: st.DrawFn, *, weighted: bool = False) -> Graph:
 
 
 grids = st.one_of(rings, meshes())
-NAMED = [make(size) for make in (Graph.exponential, Graph.star, Graph.complete) for size in (1, 5)]
+NAMED = [make(size) for make in (Graph.exponential, star, Graph.complete) for size in (1, 5)]
 SCHEDULES = [
-    Schedule.cycle([Graph.star(4), Graph.hypercube(4), Ring(4)]),
+    Schedule.cycle([star(4), hypercube(4), Ring(4)]),
     Schedule.one_peer_exponential(1),
     Schedule.one_peer_exponential(6),
-    Schedule.random_matching(5, seed=7),
-    Schedule.axis_by_axis(Mesh((2, 3))),
+    Schedule.one_peer_exponential(5).reverse(),
 ]
 topologies = st.one_of(
     grids, graphs(), graphs(weighted=True), st.sampled_from(NAMED), st.sampled_from(SCHEDULES)
@@ -147,18 +146,6 @@ def test_balanced_mesh_shape(size: int, shape: tuple[int]) -> None:
     assert balanced == Mesh(shape, periodic=True)
 
 
-def device_mesh(ranks: Any, names: tuple[str, ...] | None = None) -> Any:
-    """Return a stand-in with the DeviceMesh attributes that Mesh reads."""
-    return SimpleNamespace(mesh=np.array(ranks), mesh_dim_names=names)
-
-
-def test_from_device_mesh_preserves_shape_and_names() -> None:
-    whole = Mesh.from_device_mesh(device_mesh([[0, 1, 2], [3, 4, 5]], ("y", "x")), periodic=True)
-    assert whole == Mesh((2, 3), axes=("y", "x"), periodic=True)
-    part = device_mesh([[4, 5], [8, 9]])  # A submesh is renumbered from 0.
-    assert Mesh.from_device_mesh(part) == Mesh((2, 2))
-
-
 @property_test
 @given(graphs(weighted=True))
 def test_graph_preserves_edge_order(graph: Graph) -> None:
@@ -217,18 +204,16 @@ def test_metropolis_weights_are_doubly_stochastic(graph: Graph) -> None:
     [
         (Graph.complete(7), 1),
         (Graph.complete(1), 1),
-        (Graph.star(10), 0.1),
-        (Graph.star(10, centre=3), 0.1),
-        (Graph.hypercube(16), 2 / 5),
+        (star(10), 0.1),
+        (hypercube(16), 2 / 5),
         (Graph.exponential(20), 2 / 6),
-        (Graph.grid((1, 2)), 1),
         (Ring(6), 1 - (1 + 2 * math.cos(math.pi / 3)) / 3),
         (Ring(5, periodic=False), 1 - (1 + 2 * math.cos(math.pi / 5)) / 3),
         (Mesh((1, 1, 2)), 2 / 3),
         (Graph(4, [(0, 1), (1, 0), (2, 3), (3, 2)]), 0),
         (Schedule.one_peer_exponential(8), 1),
     ],
-    ids=repr,
+    ids=lambda value: repr(value)[:40],
 )
 def test_spectral_gap_matches_closed_form(topology: Topology, gap: float) -> None:
     assert topology.spectral_gap() == pytest.approx(gap, abs=1e-11)
@@ -237,17 +222,7 @@ def test_spectral_gap_matches_closed_form(topology: Topology, gap: float) -> Non
 
 def test_edges_of_standard_graphs() -> None:
     assert Graph.exponential(6).destinations(5) == (0, 1, 3)
-    assert Graph.star(3, centre=1).edges == ((1, 0), (0, 1), (1, 2), (2, 1))
-    assert Graph.hypercube(8).destinations(5) == (4, 7, 1)
     assert Graph.complete(4).sources(0) == (3, 2, 1)
-    assert sorted(Graph.grid((3, 2)).edges) == sorted(Mesh((3, 2)).to_graph().edges)
-
-
-@pytest.mark.parametrize("make", [Graph.complete, Graph.star, Ring])
-def test_graph_along_mixes_only_along_its_axis(make: Callable[[int], Topology]) -> None:
-    along = Graph.along(Mesh((2, 3), axes=("y", "x")), "x", make)
-    expected = np.kron(np.eye(2), make(3).mixing_matrix())
-    np.testing.assert_allclose(along.mixing_matrix(), expected, atol=1e-15)
 
 
 @property_test
@@ -279,7 +254,7 @@ def test_schedule_steps_are_doubly_stochastic(schedule: Schedule) -> None:
         assert schedule[step].is_doubly_stochastic()
         reversed_matrix = schedule.reverse()[step].mixing_matrix()
         assert (reversed_matrix == schedule[step].mixing_matrix().T).all()
-        assert schedule.period is None or schedule[step + schedule.period] == schedule[step]
+        assert schedule[step + schedule.period] == schedule[step]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8])
@@ -290,23 +265,6 @@ def test_one_peer_exponential_sends_one_message_per_rank_and_step(size: int) -> 
         assert sorted(sources) == sorted(destinations) == list(range(size))
     if size in (1, 2, 8):
         assert (schedule.mixing_matrix() == 1 / size).all()
-
-
-def test_random_matching_depends_only_on_seed_and_step() -> None:
-    schedule = Schedule.random_matching(8, seed=1)
-    assert schedule[5].edges == ((0, 6), (1, 5), (2, 4), (3, 7), (4, 2), (5, 1), (6, 0), (7, 3))
-    rounds = {schedule[step] for step in range(100)}  # Every pair meets in exactly one round.
-    assert sorted(e for graph in rounds for e in graph.edges) == sorted(Graph.complete(8).edges)
-    other = Schedule.random_matching(8, seed=2)
-    assert any(schedule[step] != other[step] for step in range(5))
-    assert len(Schedule.random_matching(5, seed=1)[0].edges) == 4  # One rank is unpaired.
-
-
-def test_axis_by_axis_reaches_the_mean_in_one_period() -> None:
-    schedule = Schedule.axis_by_axis(Mesh((2, 3, 2)))
-    assert schedule.period == 3
-    assert {(0, 1), (2, 3)} < set(schedule[0].edges)  # The last axis comes first.
-    np.testing.assert_allclose(schedule.mixing_matrix(), 1 / 12, atol=1e-15)
 
 
 @property_test
@@ -340,9 +298,8 @@ def test_different_topologies_compare_unequal() -> None:
         (Mesh((2, 3), periodic=(True, False)), "Mesh((2, 3), periodic=(True, False))"),
         (Graph(3, [(0, np.uint8(1)), [2, 2]]), "Graph(3, ((0, 1), (2, 2)))"),  # type: ignore[list-item]
         (Graph(2, [(0, 1)], [0.5]), "Graph(2, ((0, 1),), (0.5,), (1.0, 0.5))"),
-        (Graph.star(3, centre=1), "Graph.star(3, centre=1)"),
+        (Graph.exponential(3), "Graph.exponential(3)"),
         (Graph.complete(2).reverse(), "Graph(2, ((1, 0), (0, 1)), (0.5, 0.5), (0.5, 0.5))"),
-        (Schedule.random_matching(4, 1).reverse(), "Schedule.random_matching(4, seed=1)"),
         (Schedule.cycle([Graph(1, ())]), "Schedule.cycle([Graph(1, ())])"),
     ],
     ids=str,
@@ -366,8 +323,8 @@ ring: Any = Ring
 mesh: Any = Mesh
 graph: Any = Graph
 MESH: Any = Mesh((2, 3), axes=("y", "x"))
-STAR: Any = Graph.star(3)
-RANDOM: Any = SCHEDULES[3]
+STAR: Any = star(3)
+SCHEDULE: Any = SCHEDULES[3]
 
 INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
     *((lambda s=s: ring(s), "Ring: size must be an int >= 1, got") for s in (0, True, 2.0, "4")),
@@ -386,9 +343,6 @@ INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
         for p in [(True,), (1, 0), 1, None, "yx", {"z": True}, {"axis0": 1}, {True, False}]
     ),
     (lambda: mesh.balanced(4, 0), "Mesh.balanced: ndim must be an int >= 1, got 0"),
-    (lambda: mesh.from_device_mesh((2, 3)), "device_mesh must be a torch DeviceMesh, got (2, 3)"),
-    (lambda: mesh.from_device_mesh(device_mesh([[0, 2], [1, 3]])), "must ascend in row-major"),
-    (lambda: mesh.from_device_mesh(device_mesh([0, 0])), "must ascend in row-major order"),
     *((lambda r=r: ring(6).left(r), "Ring: rank must be an int in 0..5") for r in (-1, 1.0, True)),
     (lambda: MESH.coords(7), "got 7; a rank is the position in the topology, not the global rank"),
     (lambda: MESH.along("x", 6), "Mesh: rank must be an int in 0..5, got 6"),
@@ -403,7 +357,10 @@ INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
     (lambda: MESH.rank_of((0,)), "rank_of: coords must be 2 ints, one for each axis, got (0,)"),
     (lambda: MESH.rank_of((0, 3)), "rank_of: coordinate on axis 'x' must be an int in 0..2, got 3"),
     (lambda: STAR.axis_index("x", "shift"), "shift: expected a Ring or a Mesh for axis='x', got"),
-    (lambda: RANDOM.axis_index(None), "got a Schedule of 5 ranks, which has no axes; use permute"),
+    (
+        lambda: SCHEDULE.axis_index(None),
+        "got a Schedule of 5 ranks, which has no axes; use permute",
+    ),
     (lambda: STAR.sources(3), "Graph: rank must be an int in 0..2, got 3"),
     (lambda: graph(3, [(0, 1), (0, 3)]), "Graph: each end of edge 1 must be an int in 0..2, got 3"),
     (lambda: graph(3, [(0, 1, 2)]), "Graph: edge 0 must be (source, destination), got (0, 1, 2)"),
@@ -417,19 +374,18 @@ INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
     (lambda: graph(2, [(0, 1), (0, 1)], [0.75, 0.5]), "sum to at most 1, got 1.25 at rank 1"),
     (graph(2, [(0, 1)], [1.0], [0.5, 0.5]).spectral_gap, "must sum to 1, got [0.5 1.5]"),
     (graph(3, [(0, 1), (1, 0), (1, 2)]).metropolis, "got 1 of 1->2 and 0 of 2->1"),
-    (lambda: graph.hypercube(6), "Graph.hypercube: size must be a power of two, got 6"),
-    (lambda: graph.star(3, centre=3), "Graph.star: centre must be an int in 0..2, got 3"),
-    (lambda: graph.grid((2, 0)), "Graph.grid: extent 1 must be an int >= 1, got 0"),
-    (lambda: graph.along(Ring(4), None, lambda n: Ring(n + 1)), "must return a graph of 4 ranks"),
     (lambda: graph.from_networkx(networkx.Graph(["ab"])), "every node must be an int in 0..1"),
     (lambda: graph.from_networkx(graph(2, [(0, 1)]).to_networkx(), weight="w"), "must have a 'w'"),
     (lambda: graph.from_networkx([(0, 1)]), "expected a networkx graph, got [(0, 1)]"),
     (lambda: Schedule.cycle([]), "Schedule.cycle: expected at least one Graph, Mesh or Ring"),
-    (lambda: Schedule.cycle([RANDOM]), "Schedule.cycle: expected at least one Graph, Mesh or Ring"),
+    (
+        lambda: Schedule.cycle([SCHEDULE]),
+        "Schedule.cycle: expected at least one Graph, Mesh or Ring",
+    ),
     (lambda: Schedule.cycle([Ring(2), Ring(3)]), "must have the same size, got sizes [2, 3]"),
-    (lambda: RANDOM[-1], "Schedule: step must be an int >= 0, got -1"),
-    (RANDOM.mixing_matrix, "is not periodic"),
-    (RANDOM.to_networkx, "use schedule[step]"),
+    (lambda: Schedule(2, ()), "Schedule: expected at least one graph"),
+    (lambda: SCHEDULE[-1], "Schedule: step must be an int >= 0, got -1"),
+    (SCHEDULE.to_networkx, "use schedule[step]"),
 ]
 
 
@@ -442,4 +398,4 @@ def test_invalid_arguments_raise(use: Callable[[], object], text: str) -> None:
 
 def test_schedule_is_not_iterable() -> None:
     with pytest.raises(TypeError, match="not iterable"):
-        iter(RANDOM)
+        iter(SCHEDULE)

@@ -1,6 +1,6 @@
 """Pytest plugin: ``@pytest.mark.ranks(n)`` runs the body of a test on n real ranks.
 
-Enable it with ``pytest_plugins = ["collectives.testing.plugin"]`` in the top-level conftest.py. ::
+``tests/conftest.py`` enables it. ::
 
     @pytest.mark.ranks(1, 2, 3)
     def test_every_rank_gets_the_sum(rank, world_size):
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from .rank_server import Job, Outcome, RankServer
+from tests.support.rank_server import Job, Outcome, RankServer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

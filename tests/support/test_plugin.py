@@ -21,7 +21,7 @@ def disable_plugin_autoload(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run(pytester: pytest.Pytester, source: str, *options: str, **outcomes: int) -> str:
     pytester.makepyfile(HEADER + dedent(source))
-    plugins = ("-p", "collectives.testing.plugin", "-p", "no:unraisableexception")
+    plugins = ("-p", "tests.support.plugin", "-p", "no:unraisableexception")
     result = pytester.runpytest_inprocess(*plugins, *options)
     result.assert_outcomes(**outcomes)
     return str(result.stdout)
