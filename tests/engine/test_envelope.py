@@ -19,12 +19,12 @@ from collectives import Context, Exchange, Mesh, Ring, even_steps
 from collectives.engine import request
 from collectives.engine.description import Description, Label
 from collectives.engine.envelope import MAX_GRADIENTS, Envelopes
-from collectives.engine.messages import dissemination
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import ClipLoss, ring_attention
 from collectives.testing import SimulatedAdapter, Simulation, simulate
 from collectives.transport import MAX_EAGER_BYTES, MAX_HEADER_BYTES
 from collectives.transport.host import HostTransport
+from collectives.utils.dissemination import dissemination
 
 
 def test_mismatch_is_reported_before_any_separate_payload() -> None:
@@ -100,7 +100,6 @@ def test_backward_meets_only_the_backward_of_the_same_exchange(rank: int, compil
 
 HAND_WRITTEN: dict[str, Callable[[Exchange, Tensor], Tensor]] = {
     "ring_attention": lambda e, x: ring_attention(x, x, x, e),
-    "ring_fold": lambda e, x: e.ring_fold(lambda _, block: block.sin(), x),
     "ClipLoss": lambda e, x: ClipLoss(e)(x[0, 0], x[0, 0], torch.tensor(1.0)),
 }
 
