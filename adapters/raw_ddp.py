@@ -7,6 +7,7 @@ Accelerate and DeepSpeed.
 from __future__ import annotations
 
 import os
+import weakref
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,7 @@ from collectives.runtime.bind import (
 )
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
+from collectives.utils.reporting import at_rank
 from collectives.utils.settings import check_timeout
 from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
 
@@ -58,6 +60,9 @@ class RawDDPAdapter:
 
         with RawDDPAdapter() as adapter:
             exchange = Exchange(Ring, adapter)
+
+    An exception that leaves the block fails the exchanges of the adapter's group on all ranks. It
+    fails those of every group if the block created the default one, and none with ``alone=True``.
 
     Without a launcher or a process group, the world size is 1 and every exchange is a local copy.
 
@@ -95,6 +100,7 @@ class RawDDPAdapter:
         self._backend, self._timeout = backend, timeout
         self._explicit_launch = _as_launch(rank, size)
         self._owned_group: ProcessGroup | None = None
+        self._last_group: weakref.ref[ProcessGroup] | None = None
         self._last_size = 1
         self._pickling_pid: int | None = None
 
@@ -104,6 +110,7 @@ class RawDDPAdapter:
             **self.__dict__,
             "_owned_group": None,
             "_explicit_launch": None,
+            "_last_group": None,
             "_last_size": 1,
             "_pickling_pid": os.getpid(),
         }
@@ -130,18 +137,20 @@ class RawDDPAdapter:
     ) -> None:
         """Wait for all ranks and destroy the process group, if this adapter created it.
 
-        After an exception, report it to the other ranks instead. The group is then not destroyed,
-        because that could block while other ranks are still in a collective.
+        After an exception, report it to the ranks that it concerns instead. The group is then not
+        destroyed, because that could block while other ranks are still in a collective.
 
         Raises:
             PeerLost: If another rank does not reach the end of its ``with`` block.
         """
         group, self._owned_group = self._owned_group, None
-        if error is not None:
-            integration.leave_all_groups(error)
+        if error is not None and group is not None:
+            integration.leave_all_groups(error)  # The end of this block is the end of every group.
+        elif error is not None:
+            integration.leave_groups(self._borrowed_groups(), error)
         if group is None or error is not None or default_group() is not group:
             return
-        reason = "reached the end of its block (if it had fewer batches, use even_steps)"
+        reason = "reached the end of its block"
         del group  # This reference would keep the group's threads and sockets alive.
         integration.destroy_default_group(reason, self._timeout)
 
@@ -165,8 +174,21 @@ class RawDDPAdapter:
         context = bind_torch(
             self._choice, "script", _HINT, device=self._device, rank_and_size=explicit
         )
+        self._last_group = None if context.group is None else weakref.ref(context.group)
         self._last_size = context.size
         return context
+
+    def _borrowed_groups(self) -> list[ProcessGroup]:
+        """Return the group that this adapter stands for, if there is one."""
+        if self._choice.alone:
+            return []
+        group = self._choice.group
+        if group is None:
+            group = default_group()
+        elif callable(group):
+            # The function may create the group, which would block until all ranks do the same.
+            group = None if self._last_group is None else self._last_group()
+        return [] if group is None else [group]
 
     def _find_launch(self) -> Launch | None:
         if self._explicit_launch is not None:
@@ -200,7 +222,7 @@ class RawDDPAdapter:
                 device_id=None if device.type == "cpu" else device,
             )
 
-        here = f"(rank {launch.rank} of {launch.size})"
+        here = at_rank(launch)
         try:
             # The margin lets the rendezvous raise first, since its error names the missing ranks.
             call_with_timeout(initialize, self._timeout + 2)

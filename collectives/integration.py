@@ -21,10 +21,11 @@ from .exchange import summarize_statistics
 from .runtime.bind import default_group
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
+    from torch.distributed import ProcessGroup
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
     from .engine.call import Statistics
@@ -162,10 +163,24 @@ def leave_all_groups(exception: BaseException) -> None:
     Their exchanges raise ``PeerLost``. After ``sys.exit(0)``, only those that wait for this rank
     do. This process cannot exchange afterward.
     """
+    reason, failed = _reason_to_leave(exception)
+    registry.leave_all(reason, failed=failed)
+
+
+def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> None:
+    """Like :func:`leave_all_groups`, for an exception that concerns only some groups, or none.
+
+    The other groups remain usable if the exception is caught. If it is not, their ranks learn of it
+    when this process exits.
+    """
+    reason, failed = _reason_to_leave(exception)
+    registry.leave(groups, reason, failed=failed)
+
+
+def _reason_to_leave(exception: BaseException) -> tuple[str, bool]:
     if isinstance(exception, SystemExit) and not exception.code:
-        registry.leave_all("exited")
-    else:
-        registry.leave_all(f"raised {type(exception).__name__}: {exception}", failed=True)
+        return "exited", False
+    return f"raised {type(exception).__name__}: {exception}", True
 
 
 def destroy_default_group(reason: str, timeout: float) -> None:

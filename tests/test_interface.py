@@ -30,7 +30,8 @@ PUBLIC_NAMES = {
         ArgumentError CollectivesError ContextError ExchangeClosed ExchangeError
         ExchangeMismatch ExchangeTimeout GatherWarning PeerLost PendingDropped TopologyError
     """,
-    "collectives.integration": "Tracker destroy_default_group leave_all_groups rendezvous",
+    "collectives.integration": "Tracker destroy_default_group leave_all_groups leave_groups"
+    " rendezvous",
     "collectives.nn": """
         ClipLoss HaloConv1d HaloConv2d HaloConv3d HaloPool2d SigLipLoss ring_attention scan_states
         zigzag

@@ -101,7 +101,7 @@ def _as_tuples(plan: Plan) -> tuple[object, ...]:
     sends, receives = (
         tuple([tuple(map(specialize, t)) for t in side]) for side in (plan.sends, plan.receives)
     )
-    return plan.name, sends, receives, *tuple(plan)[3:]
+    return plan.name, sends, receives, plan.arguments, plan.collective, plan.native
 
 
 def communicate(

@@ -177,14 +177,20 @@ class Call:
             # Its buffers are internal, but the structure of the user's pytrees may differ.
             trees = {transfer.tree for transfer in (*self.plan.sends, *self.plan.receives)}
             return " | ".join(sorted(trees))
-        inputs = format_specs(self.plan.sends, self.sent)
-        outputs = format_specs(self.plan.receives, self.expected)
-        tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
+        transfers = (*self.plan.sends, *self.plan.receives)
+        if self.plan.inputs and transfers:
+            tensors = format_specs([transfers[0]] * len(self.plan.inputs), self.plan.inputs)
+        else:
+            inputs = format_specs(self.plan.sends, self.sent)
+            outputs = format_specs(self.plan.receives, self.expected)
+            tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
         return tensors if self.device.type == "cpu" else f"{tensors} on {self.device.type}"
 
     def _plan_native_collective(self) -> None:
         """Plan the envelopes of a native collective, which moves the tensors itself."""
-        key = digest((self.description, self.plan, self.sent, self.expected))
+        # A compiled rank does not know plan.inputs, which must therefore stay out of the digest.
+        context = self.description._replace(tensors=self.device.type)
+        key = digest((context, self.plan._replace(inputs=()), self.sent, self.expected))
         payload = Payload(key, tuple(range(len(self.sent))))
         rounds = dissemination(self.communicator.rank, self.communicator.size)
         self.peers = {peer: (payload, payload) for peers in rounds for peer in peers}

@@ -19,6 +19,7 @@ from ..errors import CollectivesError, ExchangeError, ExchangeTimeout, PeerLost,
 from ..transport.device import DeviceTransport, StagedTransport, bind_to_current_stream
 from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
+from ..utils.reporting import at_rank, rank_error
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import inside_backward
 from .description import Description, Label, describe, format_ranks
@@ -71,7 +72,7 @@ class Communicator:
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
         self.rank, self.size = (transport.rank, transport.size) if transport else (0, 1)
-        self.here = f"(rank {self.rank} of {self.size})"
+        self.here = at_rank(self)
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.order = BackwardOrder()
@@ -104,18 +105,21 @@ class Communicator:
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure is not None:
+            reason = self.failure.text.splitlines()[0].removesuffix(".")
             raise self.failure.exception_type(
-                f"this group can no longer be used for exchanges {self.here}, because"
-                f" {self.failure.text.splitlines()[0]}. Restart from the last checkpoint, or create"
-                " a new process group and a new Exchange"
+                f"{reason}.\nAfter that failure, this group can no longer be used for exchanges"
+                f" {at_rank(self)}. Restart from the last checkpoint, or create a new process group"
+                " and a new Exchange."
             )
         thread, owner = threading.current_thread(), self.thread
         if owner is not thread and not inside_backward():
             if owner is not None and owner.is_alive():
-                raise ExchangeError(
-                    f"exchange in thread {thread.name!r}: this group is already used by thread"
-                    f" {owner.name!r} {self.here}; exchange from a single thread, or give each"
-                    " thread its own process group"
+                raise rank_error(
+                    self,
+                    f"exchange in thread {thread.name!r}",
+                    f"this group is already used by thread {owner.name!r}",
+                    "exchange from a single thread, or give each thread its own process group",
+                    kind=ExchangeError,
                 )
             self.thread = thread
         self.run_deferred()
@@ -142,9 +146,12 @@ class Communicator:
         for function, _ in deferred:
             function()
         if dropped := next((label for _, label in deferred if label), ""):
-            raise PendingDropped(
-                f"{dropped}: the Pending was discarded without wait() {self.here}; call wait()"
-                " on every rank, or use the blocking operation"
+            raise rank_error(
+                self,
+                dropped,
+                "the Pending was discarded without wait()",
+                "call wait() on every rank, or use the blocking operation",
+                kind=PendingDropped,
             )
 
     # ---- transports ------------------------------------------------------------------------------
@@ -230,7 +237,7 @@ class Communicator:
             text = (
                 f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
                 " Check the logs of the other ranks with NCCL_DEBUG=INFO. If connecting is only"
-                " slow, increase timeout="
+                " slow, pass a longer timeout, as in Exchange(..., timeout=)."
             )
             _log.warning(_ABANDONED, text)
             raise ExchangeTimeout(text) from error
@@ -263,9 +270,12 @@ class Communicator:
         try:
             return self._run_blocking(partial(rendezvous.run, timeout, purpose), timeout)
         except CallTimeoutError as error:
-            raise ExchangeTimeout(
-                f"{purpose}: the rendezvous store did not respond within {timeout:g} s {self.here};"
-                " its host is suspended or unreachable, so restart all ranks"
+            raise rank_error(
+                self,
+                purpose,
+                f"the rendezvous store did not respond within {timeout:g} s",
+                "its host is suspended or unreachable, so restart all ranks",
+                kind=ExchangeTimeout,
             ) from error
         finally:
             rendezvous.cancel()
@@ -301,8 +311,8 @@ class Communicator:
                 return call_with_timeout(function, timeout + _GRACE, check)
         except dist.DistError as error:
             raise PeerLost(
-                f"lost the connection to the rendezvous store {self.here}: its host, usually rank"
-                " 0, has exited; check its logs and restart all ranks"
+                f"lost the connection to the rendezvous store {at_rank(self)}: its host, usually"
+                " rank 0, has exited; check its logs and restart all ranks"
             ) from error
 
     @contextmanager
@@ -318,7 +328,7 @@ class Communicator:
     def _check_failure(self, *, earlier: Cause | None) -> None:
         """Raise ``PeerLost`` if a signal or another rank has failed the group during a wait."""
         if self.failure is not None and self.failure is not earlier:
-            raise PeerLost(f"{self.failure.text} {self.here}")
+            raise PeerLost(f"{self.failure.text} {at_rank(self)}")
 
     # ---- failure and shutdown --------------------------------------------------------------------
 
@@ -341,9 +351,11 @@ class Communicator:
             self.progress.wait = None
         elapsed = time.monotonic() - (started if wait is None else wait.since)
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
+        # The cause comes first, because it is what the reader has to change.
+        exchange = f"exchange #{label.number}" if str(label) in cause.text else label
         return cause.exception_type(
-            f"{label} failed after {elapsed:.2f} s of {timeout:g} s {self.here}:"
-            f" {cause.text}{reporter}"
+            f"{cause.text}\nThis rank failed in {exchange} after {elapsed:.2f} s of {timeout:g} s"
+            f" {at_rank(self)}{reporter}."
         )
 
     def leave(self, reason: str, *, failed: bool = False) -> None:
@@ -389,10 +401,11 @@ class Communicator:
         except (RuntimeError, CallTimeoutError) as error:
             cause = self._watchdog.read_cause() if self._watchdog is not None else None
             host.abort(error)  # Other ranks may be waiting for this one.
-            reason = cause.text if cause else str(error) or "timed out"
+            reason = cause.text if cause else str(error)
+            reason = reason or f"a rank is still running after {timeout:g} s, or has exited."
             raise PeerLost(
-                f"not all ranks reached the exit barrier {self.here}: {reason}"
-            ) from error
+                f"{reason}\nAs a result, not all ranks reached the exit barrier {at_rank(self)}."
+            ) from None
 
     def release(self, reason: str, *, at_exit: bool = False) -> None:
         """Free all threads and sockets. The next exchange on the group gets a new communicator."""

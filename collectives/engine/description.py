@@ -6,21 +6,12 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
+from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_SAME_CALLS = (
-    "All ranks must call the same exchanges in the same order, with the same shapes (or with"
-    " shapes='discover'), dtypes, grad mode and mark_step arguments. This includes the backward"
-    " pass, which loss = exchange.join(loss) keeps in order."
-)
-SKIPPED_BACKWARD = (
-    "One rank skipped a backward exchange. Call backward() on every rank, after"
-    " loss = exchange.join(loss), and keep the calls of backward() and of wait() in the same order."
-    " With inputs= or torch.autograd.grad, the tensor that each rank sends must depend on the"
-    " inputs; add 0 * w.sum() to a placeholder, or omit inputs=."
-)
-LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
+_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
 _LOOP = "even_steps iteration"
 
 
@@ -34,7 +25,10 @@ class Description(NamedTuple):
         phase: "metadata", "forward", "tangent", "backward" or "backward of backward".
         grad: "grad", "no grad", or "" in a collective and if no tensor is differentiable.
         step: The position in the training loop, if known.
-        tensors: The dtypes, shapes and device type of the tensors.
+        unjoined: "unjoined" if earlier exchanges still await ``join``. This alone is not compared.
+            It tells an extra call before the backward pass from a backward pass that was skipped.
+        tensors: The dtypes, shapes and device type of the tensors. For metadata, it holds only the
+            signatures of the pytrees.
     """
 
     operation: str = ""
@@ -43,6 +37,7 @@ class Description(NamedTuple):
     phase: str = ""
     grad: str = ""
     step: str = ""
+    unjoined: str = ""
     tensors: str = ""
 
     @property
@@ -50,25 +45,10 @@ class Description(NamedTuple):
         """Whether the exchange carries gradients."""
         return self.phase.startswith("backward")
 
-    def difference(self, other: Description) -> str:
-        """List the fields that differ from those of ``other``, or return "" if there are none."""
-        differences: list[str] = []
-        for name, local, remote in zip(self._fields, self, other, strict=True):
-            if name == "grad" and not (local and remote):
-                continue  # Grad mode is irrelevant without differentiable tensors.
-            if name == "tensors" and differences:
-                continue  # Different calls are expected to have different tensors.
-            if local != remote:
-                differences.append(f"{name}: {local!r} / {remote!r}")
-        return "; ".join(differences)
-
-    def remedy(self, other: Description) -> str:
-        """Return the most likely remedy if this exchange has met ``other``."""
-        if self.is_backward != other.is_backward:
-            return SKIPPED_BACKWARD
-        if self.step.partition(_LOOP)[2] != other.step.partition(_LOOP)[2]:
-            return f"{LEFT_LOOP} {_SAME_CALLS}"
-        return _SAME_CALLS
+    @property
+    def iteration(self) -> str:
+        """The iteration of ``even_steps``, or "" outside of such a loop."""
+        return self.step.partition(_LOOP)[2].strip()
 
 
 class Label(NamedTuple):
@@ -87,9 +67,13 @@ class Label(NamedTuple):
     call_site: object
     sequence_numbers: dict[int, int]
 
-    def difference(self, other: Label) -> str:
-        """List the differences from ``other``, for the simulator's deadlock reports."""
-        return self.description.difference(other.description)
+    def diagnose(self, rank: int, other: Label, other_rank: int) -> Diagnosis | None:
+        """Compare this exchange of ``rank`` with another, for the simulator's deadlock reports."""
+        return diagnose(Side(rank, self.description), Side(other_rank, other.description))
+
+    def remedy_for_absence(self) -> str:
+        """Return the remedy if a peer does not come to this exchange."""
+        return remedy_for_absence(self.description)
 
     def __str__(self) -> str:
         d = self.description
@@ -100,10 +84,18 @@ class Label(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def at_step(description: Description, step: tuple[int, ...], iteration: int | None) -> Description:
+def at_step(
+    description: Description, step: tuple[int, ...], iteration: int | None, *, unjoined: bool
+) -> Description:
     """Return ``description`` at a training step, and at an iteration of ``even_steps``."""
     parts = ["/".join(map(str, step)), "" if iteration is None else f"{_LOOP} {iteration}"]
-    return description._replace(step=", ".join(filter(None, parts)))
+    return in_step(description, ", ".join(filter(None, parts)), unjoined=unjoined)
+
+
+@lru_cache(maxsize=1024)
+def in_step(description: Description, step: str, *, unjoined: bool) -> Description:
+    """Return ``description`` at a step that has already been formatted."""
+    return description._replace(step=step, unjoined="unjoined" if unjoined else "")
 
 
 def digest(value: object) -> int:

@@ -19,7 +19,8 @@ from functools import lru_cache
 
 from ..errors import ExchangeMismatch
 from ..transport import MAX_HEADER_BYTES
-from .description import SKIPPED_BACKWARD, Description, Label, digest
+from .description import Description, Label, digest
+from .diagnosis import Side, diagnose, diagnose_skipped_backward, diagnose_tensors
 
 # The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
@@ -86,25 +87,50 @@ class Envelopes:
         same_forward = forward == own_forward or ANY_FORWARD in (forward, own_forward)
         if others != expected or not same_forward:
             remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
-            raise self._mismatch(peer, remote, same_forward=same_forward)
+            raise self._mismatch(
+                peer,
+                remote,
+                remote_forward=forward,
+                same_forward=same_forward,
+                peer_sends_wrongly=others[2] != receives,
+            )
         return int.from_bytes(envelope[text_end : text_end + bit_bytes], "little")
 
     def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
         return self._forward.get(peer, 0), sequence_number, self._step, sends, receives
 
-    def _mismatch(self, peer: int, remote: Label, *, same_forward: bool) -> ExchangeMismatch:
+    def _mismatch(
+        self,
+        peer: int,
+        remote: Label,
+        *,
+        remote_forward: int,
+        same_forward: bool,
+        peer_sends_wrongly: bool,
+    ) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.
-        differences, remedy = local.difference(remote.description), local.remedy(remote.description)
-        if not differences and not same_forward:
-            differences = "they belong to the backward passes of different calls"
-            remedy = SKIPPED_BACKWARD
-        differences = differences or "tensors: one rank does not send what the other expects"
+        here = _side(self._rank, local, self._forward.get(peer, 0))
+        there = _side(peer, remote.description, remote_forward)
+        both_in_backward = here.description.is_backward and there.description.is_backward
+        if both_in_backward and not same_forward:
+            diagnosis = diagnose_skipped_backward(here, there)
+        elif peer_sends_wrongly:
+            diagnosis = diagnose(here, there) or diagnose_tensors(sender=there, receiver=here)
+        else:
+            diagnosis = diagnose(here, there) or diagnose_tensors(sender=here, receiver=there)
         return ExchangeMismatch(
-            f"the ranks are in different exchanges; {differences} (rank {self._rank} / rank {peer})"
+            f"{diagnosis.problem}.\n{diagnosis.remedy}"
             f"\n    rank {self._rank} is in {self._label}"
-            f"\n    rank {peer} is in {remote}\n{remedy}"
+            f"\n    rank {peer} is in {remote}"
         )
+
+
+def _side(rank: int, description: Description, forward: int) -> Side:
+    """A hand-written backward pass runs forward exchanges, which only their key tells apart."""
+    if forward and not description.is_backward:
+        description = description._replace(phase="backward")
+    return Side(rank, description)
 
 
 def truncate(description: Description) -> Description:

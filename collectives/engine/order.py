@@ -79,6 +79,11 @@ class BackwardOrder:
             self._close_chain()
         return self._chain
 
+    @property
+    def has_unjoined(self) -> bool:
+        """Whether autograd has recorded an exchange since the last join."""
+        return bool(self._chain.numbers) and not self._joined_in_graph
+
     def advance(self, token: Tensor) -> None:
         """Make ``token`` the end of the current chain."""
         self.token = token

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..topology import Cartesian, Topology
+    from .messages import Spec
 
 Axis = str | int | None
 
@@ -50,6 +51,8 @@ class Plan(NamedTuple):
         native: If set, each input goes through this collective of the backend, and the peer of its
             transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
             "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
+        inputs: The shapes and dtypes that the user passed, if the transfers carry parts or converted
+            copies of them. They appear in messages, and are not compared.
     """
 
     name: str
@@ -58,6 +61,7 @@ class Plan(NamedTuple):
     arguments: str = ""
     collective: bool = False
     native: str = ""
+    inputs: tuple[Spec, ...] = ()
 
     @property
     def operation(self) -> str:
@@ -73,6 +77,7 @@ class Plan(NamedTuple):
             self.arguments,
             self.collective,
             self.native,
+            self.inputs,
         )
 
     def reverse(self) -> Plan:
@@ -84,7 +89,7 @@ class Plan(NamedTuple):
             "reduce": "broadcast",
         }
         native = adjoints.get(self.native, self.native)
-        return Plan(self.name, self.receives, self.sends, self.arguments, self.collective, native)
+        return Plan(self.name, self.receives, self.sends, self.arguments, self.collective, native, self.inputs)
 
 
 @cached_unless_compiling

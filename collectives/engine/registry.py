@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from ..errors import ContextError
 from ..transport.host import HostTransport
+from ..utils.reporting import at_rank
 from ..utils.timeouts import join_threads
 from ..utils.torch_internals import process_groups
 from .communicator import Communicator, State
@@ -25,6 +26,8 @@ from .signals import SignalListener
 from .watchdog import WATCHDOG_THREAD
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from torch.distributed import ProcessGroup
 
     from ..runtime.context import Context
@@ -52,9 +55,8 @@ class Registry:
             return self._get_single_process(context.device)
         if context.group in self._inherited_groups:
             raise ContextError(
-                f"cannot exchange in a forked process (rank {context.rank} of {context.size}): the"
-                " process group belongs to the parent. Exchange in the parent, or fork before"
-                " init_process_group()"
+                f"cannot exchange in a forked process {at_rank(context)}: the process group belongs"
+                " to the parent. Exchange in the parent, or fork before init_process_group()"
             )
         if context.group is not None or context.rank == 0:  # Once per simulation is enough.
             self.release_destroyed()
@@ -95,10 +97,29 @@ class Registry:
         self.release_destroyed()
         for communicator in list(self._communicators.values()):
             communicator.leave(reason, failed=failed)
-        groups = [group for group in process_groups() if group.size() > 1]
+        self._announce_exit(reason, failed=failed)
+
+    def leave(self, groups: Sequence[ProcessGroup], reason: str, *, failed: bool) -> None:
+        """Leave only these groups. The others are left if an exception ends the process."""
+        self.release_destroyed()
+        groups = [group for group in self._shared_groups() if group in groups]
+        for group in groups:
+            for communicator in self._of_group(group):
+                communicator.leave(reason, failed=failed)
+        announce_exit([group for group in groups if not self._of_group(group)], reason)
+        self._register_exit_handler()
+
+    def _announce_exit(self, reason: str, *, failed: bool) -> None:
+        """Inform the ranks that wait, or will wait, for this one at a rendezvous."""
+        groups = self._shared_groups()
         announce_exit([group for group in groups if not self._of_group(group)], reason)
         if failed:
             announce_exit(groups, reason, "exit")
+
+    def _shared_groups(self) -> list[ProcessGroup]:
+        """Return the groups in which this process, and not its parent, has peers."""
+        own = [group for group in process_groups() if group not in self._inherited_groups]
+        return [group for group in own if group.size() > 1]
 
     def shut_down(self, group: ProcessGroup, reason: str, timeout: float) -> None:
         """Leave all groups, and wait until every rank of ``group`` has done the same.
@@ -136,6 +157,9 @@ class Registry:
 
     def _install_hooks(self) -> None:
         self._signals.start()
+        self._register_exit_handler()
+
+    def _register_exit_handler(self) -> None:
         # Handlers run in reverse order, and this one must precede those that destroy the group.
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit)
@@ -163,6 +187,8 @@ class Registry:
 
     def _at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # An uncaught exception sets this.
+        if error is not None:
+            self._announce_exit(f"raised {describe(error)}", failed=True)
         for communicator in list(self._communicators.values()):
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 import torch
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
-from ..errors import ArgumentError
-from ..transport import Message, memory_of
+from ..errors import ArgumentError, CollectivesError
+from ..transport import ConnectionLostError, Message, TransportTimeoutError, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.dissemination import dissemination
@@ -29,7 +29,7 @@ from ..utils.torch_internals import (
     profiler_enabled,
 )
 from .communicator import State
-from .description import Label, at_step, describe
+from .description import Label, at_step, describe, in_step
 from .envelope import Envelopes
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
 from .watchdog import Wait
@@ -135,15 +135,14 @@ class Request:
         call = self._call
         communicator = self._communicator
         forward = self._options.forward
+        unjoined = communicator.order.has_unjoined
         if forward is not None:
             # An autograd device thread has no user frames, so the call site is also inherited.
-            description = call.description
-            if step := forward.description.step:
-                description = description._replace(step=step)
+            description = in_step(call.description, forward.description.step, unjoined=unjoined)
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
         read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step
-        description = at_step(call.description, step_numbers, communicator.iteration)
+        description = at_step(call.description, step_numbers, communicator.iteration, unjoined=unjoined)
         communicator.progress.count += 1
         return Label(communicator.progress.count, description, find_call_site(), {})
 
@@ -402,6 +401,8 @@ class Request:
             self._honor_matched_envelopes(transport)
         if failure is error:
             raise error
+        if isinstance(error, CollectivesError | ConnectionLostError | TransportTimeoutError):
+            raise failure from None  # It says all that the original does, which would repeat it.
         raise failure from error
 
     def _honor_matched_envelopes(self, transport: DeviceTransport) -> None:

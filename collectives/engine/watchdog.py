@@ -31,7 +31,8 @@ from ..errors import CollectivesError
 from ..transport import ConnectionLostError, TransportTimeoutError
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
-from .description import SKIPPED_BACKWARD, Description, Label, describe, digest, format_ranks
+from .description import Description, Label, describe, digest, format_ranks
+from .diagnosis import Side, diagnose, remedy_for_absence
 from .envelope import truncate
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cy
 _MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
 _MAX_HOLDERS = 8  # The most ranks that are remembered to hold back payloads from one rank.
 _MAX_TEXT_LENGTH = 300
+# The reasons to leave that are causes in themselves, so that advice about the calls would mislead.
+_FAILURES = ("raised", "aborted", "was interrupted")
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
@@ -420,16 +423,16 @@ class Watchdog:
         return None if unconfirmed else self._describe_cycle(cycle)
 
     def _describe_cycle(self, cycle: Mapping[int, Status]) -> Cause:
-        local = cycle[self._rank].description
-        other = next((r for r, s in cycle.items() if s.description != local), self._rank)
-        remote = cycle[other].description
-        differences = local.difference(remote)
-        text = f"{format_ranks(sorted(cycle))} are waiting for each other"
-        if differences:
-            text += f"; {differences} (rank {self._rank} / rank {other})"
+        local = Side(self._rank, cycle[self._rank].description)
+        diagnoses = (diagnose(local, Side(r, status.description)) for r, status in cycle.items())
+        waiting = f"{format_ranks(sorted(cycle))} are waiting for each other"
+        if diagnosis := next(filter(None, diagnoses), None):
+            text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"
+        else:
+            text = f"{waiting}.\n{remedy_for_absence(local.description)}"
         for rank, status in list(cycle.items())[:8]:
             text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
-        return Cause("ExchangeMismatch", self._rank, f"{text}\n{local.remedy(remote)}")
+        return Cause("ExchangeMismatch", self._rank, text)
 
     def _follow(self, status: Status) -> Iterator[tuple[int, Status]]:
         """Yield the rank that ``status`` waits for, the one that this rank waits for, and so on."""
@@ -462,9 +465,10 @@ class Watchdog:
         return f"rank {rank} is not in an exchange of this group; its last was {last.exchange}"
 
     def _peer_lost(self, rank: int, waiter: Status, reason: str) -> Cause:
-        text = f"rank {rank} waits in {waiter.exchange} for rank {waiter.peer}, which {reason}"
-        remedy = f"\n{SKIPPED_BACKWARD}" if waiter.description.is_backward else ""
-        return Cause("PeerLost", self._rank, text + remedy)
+        text = f"rank {waiter.peer} {reason}, but rank {rank} waits for it in {waiter.exchange}"
+        if not reason.startswith(_FAILURES):
+            text += f".\n{remedy_for_absence(waiter.description)}"
+        return Cause("PeerLost", self._rank, text)
 
     def _format_count(self) -> str:
         count = self._progress.count
@@ -507,14 +511,12 @@ class Watchdog:
 
 
 def _remedy(status: Status) -> str:
+    longer = "pass a longer timeout, as in Exchange(..., timeout=)."
     if status.payload:
-        return "Check the logs of that rank. If the transfer is only slow, increase timeout="
+        return f"Check the logs of that rank. If the transfer is only slow, {longer}"
+    remedy = remedy_for_absence(status.description)
     if status.description.is_backward:
-        return (
-            "If that rank's loss does not depend on all of its exchanges, use"
-            " loss = exchange.join(loss)"
-        )
-    return (
-        "Make this call on all ranks. If some ranks have fewer batches, iterate over"
-        " even_steps(batches, exchange). If a rank is only slow, increase timeout="
-    )
+        # Unless it has left, the peer may just as well be stuck before its backward pass.
+        stuck = "Check whether that rank is blocked in a call that only some ranks make."
+        remedy = f"{remedy} {stuck}" if status.description.unjoined else f"{stuck} {remedy}"
+    return f"{remedy} If a rank is only slow, {longer}"

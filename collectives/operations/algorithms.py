@@ -47,6 +47,7 @@ class Steps:
         subject: The call, which the ranks compare in every exchange.
         leaf_indices: The index of each leaf among the tensors of the pytree.
         device: The device of these leaves.
+        leaves: The leaves as the user passed them, which error messages describe.
     """
 
     def __init__(
@@ -56,12 +57,15 @@ class Steps:
         subject: Subject,
         leaf_indices: Sequence[int],
         device: torch.device,
+        leaves: Leaves,
     ) -> None:
         self._exchange = exchange
         self._group = group
         self._subject = subject
         self._leaf_indices = leaf_indices
         self._device = device
+        # The plans of a compiled graph are constants, which cannot hold dynamic shapes.
+        self._inputs = () if torch.compiler.is_compiling() else tuple(_specs(leaves))
         self.size = len(group.ranks)
         self.position = group.position
         communicator = exchange._communicator
@@ -134,7 +138,7 @@ class Steps:
     ) -> Leaves:
         subject = self._subject
         plan = Plan(
-            subject.name, sends, receives, subject.arguments, collective=True, native=native
+            subject.name, sends, receives, subject.arguments, collective=True, native=native, inputs=self._inputs
         )
         return communicate(self._exchange, plan, tensors, expected, device=self._device)
 

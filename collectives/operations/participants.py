@@ -81,7 +81,8 @@ class CollectiveCall:
         devices = [x.device for x in self.tensors]
         for device in posting_order(self._exchange, devices):
             indices = [i for i, other in enumerate(devices) if other.type == device.type]
-            steps = Steps(self._exchange, self._group, subject, indices, device)
+            leaves = [self.tensors[i] for i in indices]
+            steps = Steps(self._exchange, self._group, subject, indices, device, leaves)
             selected = [[items[i] for i in indices] for items in (self.tensors, *per_leaf)]
             for i, result in enumerate(algorithm(steps, *selected)):
                 results[indices[i]] = result.to(self.tensors[indices[i]].dtype)

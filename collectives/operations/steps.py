@@ -248,7 +248,7 @@ class _EvenSteps:
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
                 " same step. Before the first loop, len() must also be called on all ranks. To"
                 " read batches on one rank only, iterate over the unwrapped loader."
-            ) from error
+            ) from None
         self._inexact = bool(inexact)
         smallest = -int(negated_smallest)
         if self._when == "first" or smallest == _UNSIZED:

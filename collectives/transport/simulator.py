@@ -33,11 +33,7 @@ T = TypeVar("T")
 # With a smaller stack, infinite recursion through torch segfaults instead of raising an error.
 _STACK_BYTES = 1024 * 1024
 _LINES_SHOWN = 8
-_REMEDY = (
-    "every rank must make the same exchanges in the same order, with the same shapes (or with"
-    " shapes='discover'), in backward too (a loss that does not depend on every exchange needs"
-    " loss = exchange.join(loss))"
-)
+_REMEDY = "Make the same calls in the same order on all ranks."
 
 
 class Traffic(NamedTuple):
@@ -133,7 +129,7 @@ class World:
             raise self._failure
         unmatched = [end for ends in self._posted.values() for end in ends]
         if unmatched and self._error is None:
-            raise ExchangeMismatch(_report("unmatched messages", unmatched))
+            raise ExchangeMismatch(_report("unmatched messages", unmatched, _REMEDY))
         return [results[rank] for rank in range(self.size)]
 
     def post(self, rank: int, ends: Sequence[_PostedMessage], exchange: object) -> None:
@@ -205,7 +201,7 @@ class World:
             memory_of(target)[:] = send.data or memory_of(source)
             self.count(send.rank, recv.rank, source.nbytes)
         else:
-            text = _report("a send does not match its receive", [send, recv])
+            text = _report("a send does not match its receive", [send, recv], _REMEDY)
             self.fail_everywhere(ExchangeMismatch, text)
             raise ExchangeMismatch(text)
         send.done = recv.done = True
@@ -221,13 +217,15 @@ class World:
         what = f"deadlock: {len(waiting)} of {self.size} ranks wait for a message"
         at = {end.rank: end.exchange for end in waiting}
         pairs = [(end.rank, end.peer) for end in waiting if end.peer in at]
-        differences = [
-            f"rank {a} and rank {b} differ in {text}"
+        diagnoses = [
+            diagnosis
             for a, b in pairs
             if a < b or (b, a) not in pairs
-            if (text := _difference(at[a], at[b]))
+            if (diagnosis := _diagnose(a, at[a], b, at[b]))
         ]
-        return _report(what, [*differences, *ended, *waiting])
+        problems = [problem for problem, _ in diagnoses]
+        remedy = diagnoses[0][1] if diagnoses else _remedy_for_absence(waiting[0].exchange)
+        return _report(what, [*problems, *ended, *waiting], remedy)
 
     # ---- scheduling ----
 
@@ -379,12 +377,18 @@ def _done(ends: Sequence[_PostedMessage]) -> bool:
     return all(end.done for end in ends)
 
 
-def _difference(local: object, remote: object) -> str:
-    compare = getattr(local, "difference", None)
-    return "" if compare is None else str(compare(remote))
+def _diagnose(rank: int, label: object, other_rank: int, other: object) -> tuple[str, str] | None:
+    """Return a problem and its remedy. Labels belong to the engine, which is a higher layer."""
+    diagnose = getattr(label, "diagnose", None)
+    return None if diagnose is None else diagnose(rank, other, other_rank)
 
 
-def _report(what: str, items: Iterable[object]) -> str:
+def _remedy_for_absence(label: object) -> str:
+    remedy = getattr(label, "remedy_for_absence", None)
+    return _REMEDY if remedy is None else remedy()
+
+
+def _report(what: str, items: Iterable[object], remedy: str) -> str:
     lines = [str(item) for item in items]
     more = [f"... and {len(lines) - _LINES_SHOWN} more"] if len(lines) > _LINES_SHOWN else []
-    return "\n  ".join([f"simulate: {what}", *lines[:_LINES_SHOWN], *more, _REMEDY])
+    return "\n  ".join([f"simulate: {what}", *lines[:_LINES_SHOWN], *more, remedy])
