@@ -423,7 +423,10 @@ class Exchange(Generic[TopologyT_co]):
 
         @property
         def world_size(self):
-            """Raise an AttributeError that shows the right name."""
+            """Raise an AttributeError that shows the right name.
+
+            :meta private:
+            """
             raise AttributeError("an Exchange has no world_size; write exchange.size")
 
     def __repr__(self) -> str:

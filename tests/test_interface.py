@@ -45,9 +45,9 @@ PUBLIC_NAMES = {
 
 EXCHANGE_MEMBERS = """
     abort all_gather all_reduce all_to_all broadcast close consensus_distance device exchange
-    from_device_mesh gossip_ halo_exchange halo_reduce join mark_step neighbor_allgather
-    neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
-    shift size start_exchange start_shift stats topology
+    from_device_mesh gather gossip_ grad halo_exchange halo_reduce join mark_step
+    neighbor_allgather neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
+    scatter shift size start_exchange start_shift stats topology
 """
 
 
@@ -71,7 +71,8 @@ def test_public_names(module: str) -> None:
 def test_public_members_of_exchange() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
     exchange.shift(torch.ones(1))
-    members = {name for name in dir(exchange) if not name.startswith("_")}
+    names = [name for name in dir(exchange) if not name.startswith("_")]
+    members = {name for name in names if hasattr(exchange, name)}
     assert members == set(EXCHANGE_MEMBERS.split())
 
 

@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.nn import scan_states
-from collectives.operations import collective
+from collectives.operations import algorithms
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation, example
@@ -212,7 +212,7 @@ def assert_same(found: object, expected: object, seed: int) -> None:
 def test_simulated_ranks(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in seeds:
         if seed == seeds[len(seeds) // 2]:  # Switch to the algorithms for large tensors.
-            monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", 0)
+            monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", 0)
         size = (1, 2, 3, 2, 3, 5)[seed % 6]
         program = random_program(seed, size)
         found = simulate(size, run_on_rank, program, seed=seed)

@@ -12,7 +12,7 @@ from torch.nn.functional import embedding
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ExchangeMismatch
-from collectives.operations import collective
+from collectives.operations import algorithms
 from collectives.testing import simulate
 
 # ---- ZeroTensor ----------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
 def test_received_tensor_can_be_a_sparse_embedding_table(
     max_direct_bytes: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", max_direct_bytes)
+    monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", max_direct_bytes)
     once = torch.tensor([[2, 2], [0, 0], [4, 4]], dtype=dtype)
 
     def program(adapter: Adapter) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
-from collectives.operations import collective
+from collectives.operations import algorithms
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
 
@@ -30,7 +30,7 @@ LAYOUTS: list[tuple[Topology, str | None]] = [
 def algorithm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Force the algorithm, which normally depends on the input size."""
     if request.param == "ring":
-        monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", 0)
+        monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", 0)
     return str(request.param)
 
 
@@ -198,7 +198,7 @@ def test_ulysses_round_trip_with_uneven_heads_and_tokens(size: int) -> None:
 def test_mesh_rows_with_different_sizes_stay_in_step() -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Mesh((2, 3), axes=("y", "x")), adapter)
-        x = torch.ones(1 if exchange.rank < 3 else collective.MAX_DIRECT_BYTES)
+        x = torch.ones(1 if exchange.rank < 3 else algorithms.MAX_DIRECT_BYTES)
         x = exchange.reduce_scatter(exchange.all_gather(x, axis="x"), axis="x")
         x = exchange.broadcast(exchange.all_reduce(x, axis="x"), 0, axis="x")
         return exchange.all_reduce(x[0], axis="y").item()
@@ -267,7 +267,7 @@ def test_fullgraph_compile(rank: int) -> None:
     def step(x: Tensor) -> Tensor:
         y = exchange.all_to_all(exchange.all_gather(x * 2, shapes="same"), 1, 0, shapes="same")
         y = exchange.reduce_scatter(exchange.all_reduce(y, "mean"))
-        return exchange.join(exchange.broadcast(y, 1).sin().sum())
+        return exchange.join(exchange.broadcast(y, 1, shapes="same").sin().sum())
 
     results = []
     for function in (step, torch.compile(step, fullgraph=True, backend="aot_eager")):
@@ -283,7 +283,15 @@ INVALID_CALLS: dict[str, tuple[Callable[[Any], object], str]] = {
     "a number": (lambda e: e.all_gather({"a": ONES[0]}), r"dim 0, got shape \(\)"),
     "no such dim": (lambda e: e.all_to_all(ONES, 0, -2), "dim -2"),
     "a name for a dim": (lambda e: e.all_gather(ONES, "x"), "dim must be an int, got 'x'"),
-    "no tensor": (lambda e: e.all_reduce([1.0]), "float at tree"),
+    "no tensor": (lambda e: e.all_reduce([1j]), "complex at tree"),
+    "a sum of strings": (lambda e: e.all_reduce({"a": ["x"]}), "only tensors and numbers"),
+    "a number to split": (lambda e: e.all_to_all((ONES, 3)), "expected only tensors, got 3"),
+    "a number to shard": (lambda e: e.reduce_scatter((ONES, 3)), "expected only tensors, got 3"),
+    "nothing to gather": (lambda e: e.gather(None, 0), "expected tensors, got None"),
+    "no such destination": (lambda e: e.gather(ONES, -1), "destination must be in 0"),
+    "rows that do not fit": (lambda e: e.scatter(ONES, e.rank, sizes=[9] * e.size), "tensor has 4"),
+    "items that do not fit": (lambda e: e.scatter(["a"], e.rank, sizes=[9] * e.size), "list has 1"),
+    "a minimum of complex numbers": (lambda e: e.all_reduce(1j * ONES, "min"), "min is not"),
     "sparse": (lambda e: e.all_reduce(ONES.to_sparse()), "layout"),
     "shapes": (lambda e: e.all_gather(ONES, shapes="even"), "got 'even'"),
     "too many sizes": (lambda e: e.reduce_scatter(ONES, sizes=[1] * 9), "non-negative ints"),
@@ -291,7 +299,7 @@ INVALID_CALLS: dict[str, tuple[Callable[[Any], object], str]] = {
     "no sizes": (lambda e: e.all_to_all(ONES, sizes=3), "got 3"),
     "sizes that do not fit": (lambda e: e.all_gather(ONES, sizes=[3] * e.size), "tensor has 4"),
     "parts that do not fit": (lambda e: e.reduce_scatter(ONES, sizes=[3] * e.size), "tensor has 4"),
-    "no such op": (lambda e: e.all_reduce(ONES, "min"), "got 'min'"),
+    "no such op": (lambda e: e.all_reduce(ONES, "prod"), "got 'prod'"),
     "a mean of integers": (lambda e: e.all_reduce(ONES.long(), "mean"), "mean is not supported"),
     "a sum of flags": (lambda e: e.reduce_scatter(ONES.bool()), "sum is not supported"),
     "a largest complex number": (lambda e: e.all_reduce(ONES + 1j, "max"), "max is not supported"),

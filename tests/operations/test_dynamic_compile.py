@@ -26,7 +26,7 @@ WITH_NUMBER: list[Call] = [
     lambda e, x, n: e.shift(x, n, axis=0),
     lambda e, x, n: e.shift(x, axis=0, fill=n / 2),
     lambda e, x, n: e.permute(x, [(n % 2, 1 - n % 2)]),
-    lambda e, x, n: e.broadcast(x, n % 2),
+    lambda e, x, n: e.broadcast(x, n % 2, shapes="same"),
     lambda e, x, n: e.all_gather(x, dim=n - 1, shapes="same"),
     lambda e, x, n: e.all_reduce(x, axis=n % 2),
     lambda e, x, n: e.neighbor_allreduce(x, [n + 0.5, *[0.25] * 4]),

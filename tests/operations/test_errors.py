@@ -19,7 +19,7 @@ from torch.testing._internal.two_tensor import TwoTensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.errors import ArgumentError, CollectivesError, ExchangeClosed, TopologyError
-from collectives.testing import Simulation
+from collectives.testing import Simulation, simulate
 from tests.support import accelerator
 
 X = torch.ones(2, 3)
@@ -77,7 +77,7 @@ def jagged() -> Tensor:
 
 INVALID_CALLS = [
     # trees and tensors
-    argument(r"int at tree\['a'\]\[1\]", lambda e: e.shift({"a": [X, 3]})),
+    argument(r"bytes at tree\['a'\]\[1\]", lambda e: e.shift({"a": [X, b"3"]})),
     argument("ndarray at tree", lambda e: e.shift(X.numpy())),
     argument("init=False .* got NonInitField at tree", lambda e: e.shift(NonInitField(X))),
     argument("the tree contains itself", lambda e: e.shift(cyclic_tree())),
@@ -96,7 +96,7 @@ INVALID_CALLS = [
     argument("pairs must contain", lambda e: e.permute(X, [(0, "0")])),
     argument("pairs must contain", lambda e: e.permute(X, [(0, 0, 0)])),
     argument("each source may appear in only one", lambda e: e.permute(X, [(0, 0), (0, 0)])),
-    argument("expected tensors, got None", lambda e: e.broadcast(None, 0)),
+    argument("expected tensors, got None", lambda e: e.all_gather(None)),
     # options
     argument("shapes must be 'same' or 'discover'", lambda e: e.shift(X, shapes="any")),
     argument("cannot be combined with like=", lambda e: e.shift(X, like=X, shapes="discover")),
@@ -192,3 +192,38 @@ def test_wrapper_subclasses_are_unwrapped_or_rejected(rank: int) -> None:
     x = X.clone().requires_grad_()
     exchange.shift(x).backward(AsyncCollectiveTensor(rank * X))
     torch.testing.assert_close(x.grad, (1 - rank) * X)
+
+
+class Model(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = torch.nn.ModuleList(torch.nn.Linear(1, size) for size in range(1, 9))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error", "right_call"),
+    [
+        (lambda e: e.exchange(X, X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
+        (lambda e: e.start_exchange(X, to_right=X), TypeError, "start_exchange(to_left=a,"),
+        (lambda e: e(to_left=X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
+        (lambda e: e.world_size, AttributeError, "exchange.size"),
+        (
+            lambda e: Exchange(Ring, Model()),
+            ArgumentError,
+            "Exchange(Ring, LightningAdapter(self))",
+        ),
+        (lambda e: Exchange(Model(), RawDDPAdapter()), ArgumentError, "such as Ring"),
+    ],
+)
+@pytest.mark.parametrize("size", [2, 3])
+def test_first_mistakes_show_the_right_call_in_one_line(
+    size: int, mistake: Callable[[Any], object], error: type[Exception], right_call: str
+) -> None:
+    def program(adapter: Adapter) -> str:
+        with pytest.raises(error) as caught:
+            mistake(Exchange(Ring, adapter))
+        return str(caught.value)
+
+    for message in simulate(size, program):
+        assert right_call in message
+        assert "\n" not in message

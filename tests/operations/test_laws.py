@@ -169,6 +169,18 @@ def test_compiled_operations_on_real_ranks() -> None:
         compiled(RawDDPAdapter(), name, "aot_eager")
 
 
+@pytest.mark.parametrize("size", [2, 3, pytest.param(5, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("fullgraph", [True, False], ids=["one graph", "discovering"])
+def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
+    """Ranks play different roles here, so each has a graph of its own."""
+    names = ["gather", "scatter", "broadcast", "all_reduce, min"]
+    if not fullgraph:
+        names = [f"{name}, discovering" for name in names[:3]]
+    torch.compiler.reset()
+    step = torch.compile(run_all, fullgraph=fullgraph, backend="aot_eager")
+    simulate(size, check_irregular, Ring(size), {name: OPERATIONS[name] for name in names}, step)
+
+
 # ---- irregular graphs ----------------------------------------------------------------------------
 
 Step = Callable[[Exchange, list[Operation], list[Tensor]], tuple[Tensor, list[Tensor]]]
@@ -284,7 +296,7 @@ GRADIENTS: dict[str, Callable[[Tensor], Tensor]] = {
 # The single-process forms of these operations reject such gradients as well.
 UNSUPPORTED = {
     "sparse": {"ring_attention", "halo_exchange", "halo_reduce"},
-    "conjugate": {"ring_attention"},
+    "conjugate": {"ring_attention", "all_reduce, min"},
 }
 # These rows end with torch.stack, which rejects fp16 under CPU autocast, and sparse gradients in
 # inference mode.

@@ -39,8 +39,12 @@ def assert_compared(
         simulate(size, program, other)
 
 
+# The first is local on 2 ranks. In the others, the source decides the dtype.
+ANY_DTYPE = {"shift by -2", "broadcast, discovering", "scatter, discovering"}
+
+
 @pytest.mark.parametrize("other", [torch.float16, torch.float32])
-@pytest.mark.parametrize("name", sorted(OPERATIONS.keys() - {"shift by -2"}))  # Local on 2 ranks.
+@pytest.mark.parametrize("name", sorted(OPERATIONS.keys() - ANY_DTYPE))
 def test_dtypes(size: int, name: str, other: torch.dtype) -> None:
     x = example(0, size)
     assert_compared(size, OPERATIONS[name].call, x.bfloat16(), x.to(other))

@@ -12,7 +12,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.nn import scan_states
-from collectives.operations.collective import MAX_DIRECT_BYTES
+from collectives.operations.algorithms import MAX_DIRECT_BYTES
 from collectives.operations.halo import Mode
 from collectives.testing import simulate
 from tests.support import accelerator

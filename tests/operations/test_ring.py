@@ -19,7 +19,6 @@ from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.engine import request
 from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
-from collectives.operations.ring import Route
 from collectives.testing import simulate
 
 SIZES = (1, 2, 3, 5)
@@ -53,9 +52,13 @@ class Block(NamedTuple):
     number: Tensor  # This integer leaf has no gradient.
 
 
-def route(mesh: Ring | Mesh, axis: str, rank: int) -> Route:
+def sources_of(mesh: Ring | Mesh, axis: str, rank: int) -> list[int]:
+    """Return the owners of the blocks that a rank sees, in order."""
     ranks = mesh.along(axis, rank)
-    return Route(ranks, ranks.index(rank), mesh.periodic_axes[mesh.axis_index(axis)])
+    position = ranks.index(rank)
+    is_periodic = mesh.periodic_axes[mesh.axis_index(axis)]
+    num_blocks = len(ranks) if is_periodic else position + 1
+    return [ranks[position - hop] for hop in range(num_blocks)]
 
 
 def term(source: int, block: Block, weight: Tensor) -> Tensor:
@@ -107,8 +110,7 @@ def test_each_loop_matches_single_process(
     weights = [random(rank + 9, 2, 4) for rank in range(mesh.size)]
     values = []
     for rank, weight in enumerate(weights):
-        hops = range(len(route(mesh, axis, rank).ranks))
-        sources = [s for hop in hops if (s := route(mesh, axis, rank).source(hop)) is not None]
+        sources = sources_of(mesh, axis, rank)
         used = [s for s in sources if not (skip and s > rank)]
         terms = [term(s, Block(blocks[s], torch.tensor(s + 2)), weight) for s in used]
         values.append(torch.stack(terms).sum(0))

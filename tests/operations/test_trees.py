@@ -96,9 +96,7 @@ def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
     a, b = torch.tensor(exchange.rank), torch.full((2,), exchange.rank)
 
     def shift(a: Tensor, b: Tensor) -> list[Tensor]:
-        leaves: list[Tensor] = []
-        flatten(exchange.shift(common_trees(a, b)), leaves, "test")
-        return leaves
+        return flatten(exchange.shift(common_trees(a, b)), exchange, "test").tensors
 
     expected = shift(a, b)
     run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from functools import partial
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -89,6 +90,17 @@ def part(x: Tensor, rank: int, size: int) -> Tensor:
     return x.chunk(size)[rank]
 
 
+def gathered_on_last(
+    exchange: Exchange, x: Tensor, shapes: Literal["same", "discover"] = "discover"
+) -> Tensor:
+    rows = exchange.gather(x, exchange.size - 1, shapes=shapes)
+    return 2 * x if rows is None else rows
+
+
+def concatenated_on_last(xs: list[Tensor], rank: int) -> Tensor:
+    return torch.cat(xs) if rank == len(xs) - 1 else 2 * xs[rank]
+
+
 def averaged(xs: list[Tensor], rank: int) -> Tensor:
     if len(xs) == 1:
         return xs[0] * 1
@@ -139,7 +151,27 @@ OPERATIONS: dict[str, Operation] = {
     "all_to_all": Operation(
         lambda e, x: e.all_to_all(x), lambda xs, r: torch.cat([part(x, r, len(xs)) for x in xs])
     ),
-    "broadcast": Operation(lambda e, x: e.broadcast(x, e.size - 1), lambda xs, r: xs[-1] * 1),
+    "all_reduce, min": Operation(
+        lambda e, x: e.all_reduce(x, "min"), lambda xs, r: torch.stack(xs).amin(0)
+    ),
+    "broadcast": Operation(
+        lambda e, x: e.broadcast(x, e.size - 1, shapes="same"), lambda xs, r: xs[-1] * 1
+    ),
+    "broadcast, discovering": Operation(
+        lambda e, x: e.broadcast(x[:1] if e.rank else x, 0), lambda xs, r: xs[0] * 1,
+        compiles=False,
+    ),
+    "gather": Operation(partial(gathered_on_last, shapes="same"), concatenated_on_last),
+    "gather, discovering": Operation(gathered_on_last, concatenated_on_last, compiles=False),
+    "scatter": Operation(
+        lambda e, x: e.scatter(x, e.size - 1, shapes="same"),
+        lambda xs, r: part(xs[-1], r, len(xs)) * 1,
+    ),
+    "scatter, discovering": Operation(
+        lambda e, x: e.scatter(x[:1] if e.rank else x, 0),
+        lambda xs, r: part(xs[0], r, len(xs)) * 1,
+        compiles=False,
+    ),
 }  # fmt: skip
 
 
@@ -190,7 +222,8 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
         ),
         "permute": Operation(lambda e, x: total(x, [e.permute(x, [(0, 2)])]), first_to_last),
         "broadcast": Operation(
-            lambda e, x: total(x, [e.broadcast(x, 0)]), lambda xs, r: total(xs[r], [xs[0]])
+            lambda e, x: total(x, [e.broadcast(x, 0, shapes="same")]),
+            lambda xs, r: total(xs[r], [xs[0]]),
         ),
     },
     Ring(3, periodic=False): {

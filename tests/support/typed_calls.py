@@ -59,6 +59,16 @@ def pairs_may_be_plain_tuples(exchange: Exchange, x: Tensor, xs: list[Tensor]) -
     exchange.start_exchange(to_left=x, to_right=x, like=(x, x, x))  # type: ignore[arg-type]
 
 
+def only_the_sender_needs_a_pytree(exchange: Exchange, batch: dict[str, Tensor] | None) -> None:
+    assert_type(exchange.broadcast(batch, 0), dict[str, Tensor])
+    part = assert_type(exchange.scatter(batch, 0), dict[str, Tensor])
+    assert_type(exchange.gather(part, 0), dict[str, Tensor] | None)
+
+    exchange.exchange(part, part)  # type: ignore[misc]
+    exchange(to_left=part)  # type: ignore[operator]
+    _ = exchange.world_size  # type: ignore[attr-defined]
+
+
 def adapters_accept_both_packages(module: lightning.pytorch.LightningModule) -> None:
     LightningAdapter(module)
     LightningAdapter(lightning.pytorch.Trainer())

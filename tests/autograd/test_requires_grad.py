@@ -1,0 +1,466 @@
+"""The results of collectives require grad as in a single process, and ``exchange.grad``."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import time
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, logsigmoid
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
+from collectives.nn import ClipLoss, SigLipLoss
+from collectives.operations import algorithms
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.pairs import COLLECTIVES, Exchanges
+
+on_two_and_three_ranks = pytest.mark.parametrize("size", [2, 3])
+
+
+# ---- constants -----------------------------------------------------------------------------------
+
+
+def check_constants_leave_no_trace(adapter: Adapter) -> None:
+    exchanges = Exchanges.create(adapter)
+    ring = exchanges.ring
+    x = torch.ones(2 * ring.size, 2, device=ring.device)
+    results = [y for operation in COLLECTIVES.values() for y in operation.call(exchanges, x, x)]
+    results += [ClipLoss(ring)(x, x, 1.0), SigLipLoss(ring)(x, x, 1.0, 0.0)]
+    assert not any(y.requires_grad for y in results)
+    assert not ring.join(x.sum()).requires_grad
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_constants_leave_no_trace(size: int) -> None:
+    simulate(size, check_constants_leave_no_trace)
+
+
+@accelerator.ranks(2, 3)
+def test_constants_leave_no_trace_on_the_accelerator() -> None:
+    check_constants_leave_no_trace(RawDDPAdapter())
+
+
+@on_two_and_three_ranks
+def test_statistics_of_gathered_data_keep_no_batch_alive(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        gram = torch.zeros(4, 4)
+        batches = []
+        for _ in range(3):
+            x = exchange.all_gather(torch.ones(8, 4))
+            gram += x.T @ x
+            batches.append(weakref.ref(x.untyped_storage()))
+        del x
+        assert not gram.requires_grad
+        assert [batch() for batch in batches] == [None] * 3
+
+    simulate(size, program)
+
+
+@on_two_and_three_ranks
+def test_buffer_that_the_loss_reads_can_be_updated_in_place(size: int) -> None:
+    def program(adapter: Adapter) -> list[float]:
+        exchange = Exchange(Ring, adapter)
+        w = torch.ones(1, requires_grad=True)
+        total = torch.zeros(1)
+        for _ in range(3):
+            total.add_(exchange.all_reduce(w.detach()))
+            exchange.join((w * total).sum()).backward()
+        assert w.grad is not None
+        return w.grad.tolist()
+
+    assert simulate(size, program) == [[(1 + 2 + 3) * size]] * size
+
+
+def test_backward_sends_only_the_gradients_that_are_wanted() -> None:
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones(10, requires_grad=exchange.rank == 0)
+        y, constant = exchange.all_gather((x, torch.ones(1000)))
+        assert not constant.requires_grad
+        before = exchange.stats()["bytes_sent"]
+        y.sum().backward()
+        return exchange.stats()["bytes_sent"] - before
+
+    assert simulate(3, program) == [0, 40, 40]
+
+
+def contrastive_reference(loss_type: type[nn.Module], features: Sequence[Tensor]) -> Tensor:
+    logits = torch.cat(list(features[::2])) @ torch.cat(list(features[1::2])).T
+    if loss_type is SigLipLoss:
+        return -logsigmoid((2 * torch.eye(4) - 1) * logits).sum() / 4
+    labels = torch.arange(4)
+    return (cross_entropy(logits, labels) + cross_entropy(logits.T, labels)) / 2
+
+
+@pytest.mark.parametrize("checkpointed", [False, True])
+@pytest.mark.parametrize("loss_type", [ClipLoss, SigLipLoss])
+def test_loss_requires_grad_if_any_input_of_any_rank_does(
+    loss_type: type[ClipLoss | SigLipLoss], checkpointed: bool
+) -> None:
+    def make_features(flags: Sequence[bool]) -> list[Tensor]:
+        values = torch.linspace(0, 9, 16, dtype=torch.float64).sin().view(4, 2, 2)
+        return [x.clone().requires_grad_(flag) for x, flag in zip(values, flags, strict=True)]
+
+    def program(adapter: Adapter, flags: Sequence[bool]) -> list[Tensor | None]:
+        exchange = Exchange(Ring, adapter)
+        image, text = make_features(flags)[2 * exchange.rank :][:2]
+        compute: Callable[..., Any] = loss_type(exchange)
+        if checkpointed:
+            compute = partial(checkpoint, compute, use_reentrant=False)
+        loss = compute(image, text, 1.0, 0.0)
+        assert loss.requires_grad == any(flags)
+        if any(flags):
+            (loss / 2).backward()
+        return [image.grad, text.grad]
+
+    for flags in itertools.product([False, True], repeat=4):
+        features = make_features(flags)
+        if any(flags):
+            contrastive_reference(loss_type, features).backward()
+        first, second = simulate(2, program, flags)
+        assert_close(first + second, [x.grad for x in features])
+
+
+@accelerator.ranks(2)
+def test_results_require_grad_without_envelopes(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
+    x = torch.ones(2, device=exchange.device, requires_grad=rank == 0)
+    assert exchange.all_reduce(x.detach()).requires_grad
+    exchange.join(exchange.all_reduce(x).sum()).backward()
+    assert_close(x.grad, None if rank else torch.full_like(x, 2))
+
+
+# ---- grad modes that differ ----------------------------------------------------------------------
+
+
+def run_with_grad_modes(
+    adapter: Adapter, name: str, trainable: Sequence[bool], disabled: Collection[int]
+) -> Tensor | None:
+    exchanges = Exchanges.create(adapter)
+    ring = exchanges.ring
+    x = torch.full((ring.size, 2), 1.0 + ring.rank, device=ring.device)
+    x.requires_grad_(trainable[ring.rank])
+    with torch.set_grad_enabled(ring.rank not in disabled):
+        results = COLLECTIVES[name].call(exchanges, x, x.detach())
+    loss = ring.join(sum([y.square().sum() for y in results], x.new_zeros(())))
+    if loss.requires_grad:
+        loss.backward()
+    return x.grad
+
+
+@pytest.mark.parametrize(("size", "max_direct_bytes"), [(2, 10**6), (3, 10**6), (3, 0)])
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_no_grad_raises_exactly_if_a_gradient_would_be_lost(
+    name: str, size: int, max_direct_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", max_direct_bytes)
+    ranks = range(size)
+    for trainable, off in itertools.product(itertools.product([False, True], repeat=size), ranks):
+        xs = [torch.full((size, 2), 1.0 + rank, requires_grad=trainable[rank]) for rank in ranks]
+        sent = [x.detach() if rank == off else x for rank, x in enumerate(xs)]
+        constants = [x.detach() for x in xs]
+        results = [COLLECTIVES[name].reference(sent, constants, rank) for rank in ranks]
+        if any(y.requires_grad for y in results[off]):
+            with pytest.raises(ExchangeMismatch, match=rf"rank {off} is under torch\.no_grad"):
+                simulate(size, run_with_grad_modes, name, trainable, {off})
+            continue
+        losses = [y.square().sum() for ys in results for y in ys]
+        sum(losses, torch.zeros((), requires_grad=True)).backward()
+        found = simulate(size, run_with_grad_modes, name, trainable, {off})
+        assert_close(found, [x.grad for x in xs])
+
+
+@accelerator.ranks(2, 5)
+def test_no_grad_in_a_native_collective(world_size: int) -> None:
+    """Of five ranks, 0 and 3 do not meet in the first round, yet all ranks must raise."""
+    off = {3 % world_size}
+    assert run_with_grad_modes(RawDDPAdapter(), "all_reduce", [False] * 5, off) is None
+    with pytest.raises(ExchangeMismatch, match="no_grad"):
+        run_with_grad_modes(RawDDPAdapter(), "all_reduce", [True] + [False] * 4, off)
+
+
+@on_two_and_three_ranks
+def test_loss_under_no_grad_on_one_rank(size: int) -> None:
+    def program(adapter: Adapter, requires_grad: bool) -> bool:
+        exchange = Exchange(Ring, adapter)
+        x = torch.eye(2, requires_grad=requires_grad)
+        with torch.set_grad_enabled(exchange.rank != 1):
+            loss: Tensor = ClipLoss(exchange)(x, x, 1.0)
+        return loss.requires_grad
+
+    assert simulate(size, program, False) == [False] * size
+    with pytest.raises(ExchangeMismatch, match=r"ClipLoss: .* rank 1 is under torch\.no_grad"):
+        simulate(size, program, True)
+
+
+def test_neighbors_must_agree_on_the_grad_mode() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        with torch.set_grad_enabled(exchange.rank == 0):
+            exchange.shift(torch.ones(1))
+
+    with pytest.raises(ExchangeMismatch, match="no_grad"):
+        simulate(2, program)
+
+
+# ---- checkpoints ---------------------------------------------------------------------------------
+
+
+@on_two_and_three_ranks
+@pytest.mark.parametrize("operation", ["all_reduce", "loss"])
+def test_checkpoint_repeats_an_exchange_of_constants_on_all_ranks(
+    operation: str, size: int
+) -> None:
+    """Only rank 0 saves a tensor after the exchange, so only it has a reason to recompute."""
+
+    def program(adapter: Adapter) -> bool:
+        exchange = Exchange(Ring, adapter)
+        w = torch.ones((), requires_grad=True)
+        x = torch.eye(2)
+
+        def block(w: Tensor) -> Tensor:
+            y = (
+                ClipLoss(exchange)(x, x, 1.0)
+                if operation == "loss"
+                else exchange.all_reduce(x.sum())
+            )
+            assert not y.requires_grad
+            return w + y if exchange.rank else w * y
+
+        exchange.join(checkpoint(block, w, use_reentrant=False)).backward()
+        return w.grad is not None
+
+    assert simulate(size, program) == [True] * size
+
+
+def test_checkpoint_of_constants_keeps_nothing_alive_without_join() -> None:
+    def program(adapter: Adapter) -> int:
+        exchange = Exchange(Ring, adapter)
+        w = torch.ones(2, requires_grad=True)
+        inputs = []
+        for _ in range(5):
+            x = 2 * w
+            inputs.append(weakref.ref(x.untyped_storage()))
+            y = checkpoint(lambda x: x * exchange.all_reduce(x.detach()), x, use_reentrant=False)
+            y.sum().backward()
+        gc.collect()
+        return sum(reference() is not None for reference in inputs[:-1])
+
+    assert simulate(2, program) == [0, 0]
+
+
+def test_offloading_is_not_mistaken_for_a_checkpoint() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    with torch.autograd.graph.save_on_cpu():
+        total = exchange.all_reduce(torch.ones(()))
+    assert not exchange.join(total).requires_grad
+
+
+@accelerator.ranks(2)
+def test_checkpoints_of_constants_are_repeated_in_order(rank: int) -> None:
+    """Their nodes must not run on the CPU's autograd thread while the device's thread goes on."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(2, device=exchange.device, requires_grad=True)
+
+    def slow_constant(x: Tensor) -> Tensor:
+        time.sleep(0.1 * rank)
+        return exchange.all_gather(x)
+
+    for _ in range(3):
+        y = checkpoint(lambda x: exchange.shift(x).sin(), x, use_reentrant=False)
+        checkpoint(slow_constant, x.detach(), use_reentrant=False)
+        exchange.join(y.sum()).backward()
+
+
+@pytest.mark.parametrize("max_direct_bytes", [0, 10**6], ids=["ring", "direct"])
+def test_reentrant_checkpoint_in_which_one_rank_contributes_a_gradient(
+    max_direct_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There is no token chain inside it, so the results must lead to every hop."""
+    monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", max_direct_bytes)
+
+    def program(adapter: Adapter) -> list[float]:
+        exchange = Exchange(Ring, adapter)
+        w = torch.ones(1, requires_grad=True)
+
+        def block(w: Tensor) -> Tensor:
+            return w + exchange.all_gather(w.detach() if exchange.rank else w).sum()
+
+        checkpoint(block, w, use_reentrant=True).backward()
+        assert w.grad is not None
+        return w.grad.tolist()
+
+    assert simulate(3, program) == [[4], [1], [1]]
+
+
+# ---- other ranks' runtimes -----------------------------------------------------------------------
+
+
+def check_compiled_ranks_meet_eager_ones(compiled: Collection[int]) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    rank = exchange.rank
+
+    def loss(x: Tensor) -> Tensor:
+        total, constant = exchange.all_reduce((x, x.detach()))
+        rows = exchange.gather(x, 0, shapes="same")
+        terms = total * constant + exchange.broadcast(x, 1, shapes="same")
+        return terms.sum() if rows is None else terms.sum() + rows.sum()
+
+    if rank in compiled:
+        loss = torch.compile(loss, backend="aot_eager", fullgraph=True)
+    for trainable in itertools.product([False, True], repeat=3):
+        x = torch.ones(2, device=exchange.device, requires_grad=trainable[rank])
+        exchange.join(loss(x)).backward()
+        expected = torch.full_like(x, 9 + 3 * (rank == 1) + 1)
+        assert_close(x.grad, expected if trainable[rank] else None)
+
+
+@pytest.mark.parametrize("compiled", [{0}, {1, 2}], ids=str)
+@pytest.mark.ranks(3, timeout=200)
+def test_compiled_ranks_meet_eager_ones(compiled: set[int]) -> None:
+    check_compiled_ranks_meet_eager_ones(compiled)
+
+
+@accelerator.ranks(3, timeout=200)
+def test_compiled_ranks_meet_eager_ones_in_native_collectives() -> None:
+    check_compiled_ranks_meet_eager_ones({1})
+
+
+@pytest.mark.ranks(2, 3)
+def test_ddp_reaches_a_placeholder_of_another_shape(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    layer = nn.Linear(1, 1, bias=False)
+    model = DistributedDataParallel(layer)
+    for _ in range(2):
+        layer.zero_grad()
+        hidden = model(torch.ones(2 + rank, 1))
+        exchange.broadcast(hidden, 0).sum().backward()
+        assert_close(layer.weight.grad, torch.tensor([[2.0]]))
+
+
+# ---- exchange.grad -------------------------------------------------------------------------------
+
+Differentiate = Callable[[Exchange, Tensor, Tensor], Sequence[Tensor | None]]
+
+
+def one_way_gradient(adapter: Adapter, differentiate: Differentiate) -> float:
+    """The sender's output ignores the exchange, and the receiver passes a constant to it."""
+    exchange = Exchange(Ring, adapter)
+    x = torch.ones((), device=exchange.device, requires_grad=True)
+    received = exchange.permute(torch.zeros_like(x) if exchange.rank else x, [(0, 1)])
+    output = x + received if exchange.rank == 1 else 1 * x
+    (gradient,) = differentiate(exchange, output, x)
+    assert gradient is not None
+    return gradient.item()
+
+
+@on_two_and_three_ranks
+@pytest.mark.parametrize("create_graph", [False, True])
+def test_grad_covers_every_exchange(create_graph: bool, size: int) -> None:
+    differentiate = partial(Exchange.grad, create_graph=create_graph)
+    assert simulate(size, one_way_gradient, differentiate) == [2, 1, 1][:size]
+
+
+@accelerator.ranks(2, 3)
+def test_grad_on_the_accelerator(rank: int) -> None:
+    assert one_way_gradient(RawDDPAdapter(), Exchange.grad) == (1 if rank else 2)
+
+
+@on_two_and_three_ranks
+def test_error_of_plain_grad_names_exchange_grad(size: int) -> None:
+    def plain(exchange: Exchange, output: Tensor, x: Tensor) -> Sequence[Tensor]:
+        return torch.autograd.grad(exchange.join(output), x)
+
+    with pytest.raises(ExchangeError, match=r"exchange\.grad"):
+        simulate(size, one_way_gradient, plain)
+
+
+def test_grad_can_be_repeated_with_other_grad_outputs() -> None:
+    def twice(exchange: Exchange, output: Tensor, x: Tensor) -> list[Tensor]:
+        (first,) = exchange.grad(output, x, retain_graph=True)
+        (second,) = exchange.grad([output], [x], [torch.tensor(10.0)])
+        assert first is not None
+        assert second is not None
+        return [first + second]
+
+    assert simulate(2, one_way_gradient, twice) == [22, 11]
+
+
+def test_grad_on_ranks_without_outputs_or_without_inputs() -> None:
+    def program(adapter: Adapter) -> list[float | None]:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones(1, requires_grad=exchange.rank == 1)
+        rows = exchange.gather(3 * x, 0)
+        gradients = exchange.grad([] if rows is None else rows.sum(), [x] * x.requires_grad)
+        return [None if gradient is None else gradient.item() for gradient in gradients]
+
+    assert simulate(3, program) == [[], [3], []]
+
+
+@pytest.mark.ranks(2)
+def test_grad_covers_the_exchanges_of_other_process_groups(rank: int) -> None:
+    other = Exchange(Ring, RawDDPAdapter(dist.new_group()))
+    gradient = one_way_gradient(RawDDPAdapter(), lambda _, output, x: other.grad(output, x))
+    assert gradient == (1 if rank else 2)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (lambda x: (x, x.detach()), "input 0 does not require grad"),
+        (lambda x: ([None], x), "must be tensors, got NoneType"),
+        (lambda x: (x, x, [x, x]), "expected 1 grad_outputs"),
+    ],
+)
+def test_grad_rejects_invalid_arguments(arguments: Callable[[Tensor], Any], message: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    with pytest.raises(ArgumentError, match=message):
+        exchange.grad(*arguments(torch.ones((), requires_grad=True)))
+
+
+def check_penalty_through_a_checkpoint(adapter: Adapter) -> None:
+    """Only on rank 0 does the loss lead straight into the checkpoint, which makes it recompute."""
+    exchange = Exchange(Ring, adapter)
+    size = exchange.size
+    xs = torch.linspace(1, 2, size, dtype=torch.float64, device=exchange.device).requires_grad_()
+    ys = xs.roll(1).sin()
+    total = ys.square().sum()
+    (slopes,) = torch.autograd.grad(total, xs, create_graph=True)
+    (expected,) = torch.autograd.grad(slopes.square().sum() + ys[0].cos(), xs)
+
+    x = xs[exchange.rank].detach().requires_grad_()
+    y, side = checkpoint(lambda x: (exchange.shift(x).sin(), x.cos()), x, use_reentrant=False)
+    (slope,) = exchange.grad(y.square(), x, create_graph=True)
+    assert slope is not None
+    loss = slope.square()
+    if exchange.rank == 0:
+        loss = loss + y.cos() + 0 * side
+    exchange.join(loss).backward()
+    assert_close(x.grad, expected[exchange.rank])
+
+
+@on_two_and_three_ranks
+def test_double_backward_through_a_checkpoint(size: int) -> None:
+    simulate(size, check_penalty_through_a_checkpoint)
+
+
+@accelerator.ranks(2, 3)
+def test_double_backward_through_a_checkpoint_on_the_accelerator() -> None:
+    for _ in range(100):  # This puts the count of this thread's nodes ahead of the device's.
+        torch.ones(1, requires_grad=True).sin()
+    check_penalty_through_a_checkpoint(RawDDPAdapter())

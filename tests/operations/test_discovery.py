@@ -1,0 +1,406 @@
+"""Only the sender needs to know what is sent: descriptions, Python values and mixed devices."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import pickle
+import random
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.testing import assert_close
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Graph, Mesh, Ring
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.operations import discovery, metadata, participants, send
+from collectives.operations.trees import flatten, unflatten
+from collectives.testing import Simulation, simulate
+from tests.support import accelerator
+
+on_every_size = pytest.mark.parametrize("size", [1, 2, 3, 5])
+on_two_and_three_ranks = pytest.mark.parametrize("size", [2, 3])
+
+
+def make_batch(rows: int, device: torch.device | str = "cpu") -> dict[Any, Any]:
+    return {
+        "x": torch.arange(2.0 * rows, device=device).view(rows, 2),
+        "labels": torch.arange(rows, dtype=torch.int16),
+        "files": [f"ü\n{row}.png" for row in range(rows)],
+        "options": OrderedDict(z=(0.9, True), a=None, big=2**70, low=-math.inf),
+        7: [[1, 2], [], [None, "a"], {}],
+    }
+
+
+def assert_same(found: object, expected: object) -> None:
+    """Compare values, types, devices and the order of keys."""
+    assert repr(found) == repr(expected)
+
+
+def check_broadcast_of_batches(adapter: Adapter) -> None:
+    exchange = Exchange(Ring, adapter)
+    source = exchange.size - 1
+    for rows in (40, 3, 0):
+        batch = make_batch(rows, exchange.device)
+        assert_same(exchange.broadcast(batch if exchange.rank == source else None, source), batch)
+    assert exchange.broadcast(None, source) is None
+
+
+@on_every_size
+def test_broadcast_needs_no_placeholder(size: int) -> None:
+    simulate(size, check_broadcast_of_batches)
+
+
+@pytest.mark.ranks(2, 3)
+def test_broadcast_on_real_ranks_unpickles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        for name in ("load", "loads", "Unpickler"):
+            patch.delattr(pickle, name)
+        check_broadcast_of_batches(RawDDPAdapter())
+
+
+@accelerator.ranks(2, 3)
+def test_broadcast_keeps_the_type_of_each_device() -> None:
+    check_broadcast_of_batches(RawDDPAdapter())
+
+
+def check_ranks_that_only_receive(adapter: Adapter) -> None:
+    exchange = Exchange(lambda n: Graph(n, [(0, rank) for rank in range(1, n)]), adapter)
+    batches = [make_batch(20 * rank, exchange.device) for rank in range(1, exchange.size)]
+    with torch.no_grad():
+        received = exchange.neighbor_alltoall([] if exchange.rank else batches, shapes="discover")
+    assert_same(received, (batches[exchange.rank - 1],) if exchange.rank else ())
+
+
+@on_two_and_three_ranks
+def test_rank_that_only_receives_gets_any_pytree(size: int) -> None:
+    simulate(size, check_ranks_that_only_receive)
+
+
+@accelerator.ranks(3)
+def test_rank_that_only_receives_on_the_accelerator() -> None:
+    check_ranks_that_only_receive(RawDDPAdapter())
+
+
+@on_every_size
+@pytest.mark.parametrize("shapes", ["same", "discover"])
+def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
+    def tree(rank: int) -> dict[str, Any]:
+        # Only the longer lists need a second exchange.
+        return {"x": torch.tensor(rank), "step": rank, "names": ["name"] * 100 * (rank % 2)}
+
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        own = tree(ring.rank)
+        left = tree((ring.rank - 1) % size)
+        right = tree((ring.rank + 1) % size)
+        assert_same(ring.shift(own, shapes=shapes), left)
+        assert_same(ring.start_shift(own, shapes=shapes).wait(), left)
+        assert_same(ring.neighbor_allgather(own, shapes=shapes), (left, right))
+        assert ring.exchange(to_left="text", to_right=None, shapes=shapes) == (None, "text")
+        for source, block in ring.ring_pass(own, shapes=shapes):
+            assert_same(block, tree(source))
+        received = Exchange(Ring(size, periodic=False), adapter).shift(own, fill=7, shapes=shapes)
+        missing = {"x": torch.tensor(7), "step": None, "names": None}
+        assert_same(received, left if ring.rank else missing)
+
+    simulate(size, program)
+
+
+def test_numpy_scalars_arrive_as_python_values() -> None:
+    tree = [np.int32(1), np.float32(0.5), np.bool_(True), np.str_("a")]
+    received = Exchange(Ring, RawDDPAdapter(alone=True)).shift(tree)
+    assert_same(received, [1, 0.5, True, "a"])
+
+
+@dataclasses.dataclass
+class Sample:
+    x: Tensor
+    name: str
+
+
+@on_two_and_three_ranks
+def test_custom_container_needs_a_placeholder(size: int) -> None:
+    def program(adapter: Adapter, placeholder: Sample | None) -> Sample:
+        exchange = Exchange(Ring, adapter)
+        return exchange.broadcast(placeholder if exchange.rank else Sample(torch.ones(3), "a"), 0)
+
+    expected = [Sample(torch.ones(3), "a")] * size
+    assert_same(simulate(size, program, Sample(torch.empty(0), "")), expected)
+    with pytest.raises(ExchangeError, match=r"sender's pytree is Sample.* pass a placeholder"):
+        simulate(size, program, None)
+
+
+def test_broadcast_without_discovery_names_it_as_the_remedy() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        exchange.broadcast(None if exchange.rank else torch.ones(1), 0, shapes="same")
+
+    with pytest.raises(ArgumentError, match=r"got None .* pass shapes='discover'"):
+        simulate(2, program)
+
+
+# ---- gather, scatter and reductions --------------------------------------------------------------
+
+
+def check_round_trip(adapter: Adapter) -> None:
+    """Collect uneven rows on one rank, compute there, and hand the results back."""
+    exchange = Exchange(Ring, adapter)
+    rank = exchange.rank
+    root = exchange.size - 1
+    xs = [
+        torch.arange(2.0 * r, device=exchange.device).view(2, r) + r for r in range(exchange.size)
+    ]
+    xs = [x.requires_grad_() for x in xs]
+    expected = torch.cat(xs, 1).cumsum(1).square().split(list(range(exchange.size)), 1)
+    gradients = torch.autograd.grad([y.sum() for y in expected], xs)
+
+    names = [f"{rank}.{i}" for i in range(rank)]
+    gathered = exchange.gather({"x": xs[rank], "names": names, "rows": rank}, root, dim=-1)
+    results = None
+    sizes: Any = None
+    assert (gathered is None) == (rank != root)
+    if gathered is not None:
+        columns: Any = gathered["x"]
+        results = {"y": columns.cumsum(1).square(), "names": gathered["names"], "tag": "all"}
+        sizes = gathered["rows"]
+    own = exchange.scatter(results, root, dim=-1, sizes=sizes)
+    assert_close(own["y"], expected[rank])
+    assert (own["names"], own["tag"]) == (names, "all")
+    own["y"].sum().backward()
+    assert_close(xs[rank].grad, gradients[rank])
+
+
+@on_every_size
+def test_gather_and_scatter_with_uneven_sizes(size: int) -> None:
+    simulate(size, check_round_trip)
+
+
+@pytest.mark.ranks(2, 3)
+def test_gather_and_scatter_on_real_ranks() -> None:
+    check_round_trip(RawDDPAdapter())
+
+
+@accelerator.ranks(2, 3)
+def test_gather_and_scatter_on_the_accelerator() -> None:
+    check_round_trip(RawDDPAdapter())
+
+
+def test_gather_and_scatter_along_a_mesh_axis() -> None:
+    def program(adapter: Adapter) -> tuple[list[int] | None, list[int]]:
+        exchange = Exchange(Mesh((2, 3), axes=("y", "x")), adapter)
+        column = exchange.gather(torch.tensor([exchange.rank]), 1, axis="y")
+        flipped = None if column is None else column.flip(0)
+        own = exchange.scatter(flipped, 1, axis="y")
+        return None if column is None else column.tolist(), own.tolist()
+
+    assert simulate(6, program) == [
+        (None, [3]), (None, [4]), (None, [5]), ([0, 3], [0]), ([1, 4], [1]), ([2, 5], [2]),
+    ]  # fmt: skip
+
+
+@on_every_size
+def test_python_numbers_are_reduced_exactly(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        rank = exchange.rank
+        assert_same(exchange.all_reduce(3), 3 * size)
+        assert_same(exchange.all_reduce(2**70 + 1), size * (2**70 + 1))
+        assert_same(exchange.all_reduce(rank, "mean"), (size - 1) / 2)
+        assert exchange.all_reduce(0.5 if rank else 0) == (size - 1) / 2
+        assert_same(exchange.all_reduce(rank == 0, "max"), True)
+        assert math.isnan(exchange.all_reduce(math.nan if rank == size - 1 else 1.0, "min"))
+        tree = {"x": torch.tensor(5 - rank), "counts": [rank, -rank]}
+        smallest = {"x": torch.tensor(6 - size), "counts": [0, 1 - size]}
+        assert_same(exchange.all_reduce(tree, "min"), smallest)
+        assert exchange.all_gather(f"rank {rank}") == [f"rank {r}" for r in range(size)]  # type: ignore[comparison-overlap]
+
+    simulate(size, program)
+
+
+def test_lists_of_numbers_must_have_one_length_in_a_reduction() -> None:
+    with pytest.raises(ExchangeMismatch, match=r"differ in length: \[1\] .* \[1, 1\]"):
+        simulate(2, lambda adapter: Exchange(Ring, adapter).all_reduce([1] * (1 + adapter.rank)))
+
+
+def test_sizes_are_discovered_in_a_logarithmic_number_of_rounds() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        exchange.gather(torch.ones(exchange.rank % 3), 0)
+
+    simulation = Simulation(27)
+    simulation.run(program)
+    peers = {destination for source, destination in simulation.traffic if source == 13}
+    assert peers == {0, 12, 14, 10, 16, 4, 22}
+
+
+# ---- mixed devices -------------------------------------------------------------------------------
+
+
+def trained_optimizer(seed: int, device: torch.device) -> torch.optim.Adam:
+    model = nn.Linear(2, 3).to(device)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.1 * (1 + seed))
+    for _ in range(1 + seed):
+        for parameter in model.parameters():
+            parameter.grad = torch.full_like(parameter, 1 + seed)
+        optimizer.step()
+    return optimizer
+
+
+def check_swap_of_optimizer_state(adapter: Adapter) -> None:
+    exchange = Exchange(Ring, adapter)
+    optimizer = trained_optimizer(exchange.rank, exchange.device)
+    expected = trained_optimizer((exchange.rank - 1) % exchange.size, exchange.device).state_dict()
+    with torch.no_grad():
+        assert_same(exchange.shift(optimizer.state_dict(), shapes="discover"), expected)
+        assert_same(exchange.start_shift(optimizer.state_dict()).wait(), expected)
+        optimizer.load_state_dict(exchange.shift(optimizer.state_dict()))
+    assert_same(optimizer.state_dict(), expected)
+
+
+@on_two_and_three_ranks
+def test_optimizer_state_can_be_swapped(size: int) -> None:
+    simulate(size, check_swap_of_optimizer_state)
+
+
+@accelerator.ranks(2, 3)
+def test_optimizer_state_can_be_swapped_on_the_accelerator() -> None:
+    check_swap_of_optimizer_state(RawDDPAdapter())
+
+
+@accelerator.ranks(2, 3)
+def test_gradients_of_a_pytree_on_both_devices(world_size: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    devices = [exchange.device, torch.device("cpu")]
+    operations: list[tuple[Callable[[list[Tensor]], list[Tensor]], int]] = [
+        (exchange.shift, 1),
+        (lambda xs: exchange.start_shift(xs).wait(), 1),
+        (lambda xs: [*exchange.exchange(to_left=xs[1], to_right=xs[0])], 1),
+        (exchange.all_gather, world_size),
+        (exchange.all_reduce, world_size),
+        (exchange.all_to_all, 1),
+    ]
+    for operation, factor in operations:
+        xs = [torch.ones(world_size, device=device, requires_grad=True) for device in devices]
+        with accelerator.host_syncs() as syncs:
+            ys = operation(xs)
+        assert syncs == []
+        assert [y.device for y in ys] == devices
+        exchange.join(2 * ys[0].sum() + 3 * ys[1].sum()).backward()
+        assert_close(xs[0].grad, torch.full_like(xs[0], 2 * factor))
+        assert_close(xs[1].grad, torch.full_like(xs[1], 3 * factor))
+
+
+@pytest.mark.parametrize("operation", ["shift", "all_reduce"])
+@accelerator.ranks(2)
+def test_leaves_on_swapped_devices_raise(rank: int, operation: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    tree = [torch.ones(1), torch.ones(1, device=exchange.device)]
+    with pytest.raises(ExchangeMismatch):
+        getattr(exchange, operation)(tree[::-1] if rank else tree)
+
+
+# ---- descriptions that cannot be trusted ---------------------------------------------------------
+
+
+def description(**fields: object) -> bytes:
+    valid = {"structure": "tensor", "tensors": [["float32", [2], "cpu"]], "values": []}
+    return json.dumps(valid | fields).encode()
+
+
+BAD_DESCRIPTIONS = {
+    "petabytes": (description(tensors=[["float32", [2**50], "cpu"]]), r"need 4\.194e\+06 GiB"),
+    "overflow": (description(tensors=[["float32", [2**62, 4, 0], "cpu"]]), "impossible shape"),
+    "negative size": (description(tensors=[["float32", [-1], "cpu"]]), "impossible shape"),
+    "too many dims": (description(tensors=[["float32", [1] * 99, "cpu"]]), "impossible shape"),
+    "no dtype": (description(tensors=[["load", [2], "cpu"]]), "malformed"),
+    "no device": (description(tensors=[["float32", [2], "meta"]]), "malformed"),
+    "a class": (description(structure=["os.system", ["value"]]), "malformed"),
+    "too few tensors": (description(structure=["list", ["tensor", "tensor"]]), "malformed"),
+    "too deep": (b"[" * 100_000, "malformed"),
+    "a pickle": (pickle.dumps({"structure": "tensor"}), "malformed"),
+}
+
+
+@pytest.mark.parametrize("operation", ["shift", "broadcast"])
+@pytest.mark.parametrize("case", BAD_DESCRIPTIONS)
+def test_bad_description_is_rejected_before_anything_is_allocated(
+    case: str, operation: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    message, problem = BAD_DESCRIPTIONS[case]
+    for module in (send, participants):
+        monkeypatch.setattr(module, "encode_tree", lambda *_: message)
+    with pytest.raises(ExchangeError, match=rf"{operation}.*{problem}.*\(rank . of 2\)"):
+        simulate(
+            2, lambda a: getattr(Exchange(Ring, a), operation)(torch.ones(2), 1, shapes="discover")
+        )
+
+
+@pytest.mark.ranks(2, 3)
+def test_sender_of_a_bad_description_fails_too(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(participants, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
+    with pytest.raises(ExchangeError if rank else PeerLost, match="GiB"):
+        Exchange(Ring, RawDDPAdapter()).broadcast(torch.ones(2), 0)
+
+
+@pytest.mark.parametrize("operation", ["all_gather", "all_to_all"])
+def test_announced_sizes_are_bounded(operation: str) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        getattr(exchange, operation)(torch.ones(1).expand(2**50 if exchange.rank else 2))
+
+    with pytest.raises(ExchangeError, match=r"announced need .* GiB"):
+        simulate(2, program)
+
+
+@pytest.mark.parametrize("operation", ["shift", "all_gather"])
+def test_length_of_python_values_is_bounded(
+    operation: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def program(adapter: Adapter) -> None:
+        getattr(Exchange(Ring, adapter), operation)("x" * 2000)
+
+    monkeypatch.setattr(metadata, "MAX_MESSAGE_BYTES", 1000)
+    with pytest.raises(ArgumentError, match="may take 1000 bytes"):
+        simulate(2, program)
+    monkeypatch.setattr(metadata, "_check_own_length", lambda *_: None)
+    with pytest.raises(ExchangeError, match="announced a description of 2004 bytes"):
+        simulate(2, program)
+
+
+def mutate(node: Any, rng: random.Random) -> Any:
+    """Replace, drop or repeat one random part of a JSON document."""
+    junk = [None, True, -1, 2**80, 0.5, "", "tensor", "value", "custom", "dict", [], {}, [[]]]
+    if not node or not isinstance(node, list | dict) or rng.random() < 0.1:
+        return rng.choice(junk)
+    key: Any = rng.choice(list(node) if isinstance(node, dict) else range(len(node)))
+    if rng.random() < 0.1:
+        del node[key]
+    elif isinstance(node, list) and rng.random() < 0.1:
+        node.append(node[key])
+    else:
+        node[key] = mutate(node[key], rng)
+    return node
+
+
+def test_mutated_descriptions_are_read_or_rejected_clearly() -> None:
+    batch = make_batch(2)
+    rng = random.Random(0)
+    for _ in range(1000):
+        exchange = Exchange(Ring, RawDDPAdapter(alone=True, device="cpu"))
+        flat = flatten(batch, exchange, "test")
+        document = mutate(json.loads(discovery.encode_tree(batch, flat)), rng)
+        with suppress(ExchangeError):
+            incoming = discovery.decode_tree(
+                exchange, "test", json.dumps(document).encode(), flat.spec
+            )
+            tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in incoming.tensors]
+            unflatten(incoming.spec, tensors, incoming.values)

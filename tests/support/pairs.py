@@ -1,0 +1,154 @@
+"""Operations on two tensors per rank, so that only one of them may require grad."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from collectives import Adapter, Exchange, Graph, Mesh, Ring
+
+
+class Exchanges(NamedTuple):
+    """One Exchange for each kind of topology."""
+
+    ring: Exchange
+    line: Exchange
+    mesh: Exchange
+    graph: Exchange
+
+    @staticmethod
+    def create(adapter: Adapter) -> Exchanges:
+        return Exchanges(
+            ring=Exchange(Ring, adapter),
+            line=Exchange(partial(Ring, periodic=False), adapter),
+            mesh=Exchange(lambda size: Mesh(mesh_shape(size), axes=("y", "x")), adapter),
+            graph=Exchange(lambda size: Graph(size, edges(size)), adapter),
+        )
+
+
+class PairOperation(NamedTuple):
+    """An operation and its reference.
+
+    Args:
+        call: Returns the results of one rank, given its two inputs.
+        reference: Computes them from the first and the second inputs of all ranks, and the rank.
+    """
+
+    call: Callable[[Exchanges, Tensor, Tensor], list[Tensor]]
+    reference: Callable[[list[Tensor], list[Tensor], int], list[Tensor]]
+
+
+def mesh_shape(size: int) -> tuple[int, int]:
+    return (2, size // 2) if size % 2 == 0 else (1, size)
+
+
+def row(xs: list[Tensor], rank: int) -> list[Tensor]:
+    """Return the tensors of the ranks along the axis "x"."""
+    _, width = mesh_shape(len(xs))
+    first = rank - rank % width
+    return xs[first : first + width]
+
+
+def edges(size: int) -> list[tuple[int, int]]:
+    """Rank 0 only sends, the last rank only receives, and one edge is doubled."""
+    return [(0, r) for r in range(1, size)] + [(r, size - 1) for r in range(size - 1)]
+
+
+def on_line(xs: list[Tensor], rank: int) -> Tensor:
+    return xs[rank] if 0 <= rank < len(xs) else torch.zeros_like(xs[0])
+
+
+def in_one_pytree(
+    call: Callable[[Exchanges, Any], Sequence[Any]],
+    reference: Callable[[list[Tensor], int], Sequence[Tensor]],
+) -> PairOperation:
+    """Send both tensors and an integer one together. ``call`` returns a list of such pytrees."""
+
+    def run(exchanges: Exchanges, a: Tensor, b: Tensor) -> list[Tensor]:
+        trees = call(exchanges, (a, a.detach().long(), b))
+        return [x for tree in trees if tree is not None for x in tree[::2]]
+
+    def expect(xs: list[Tensor], ys: list[Tensor], rank: int) -> list[Tensor]:
+        pairs = zip(reference(xs, rank), reference(ys, rank), strict=True)
+        return [x for pair in pairs for x in pair]
+
+    return PairOperation(run, expect)
+
+
+def part(x: Tensor, xs: list[Tensor], rank: int) -> Tensor:
+    return x.tensor_split(len(xs))[rank]
+
+
+COLLECTIVES = {
+    "all_gather": in_one_pytree(lambda e, t: [e.ring.all_gather(t)], lambda xs, r: [torch.cat(xs)]),
+    "all_reduce": in_one_pytree(
+        lambda e, t: [e.ring.all_reduce(t)], lambda xs, r: [torch.stack(xs).sum(0)]
+    ),
+    "all_reduce, min": in_one_pytree(
+        lambda e, t: [e.ring.all_reduce(t, "min")], lambda xs, r: [torch.stack(xs).amin(0)]
+    ),
+    "reduce_scatter": in_one_pytree(
+        lambda e, t: [e.ring.reduce_scatter(t)], lambda xs, r: [part(torch.stack(xs).sum(0), xs, r)]
+    ),
+    "all_to_all": in_one_pytree(
+        lambda e, t: [e.ring.all_to_all(t)],
+        lambda xs, r: [torch.cat([part(x, xs, r) for x in xs])],
+    ),
+    "broadcast": in_one_pytree(
+        lambda e, t: [e.ring.broadcast(t, e.ring.size - 1, shapes="same")], lambda xs, r: [xs[-1]]
+    ),
+    "broadcast without a placeholder": in_one_pytree(
+        lambda e, t: [e.ring.broadcast(None if e.ring.rank else t, 0)], lambda xs, r: [xs[0]]
+    ),
+    "gather": in_one_pytree(
+        lambda e, t: [e.ring.gather(t, 0)], lambda xs, r: [] if r else [torch.cat(xs)]
+    ),
+    "scatter": in_one_pytree(
+        lambda e, t: [e.ring.scatter(t[:1] if e.ring.rank else t, 0)],
+        lambda xs, r: [part(xs[0], xs, r)],
+    ),
+    "broadcast on an axis": in_one_pytree(
+        lambda e, t: [e.mesh.broadcast(t, 0, axis="x")], lambda xs, r: row(xs, r)[:1]
+    ),
+    "all_reduce on an axis": in_one_pytree(
+        lambda e, t: [e.mesh.all_reduce(t, axis="x")],
+        lambda xs, r: [torch.stack(row(xs, r)).sum(0)],
+    ),
+    "gather on an axis": in_one_pytree(
+        lambda e, t: [e.mesh.gather(t, 0, axis="x", shapes="same")],
+        lambda xs, r: [] if r % mesh_shape(len(xs))[1] else [torch.cat(row(xs, r))],
+    ),
+}
+
+NEIGHBOR_OPERATIONS = {
+    "shift": in_one_pytree(lambda e, t: [e.ring.shift(t)], lambda xs, r: [xs[r - 1]]),
+    "start_shift": in_one_pytree(
+        lambda e, t: [e.ring.start_shift(t, -2).wait()], lambda xs, r: [xs[(r + 2) % len(xs)]]
+    ),
+    "open shift": in_one_pytree(
+        lambda e, t: [e.line.shift(t, shapes="discover")], lambda xs, r: [on_line(xs, r - 1)]
+    ),
+    "open start_exchange": PairOperation(
+        lambda e, a, b: [*e.line.start_exchange(to_left=a, to_right=b).wait()],
+        lambda xs, ys, r: [on_line(ys, r - 1), on_line(xs, r + 1)],
+    ),
+    "halo_exchange": PairOperation(
+        lambda e, a, b: [e.line.halo_exchange(a, {0: "ring"})],
+        lambda xs, ys, r: [torch.cat([on_line(xs, r - 1)[-1:], xs[r], on_line(xs, r + 1)[:1]])],
+    ),
+    "graph": in_one_pytree(
+        lambda e, t: e.graph.neighbor_allgather(t),
+        lambda xs, r: [xs[source] for source, destination in edges(len(xs)) if destination == r],
+    ),
+    "ring_pass": in_one_pytree(
+        lambda e, t: [block for _, block in e.ring.ring_pass(t)],
+        lambda xs, r: [xs[r - hop] for hop in range(len(xs))],
+    ),
+    "open ring_pass": in_one_pytree(
+        lambda e, t: [block for _, block in e.line.ring_pass(t)], lambda xs, r: xs[r::-1]
+    ),
+}
