@@ -6,6 +6,7 @@
 ``token``        orders the autograd nodes that communicate.
 ``join``         makes a loss depend on all exchanges.
 ``absent``       prepares the upstream graph for gradients that are ``None``.
+``fsdp``         checks that all ranks will reduce the gradients of FSDP2 in the same order.
 ``sparse``       converts sparse gradients to dense ones.
 ``arguments``    validates tensors and options.
 """

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from ..utils.torch_internals import transforms_active
 from . import compile as compiled
+from .fsdp import check_fsdp2_in_backward
 
 if TYPE_CHECKING:
     from ..engine.communicator import Communicator
@@ -21,9 +22,9 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     if not torch.is_grad_enabled() or transforms_active():
         return loss
     token = communicator.order.join()
-    if token is None:
-        return loss
-    return cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    if token is not None:
+        loss = cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    return check_fsdp2_in_backward(communicator, loss)
 
 
 class _Join(torch.autograd.Function):

@@ -168,6 +168,15 @@ class Communicator:
         """Whether all transports exist."""
         return self._host is None or self._host.is_open
 
+    def shared_run_id(self, group: dist.ProcessGroup) -> str | None:
+        """Return the ID of this run's rendezvous, if all ranks of ``group`` took part in it."""
+        if self._host is None or self._rendezvous is None:
+            return None
+        participants = set(dist.get_process_group_ranks(self._host.group))
+        if not participants.issuperset(dist.get_process_group_ranks(group)):
+            return None
+        return self._rendezvous.run
+
     def connect(
         self, settings: dict[str, str], timeout: float, unverified_timeout: float | None
     ) -> None:

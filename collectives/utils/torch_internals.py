@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import lru_cache
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -33,6 +34,16 @@ def inside_backward() -> bool:
     The autograd engine has no public query for its current graph task.
     """
     return torch._C._current_graph_task_id() != -1
+
+
+def backward_pass_id() -> int:
+    """Return a number that no other backward pass of this process has."""
+    return torch._C._current_graph_task_id()
+
+
+def sequence_number(node: Node) -> int:
+    """Return a node's position in the forward pass. Autograd runs the nodes in reverse order."""
+    return node._sequence_nr()
 
 
 def is_plain_backward() -> bool:
@@ -356,16 +367,96 @@ def is_unobserved_parameter(x: Tensor) -> bool:
 
 
 def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
-    """Return whether FSDP or DeepSpeed ZeRO may reduce the gradient of a leaf in the graph.
+    """Return whether FSDP or DeepSpeed ZeRO manages a leaf of the running backward pass.
 
-    None of them has a public marker. FSDP2 does not mark its unsharded parameters at all, so every
-    parameter counts once ``fully_shard`` has been applied to a module of this process.
+    None of them has a public marker, and FSDP2 does not mark its parameters at all.
     """
     return (
         hasattr(parameter, "_is_flat_param")  # FSDP1
         or hasattr(parameter, "_hp_mapping")  # ZeRO stages 1 and 2; stage 3 materializes zeros
-        or any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
+        or id(parameter) in _fsdp2_parameter_ids(backward_pass_id())
     )
+
+
+@lru_cache(maxsize=1)
+def _fsdp2_parameter_ids(_backward_pass: int) -> set[int]:
+    """List the parameters once per backward pass, whose graph keeps the ids of its leaves valid."""
+    return {identity for unit in fsdp2_units() for identity in unit.parameter_ids()}
+
+
+@dataclass(frozen=True)
+class FSDP2Unit:
+    """The parameters that FSDP2 gathers and reduces together, which no public API describes."""
+
+    _group: Any  # An FSDPParamGroup.
+
+    @property
+    def module(self) -> torch.nn.Module:
+        """The module that was passed to ``fully_shard``, or the first of several."""
+        module: torch.nn.Module = self._group.modules[0]
+        return module
+
+    @property
+    def name(self) -> str:
+        """The module's path below its FSDP2 root and its class, as in ``'head' (FSDPLinear)``."""
+        kind = type(self.module).__name__
+        path = self._group._module_fqn
+        return f"{path!r} ({kind})" if path else kind
+
+    @property
+    def reshards_after_backward(self) -> bool:
+        """The value that was passed to ``set_reshard_after_backward``."""
+        return bool(self._group.reshard_after_backward)
+
+    def parameter_ids(self) -> Iterator[int]:
+        """Yield the ids of the shards and of the gathered parameters, which survive resharding."""
+        for parameter in self._group.fsdp_params:
+            yield id(parameter.sharded_param)
+            if hasattr(parameter, "_unsharded_param"):  # The first forward pass creates it.
+                yield id(parameter._unsharded_param)
+
+    def reduction_groups(self) -> list[dist.ProcessGroup]:
+        """Return the groups of several ranks over which a backward pass now reduces gradients."""
+        if not self._group.reduce_grads:
+            return []
+        mesh_info = self._group.mesh_info
+        groups = [getattr(mesh_info, "shard_process_group", None)]
+        if self._group.all_reduce_grads:
+            groups.append(getattr(mesh_info, "replicate_process_group", None))
+        return [group for group in groups if group is not None and group.size() > 1]
+
+
+def uses_fsdp2() -> bool:
+    """Return whether ``fully_shard`` has been applied to a module that is still alive."""
+    return any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
+
+
+def fsdp2_units() -> list[FSDP2Unit]:
+    """Return the units of all live FSDP2 modules, in the order of the calls of ``fully_shard``."""
+    groups = []
+    for reference in list(_module_state_mapping.values()):
+        state: Any = reference()
+        if hasattr(state, "_fsdp_param_groups"):
+            groups += state._fsdp_param_groups
+        elif getattr(state, "_fsdp_param_group", None) is not None:  # As in torch 2.9.
+            groups.append(state._fsdp_param_group)
+    # Modules that were sharded as a list share their state.
+    return [FSDP2Unit(group) for group in dict.fromkeys(groups)]
+
+
+def fsdp2_unit_of(node: Node) -> FSDP2Unit | None:
+    """Return the unit whose gradients a node reduces, if FSDP2 has put it on a module's inputs."""
+    if type(node).__name__ != "RegisterPostBackwardFunctionBackward":
+        return None
+    return FSDP2Unit(node.param_group)  # type: ignore[attr-defined]
+
+
+def count_collectives(group: dist.ProcessGroup) -> int | None:
+    """Return the number of collectives that this rank has issued, if the backend counts them."""
+    try:
+        return int(group._get_sequence_number_for_group())  # type: ignore[attr-defined]
+    except RuntimeError:
+        return None
 
 
 @contextmanager

@@ -1,0 +1,243 @@
+"""Raises an error if the input of an FSDP2 module requires grad on only some ranks.
+
+FSDP2 reduces a module's gradients when the backward pass reaches a node that it has put on the
+module's inputs. If no input requires grad, there is no such node, and it reduces them at the end of
+the pass. A received tensor requires grad and plain data does not, so ranks easily disagree::
+
+    rank 0:  second(data)      exchange, reduce first, reduce second
+    rank 1:  second(received)  reduce second, exchange, reduce first
+
+They then wait for each other, or add the gradients of ``first`` to those of ``second``.
+
+At the start of a joined backward pass, each rank therefore counts these nodes in its graph, and
+compares the counts with those of the first rank that got there. They meet in the store, because the
+ranks that share a module need not be neighbors, belong to one Exchange, or all call ``join``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter, defaultdict, deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ..engine.rendezvous import group_store
+from ..errors import ExchangeMismatch
+from ..utils import torch_internals as internals
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from torch.autograd.graph import Node
+    from torch.distributed import ProcessGroup
+
+    from ..engine.communicator import Communicator
+    from ..utils.torch_internals import FSDP2Unit
+
+# Ranks wait for each other only so that all of them raise, instead of blocking in FSDP2. The later
+# of two ranks finds a mismatch in any case, so a rank stops waiting once this time has run out.
+_WAIT_SECONDS = 3.0
+# Larger groups wait only in their first pass, because one process serves the store for all ranks.
+_MAX_WAITING_RANKS = 64
+# On accelerators, the host of a rank that does not wait can be several steps ahead of another.
+_KEPT_PASSES = 64
+
+
+def check_fsdp2_in_backward(communicator: Communicator, loss: Tensor) -> Tensor:
+    """Return ``loss``, or an alias whose backward compares the inputs of FSDP2 modules."""
+    has_exchanged = communicator.progress.count > 0
+    if not (has_exchanged and loss.requires_grad and internals.uses_fsdp2()):
+        return loss
+    if internals.forward_ad_active():
+        return loss
+    return cast("Tensor", _Check.apply(loss, communicator))  # type: ignore[no-untyped-call]
+
+
+class _Check(torch.autograd.Function):
+    checked_pass = -1
+
+    @staticmethod
+    def forward(ctx: Any, loss: Tensor, communicator: Communicator) -> Tensor:
+        ctx.set_materialize_grads(False)
+        ctx.communicator = communicator
+        return loss.detach()  # Unlike a view, this may be modified in place.
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
+        # Of several joins, the outermost runs first and sees the whole graph.
+        this_pass = internals.backward_pass_id()
+        if this_pass != _Check.checked_pass and internals.is_plain_backward():
+            _Check.checked_pass = this_pass
+            _check(ctx.communicator, root=ctx)
+        return gradient, None
+
+
+class _Usage(NamedTuple):
+    """How one rank uses one FSDP2 module in a backward pass.
+
+    Args:
+        name: The name and the class of the module.
+        calls: The number of calls with an input that requires grad.
+        is_last: Whether the earliest of these calls could be reduced at the end of the pass
+            instead, without changing the order of any communication.
+    """
+
+    name: str
+    calls: int
+    is_last: bool
+
+
+def _check(communicator: Communicator, root: Node) -> None:
+    error = None
+    for group, usages in _find_usages(root).items():
+        with suppress(dist.DistError):  # FSDP2 can go on after the host of the store has exited.
+            if group not in _comparisons:
+                _comparisons[group] = _Comparison(group, communicator)
+            # An error is passed on, so that it reaches both axes of a two-dimensional mesh.
+            error = _comparisons[group].run(group, usages, error)
+    if error is not None:
+        communicator.leave(f"raised ExchangeMismatch: {error}", failed=True)
+        raise ExchangeMismatch(f"backward {communicator.here}: {error}")
+
+
+def _find_usages(root: Node) -> dict[ProcessGroup, list[_Usage]]:
+    """Return the modules whose gradients the pass reduces over each process group."""
+    units = internals.fsdp2_units()
+    parameters, functions = _walk(root)
+    calls = Counter(internals.fsdp2_unit_of(node) for node in functions)
+    trained = [unit for unit in units if not parameters.isdisjoint(unit.parameter_ids())]
+
+    last = internals.fsdp2_unit_of(min(functions, key=internals.sequence_number))
+    deferred = [unit for unit in trained if calls[unit] == 0]
+    if last is not None and not _contains_all(last, deferred):
+        last = None  # At the end of the pass, only its own submodules certainly come after it.
+
+    usages = defaultdict(list)
+    for unit in trained:
+        count = calls[unit]
+        if not unit.reshards_after_backward:
+            count = min(count, 1)  # Further calls cause no communication.
+        for group in unit.reduction_groups():
+            usages[group].append(_Usage(unit.name, calls=count, is_last=unit == last))
+    return usages
+
+
+def _walk(root: Node) -> tuple[set[int], list[Node]]:
+    """Return the ids of a graph's leaves, and the nodes of its custom autograd Functions."""
+    leaves = set()
+    functions = []
+    visited: set[Node | None] = {None}
+    stack: list[Any] = [root]
+    while stack:
+        node = stack.pop()
+        edges = node.next_functions
+        if isinstance(node, torch.autograd.function.BackwardCFunction):
+            functions.append(cast("Node", node))
+        elif not edges:
+            leaves.add(id(getattr(node, "variable", None)))
+        for parent, _ in edges:
+            if parent not in visited:
+                visited.add(parent)
+                stack.append(parent)
+    return leaves, functions
+
+
+def _contains_all(outer: FSDP2Unit, units: Collection[FSDP2Unit]) -> bool:
+    submodules = set(outer.module.modules())
+    return all(unit.module in submodules for unit in units)
+
+
+class _Comparison:
+    """Compares the backward passes of the ranks of one of FSDP2's process groups."""
+
+    def __init__(self, group: ProcessGroup, communicator: Communicator) -> None:
+        # A store can outlive a restart of the job, so each run needs keys of its own.
+        run = communicator.shared_run_id(group) or os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
+        self._store = group_store(group, stage=f"fsdp2/{run}")
+        self._passes = 0
+        self._own_keys: deque[str] = deque()
+        self._waits = True
+
+    def run(self, group: ProcessGroup, usages: Sequence[_Usage], error: str | None) -> str | None:
+        """Return the error of this backward pass, which may be one that is already known."""
+        collectives = internals.count_collectives(group)
+        if collectives is None:
+            return error
+        # Either number alone could pair different passes: ranks may join different numbers of
+        # losses, and gloo also counts point-to-point messages.
+        self._passes += 1
+        key = f"{self._passes}/{collectives}"
+
+        error = error or self._compare_with_first(key, usages)
+        if error is not None:
+            self._store.set(f"{key}/error", error)
+            self._store.add(f"{key}/arrived", group.size() + 1)  # This ends all waits.
+            return error
+        if not self._waits:
+            return None
+
+        arrived = self._wait_for_ranks(key, size=group.size())
+        self._waits = arrived == group.size() and group.size() <= _MAX_WAITING_RANKS
+        if arrived > group.size() and self._store.check([f"{key}/error"]):
+            return self._store.get(f"{key}/error").decode()
+        return None
+
+    def _compare_with_first(self, key: str, usages: Sequence[_Usage]) -> str | None:
+        rank = dist.get_rank()
+        record = self._store.compare_set(key, "", json.dumps([rank, usages]))
+        first_rank, fields = json.loads(record)
+        if first_rank == rank:
+            self._own_keys.append(key)
+            if len(self._own_keys) > _KEPT_PASSES:
+                old_key = self._own_keys.popleft()
+                self._store.delete_key(old_key)
+                self._store.delete_key(f"{old_key}/arrived")
+            return None
+        first_usages = [_Usage(*usage) for usage in fields]
+        return _find_mismatch(rank, usages, first_rank, first_usages)
+
+    def _wait_for_ranks(self, key: str, size: int) -> int:
+        """Return the number of ranks that have agreed, or more than ``size`` after an error."""
+        started = time.monotonic()
+        arrived = self._store.add(f"{key}/arrived", 1)
+        while arrived < size and (waited := time.monotonic() - started) < _WAIT_SECONDS:
+            time.sleep(min(waited / 4, 0.05))  # Polling prolongs the wait by at most a quarter.
+            arrived = self._store.add(f"{key}/arrived", 0)
+        return arrived
+
+
+_comparisons: WeakKeyDictionary[ProcessGroup, _Comparison] = WeakKeyDictionary()
+
+
+def _find_mismatch(
+    rank: int, usages: Sequence[_Usage], other_rank: int, other_usages: Sequence[_Usage]
+) -> str | None:
+    if [usage.name for usage in usages] != [usage.name for usage in other_usages]:
+        return None  # The ranks have joined different parts of their graphs.
+    for own, other in zip(usages, other_usages, strict=True):
+        if _is_reduced_earlier(own, than=other):
+            return _describe(own.name, with_grad=rank, without_grad=other_rank)
+        if _is_reduced_earlier(other, than=own):
+            return _describe(own.name, with_grad=other_rank, without_grad=rank)
+    return None
+
+
+def _is_reduced_earlier(usage: _Usage, *, than: _Usage) -> bool:
+    harmless_calls = int(usage.is_last)
+    return usage.calls - harmless_calls > than.calls
+
+
+def _describe(name: str, *, with_grad: int, without_grad: int) -> str:
+    return (
+        f"the input of the FSDP2 module {name} requires grad on global rank {with_grad} but not on"
+        f" global rank {without_grad}, so FSDP2 would hang or mix up gradients. A tensor from an"
+        " exchange can require grad where plain data does not. Call requires_grad_() on the data"
+        " that the other ranks pass to this module"
+    )

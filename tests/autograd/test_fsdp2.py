@@ -1,0 +1,329 @@
+"""FSDP2 gets the right gradients or an error, and does not affect the parameters of others."""
+
+from __future__ import annotations
+
+import copy
+import gc
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils.checkpoint import checkpoint
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.autograd import fsdp
+from collectives.engine.rendezvous import group_store
+from collectives.errors import ExchangeMismatch, PeerLost
+from tests.support import accelerator
+
+
+@pytest.fixture(autouse=True)
+def wait_for_slow_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let every rank hear of a mismatch, however busy the machine is."""
+    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 1000)
+
+
+class Net(nn.Module):
+    """The layers have equal sizes, so confusing their gradients would raise no error."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = nn.Linear(3, 3)
+        self.second = nn.Linear(3, 3)
+        self.head = nn.Linear(3, 3)
+
+    def forward(self, x: Tensor, between: Callable[[Tensor], Tensor] = torch.tanh) -> Tensor:
+        hidden = between(self.first(x))
+        loss: Tensor = self.head(self.second(hidden)).square().sum()
+        return loss
+
+
+def world_mesh(device: str = "cpu") -> DeviceMesh:
+    return init_device_mesh(device, (dist.get_world_size(),))
+
+
+def sharded_net(mesh: DeviceMesh | None = None) -> Any:
+    """Return a Net whose ``head`` belongs to the root."""
+    mesh = mesh or world_mesh()
+    model = Net().to(mesh.device_type)
+    for module in (model.first, model.second, model):
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def data(rank: int, device: torch.device | str = "cpu") -> Tensor:
+    return torch.full((2, 3), 1.0 + rank, device=device)
+
+
+def full_gradients(model: nn.Module) -> list[Tensor | None]:
+    gradients = [parameter.grad for parameter in model.parameters()]
+    return [x.full_tensor().cpu() if isinstance(x, DTensor) else x for x in gradients]
+
+
+def assert_averages(model: nn.Module, reference: nn.Module, losses: Iterable[Tensor]) -> None:
+    torch.stack(list(losses)).mean().backward()
+    torch.testing.assert_close(full_gradients(model), full_gradients(reference))
+
+
+def chain_loss(exchange: Exchange, model: nn.Module, *, remedy: bool) -> Tensor:
+    """Rank 0 passes plain data to ``second``, and the others a tensor from their left neighbor."""
+
+    def between(hidden: Tensor) -> Tensor:
+        received = exchange.shift(hidden)
+        if exchange.rank == 0:
+            return data(0, exchange.device).requires_grad_(remedy)
+        return received
+
+    return exchange.join(model(data(exchange.rank, exchange.device), between))
+
+
+def assert_chain_gradients(model: nn.Module, size: int) -> None:
+    reference = Net()
+    losses = [reference(data(0), lambda _: data(0))]
+    losses += [reference(data(rank), lambda hidden: hidden) for rank in range(size - 1)]
+    assert_averages(model, reference, losses)
+
+
+def raises_for(module: str, *, with_grad: str, without_grad: str) -> Any:
+    return pytest.raises(
+        ExchangeMismatch,
+        match=rf"FSDP2 module {module}.* requires grad on global rank {with_grad} but not on"
+        rf" global rank {without_grad}.*Call requires_grad_\(\)",
+    )
+
+
+# ---- inputs that require grad on only some ranks -------------------------------------------------
+
+
+def remedy_and_error(device: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net(world_mesh(device))
+    chain_loss(exchange, model, remedy=True).backward()
+    assert_chain_gradients(model, exchange.size)
+
+    model.zero_grad()
+    loss = chain_loss(exchange, model, remedy=False)
+    with raises_for("'second'", with_grad="[12]", without_grad="0"):
+        loss.backward()
+    assert full_gradients(model) == [None] * 6
+
+
+@pytest.mark.ranks(2, 3)
+def test_plain_data_on_one_rank_and_received_tensors_on_the_others() -> None:
+    remedy_and_error("cpu")
+
+
+@accelerator.ranks(2)
+def test_plain_data_and_received_tensors_on_an_accelerator() -> None:
+    remedy_and_error("cuda")
+
+
+@pytest.mark.ranks(2, 3)
+def test_data_that_requires_grad_on_one_rank(rank: int) -> None:
+    """Without the check, the gradients of ``first`` and ``head`` are silently mixed up."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net()
+    loss = model(data(rank).requires_grad_(rank == 1), exchange.shift)
+    with raises_for("'first'", with_grad="1", without_grad="[02]"):
+        exchange.join(loss).backward()
+
+
+@pytest.mark.ranks(2)
+def test_one_of_two_calls_of_a_module(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    layer = fully_shard(nn.Linear(3, 3), mesh=world_mesh())
+    received = exchange.shift(data(rank))
+    hidden = layer(received if rank == 1 else data(rank)).tanh()
+    with raises_for("FSDPLinear", with_grad="1", without_grad="0"):
+        exchange.join(layer(hidden).sum()).backward()
+
+
+@pytest.mark.parametrize("hybrid", [False, True])
+@pytest.mark.ranks(4)
+def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
+    """Only the first row has a gradient to exchange, and its Exchange ends at that row."""
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
+    exchange = Exchange(Ring, RawDDPAdapter(mesh.get_group("row")))
+    model = sharded_net(mesh if hybrid else None)
+    with torch.set_grad_enabled(rank < 2):
+        gathered = exchange.all_gather(data(rank).requires_grad_())
+    with raises_for("'first'", with_grad="[01]", without_grad="[23]"):
+        exchange.join(model(gathered)).backward()
+
+
+@pytest.mark.ranks(4)
+def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net(init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row")))
+    loss = chain_loss(exchange, model, remedy=False)
+    with raises_for("'second'", with_grad="[12]", without_grad="0"):
+        loss.backward()
+
+
+@pytest.mark.ranks(2)
+def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    layer = fully_shard(nn.Linear(3, 3), mesh=world_mesh())
+    other_group = dist.new_group()
+    received = exchange.shift(data(rank))
+    output = layer(received if rank == 1 else data(rank)).sum()
+    loss = exchange.join(output)
+    if rank == 0:
+        output.register_hook(
+            lambda _: dist.barrier(other_group)
+        )  # This follows the comparison on rank 0.
+        expected: type[Exception] = PeerLost
+    else:
+        dist.barrier(other_group)
+        expected = ExchangeMismatch
+    with pytest.raises(expected, match="FSDP2 module FSDPLinear"):
+        loss.backward()
+
+
+# ---- correct programs ----------------------------------------------------------------------------
+
+
+def shifted_losses(reference: Net, size: int) -> list[Tensor]:
+    return [reference(data(rank), lambda hidden: hidden) for rank in range(size)]
+
+
+@pytest.mark.ranks(2, 3)
+def test_frozen_layers_and_checkpoints_that_change_between_steps(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    for reentrant in (None, False, True):
+        model = sharded_net()
+        if reentrant is not None:
+            forward = partial(checkpoint, model.second.forward, use_reentrant=reentrant)
+            model.second.forward = forward
+        for frozen, data_requires_grad in [(False, False), (False, True), (True, False)] * 2:
+            reference = Net()
+            for net in (model, reference):
+                net.zero_grad()
+                net.first.requires_grad_(not frozen)
+            x = data(rank).requires_grad_(data_requires_grad)
+            exchange.join(model(x, exchange.shift)).backward()
+            assert_averages(model, reference, shifted_losses(reference, exchange.size))
+
+
+@pytest.mark.ranks(2, 3)
+def test_inputs_may_differ_while_gradients_are_only_accumulated() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net()
+    for is_last in (False, True):
+        loss = chain_loss(exchange, model, remedy=is_last)
+        model.set_requires_gradient_sync(is_last)
+        (loss / 2).backward()
+    assert_chain_gradients(model, exchange.size)
+
+
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.ranks(2)
+def test_inputs_may_differ_if_the_module_is_reduced_last_anyway(rank: int, nested: bool) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = Net()
+    reference = copy.deepcopy(model)
+    for module in [model.second, model] if nested else [model]:
+        fully_shard(module, mesh=world_mesh())
+    loss = model(data(rank).requires_grad_(rank == 0), exchange.shift)
+    exchange.join(loss).backward()
+    assert_averages(model, reference, shifted_losses(reference, exchange.size))
+
+
+@pytest.mark.ranks(4)
+def test_pipeline_stages_on_their_own_meshes(rank: int) -> None:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("stage", "data"))
+    exchange = Exchange(Ring, RawDDPAdapter())
+    stage = sharded_net(mesh["data"])
+    pairs = [(0, 2), (1, 3)]
+    if rank < 2:
+        exchange.permute(stage(data(rank)), pairs)
+        loss = torch.zeros(())
+    else:
+        loss = stage(exchange.permute(torch.zeros(()), pairs).expand(2, 3))
+    exchange.join(loss).backward()
+
+    references = [Net(), Net()]
+    losses = [references[1](references[0](data(source)).expand(2, 3)) for source in range(2)]
+    assert_averages(stage, references[rank // 2], losses)
+
+
+@pytest.mark.ranks(2, 3)
+def test_ranks_that_join_in_different_steps(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net()
+    for step in range(4):
+        model.zero_grad()
+        loss = model(data(rank).requires_grad_(step % 2 == 1), exchange.shift)
+        if step >= rank:
+            loss = exchange.join(loss)
+        loss.backward()
+        reference = Net()
+        assert_averages(model, reference, shifted_losses(reference, exchange.size))
+
+
+@pytest.mark.ranks(2)
+def test_steps_do_not_fill_the_store(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fsdp, "_KEPT_PASSES", 2)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net()
+    exchange.join(model(data(rank), exchange.shift)).backward()
+    assert dist.group.WORLD is not None
+    store = group_store(dist.group.WORLD)
+    keys_before = store.num_keys()
+    for _ in range(25):
+        exchange.join(model(data(rank), exchange.shift)).backward()
+    assert store.num_keys() - keys_before < 20
+    dist.barrier()
+
+
+# ---- parameters that FSDP2 does not manage -------------------------------------------------------
+
+
+def feed_unused_exchange(exchange: Exchange, layer: nn.Module) -> None:
+    exchange.shift(layer(data(exchange.rank)))
+    exchange.join(torch.zeros(())).backward()
+
+
+@pytest.mark.parametrize("reshard_after_forward", [False, True])
+@pytest.mark.ranks(2, 3)
+def test_only_managed_parameters_get_zeros(reshard_after_forward: bool) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    plain = nn.Linear(3, 3)
+    layer = nn.Linear(3, 3)
+    fully_shard(
+        layer,
+        mesh=world_mesh(),
+        reshard_after_forward=reshard_after_forward,
+        ignored_params={layer.bias},
+    )
+    for _ in range(2):
+        layer.zero_grad()
+        feed_unused_exchange(exchange, nn.Sequential(plain, layer))
+        assert full_gradients(plain) == [None, None]
+        torch.testing.assert_close(full_gradients(layer), [torch.zeros(3, 3), None])
+
+
+@pytest.mark.ranks(2)
+def test_a_deleted_model_leaves_no_trace() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net()
+    feed_unused_exchange(exchange, model)
+    del model
+    plain = nn.Linear(3, 3)
+    feed_unused_exchange(exchange, plain)
+    assert full_gradients(plain) == [None, None]
+
+    gc.collect()
+    loss = plain(data(0)).sum()
+    assert exchange.join(loss) is loss
