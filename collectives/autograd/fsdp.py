@@ -108,19 +108,22 @@ def _check(communicator: Communicator, root: Node) -> None:
 
 
 def _find_usages(root: Node) -> dict[ProcessGroup, list[_Usage]]:
-    """Return the modules whose gradients the pass reduces over each process group."""
+    """Return the modules for which the pass may communicate, by process group."""
     units = internals.fsdp2_units()
     parameters, functions = _walk(root)
     calls = Counter(internals.fsdp2_unit_of(node) for node in functions)
-    trained = [unit for unit in units if not parameters.isdisjoint(unit.parameter_ids())]
+    trained = {unit for unit in units if not parameters.isdisjoint(unit.parameter_ids())}
 
     last = internals.fsdp2_unit_of(min(functions, key=internals.sequence_number))
     deferred = [unit for unit in trained if calls[unit] == 0]
-    if last is not None and not _contains_all(last, deferred):
+    if last not in trained or not _contains_all(last, deferred):
         last = None  # At the end of the pass, only its own submodules certainly come after it.
 
     usages = defaultdict(list)
-    for unit in trained:
+    for unit in units:
+        # A frozen module reduces nothing, but is gathered again where its input requires grad.
+        if unit not in trained and not (unit.was_resharded_after_forward and unit.is_frozen):
+            continue
         count = calls[unit]
         if not unit.reshards_after_backward:
             count = min(count, 1)  # Further calls cause no communication.
@@ -219,14 +222,26 @@ _comparisons: WeakKeyDictionary[ProcessGroup, _Comparison] = WeakKeyDictionary()
 def _find_mismatch(
     rank: int, usages: Sequence[_Usage], other_rank: int, other_usages: Sequence[_Usage]
 ) -> str | None:
-    if [usage.name for usage in usages] != [usage.name for usage in other_usages]:
-        return None  # The ranks have joined different parts of their graphs.
-    for own, other in zip(usages, other_usages, strict=True):
+    own_modules = _by_name(usages)
+    other_modules = _by_name(other_usages)
+    pairs: list[tuple[_Usage, _Usage]] = []
+    for name, namesakes in own_modules.items():
+        # Otherwise the ranks see different parts of their graphs, as with a reentrant checkpoint.
+        if len(namesakes) == len(other_modules[name]):
+            pairs += zip(namesakes, other_modules[name], strict=True)
+    for own, other in pairs:
         if _is_reduced_earlier(own, than=other):
             return _describe(own.name, with_grad=rank, without_grad=other_rank)
         if _is_reduced_earlier(other, than=own):
             return _describe(own.name, with_grad=other_rank, without_grad=rank)
     return None
+
+
+def _by_name(usages: Sequence[_Usage]) -> defaultdict[str, list[_Usage]]:
+    modules = defaultdict(list)
+    for usage in usages:
+        modules[usage.name].append(usage)
+    return modules
 
 
 def _is_reduced_earlier(usage: _Usage, *, than: _Usage) -> bool:

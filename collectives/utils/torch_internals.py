@@ -404,6 +404,16 @@ class FSDP2Unit:
         return f"{path!r} ({kind})" if path else kind
 
     @property
+    def is_frozen(self) -> bool:
+        """Whether none of the parameters requires grad."""
+        return not any(x.sharded_param.requires_grad for x in self._group.fsdp_params)
+
+    @property
+    def was_resharded_after_forward(self) -> bool:
+        """Whether a forward pass since the last backward pass has freed the parameters."""
+        return bool(self._group._post_forward_indices and self._group._reshard_after_forward)
+
+    @property
     def reshards_after_backward(self) -> bool:
         """The value that was passed to ``set_reshard_after_backward``."""
         return bool(self._group.reshard_after_backward)

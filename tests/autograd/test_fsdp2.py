@@ -138,9 +138,21 @@ def test_data_that_requires_grad_on_one_rank(rank: int) -> None:
 
 
 @pytest.mark.ranks(2)
+def test_a_frozen_model(rank: int) -> None:
+    """Only rank 1 would gather the parameters in the backward pass."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = sharded_net().requires_grad_(requires_grad=False)
+    received = exchange.shift(data(rank).requires_grad_())
+    loss = model(received if rank == 1 else data(rank))
+    with raises_for("'first'", with_grad="1", without_grad="0"):
+        exchange.join(loss).backward()
+
+
+@pytest.mark.ranks(2)
 def test_one_of_two_calls_of_a_module(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
-    layer = fully_shard(nn.Linear(3, 3), mesh=world_mesh())
+    layer = nn.Linear(3, 3)
+    fully_shard(layer, mesh=world_mesh())
     received = exchange.shift(data(rank))
     hidden = layer(received if rank == 1 else data(rank)).tanh()
     with raises_for("FSDPLinear", with_grad="1", without_grad="0"):
@@ -173,7 +185,8 @@ def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
 def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0)
     exchange = Exchange(Ring, RawDDPAdapter())
-    layer = fully_shard(nn.Linear(3, 3), mesh=world_mesh())
+    layer = nn.Linear(3, 3)
+    fully_shard(layer, mesh=world_mesh())
     other_group = dist.new_group()
     received = exchange.shift(data(rank))
     output = layer(received if rank == 1 else data(rank)).sum()
