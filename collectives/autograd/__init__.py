@@ -4,7 +4,7 @@
 ``compile``      provides the custom operators for ``torch.compile``.
 ``transforms``   supports ``torch.func``.
 ``token``        orders the autograd nodes that communicate.
-``join``         makes a loss depend on all exchanges.
+``join``         makes a backward pass visit all exchanges.
 ``absent``       prepares the upstream graph for gradients that are ``None``.
 ``fsdp``         checks that all ranks will reduce the gradients of FSDP2 in the same order.
 ``sparse``       converts sparse gradients to dense ones.

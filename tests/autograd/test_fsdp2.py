@@ -8,21 +8,25 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.checkpoint import checkpoint
 
+from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.autograd import fsdp
 from collectives.engine.rendezvous import group_store
 from collectives.errors import ExchangeMismatch, PeerLost
 from tests.support import accelerator
+from tests.support.lightnings import GroupEnvironment
 
 
 @pytest.fixture(autouse=True)
@@ -159,6 +163,49 @@ def test_one_of_two_calls_of_a_module(rank: int) -> None:
         exchange.join(layer(hidden).sum()).backward()
 
 
+@pytest.mark.ranks(4)
+def test_a_collective_along_an_axis(rank: int) -> None:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
+    exchange = Exchange.from_device_mesh(mesh)
+    model = sharded_net()
+    x = data(rank).requires_grad_(rank == 0)
+    total = exchange.all_reduce(x, axis="row")
+    exchange.join(model(total.requires_grad_())).backward()
+    reference = Net()
+    assert_averages(model, reference, [reference(data(row) + data(row + 1)) for row in (0, 2)])
+
+    total = exchange.all_reduce(x, axis="row")
+    with raises_for("'first'", with_grad="[01]", without_grad="[23]"):
+        exchange.join(model(total)).backward()
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning comments on the data loader.
+@pytest.mark.ranks(2, timeout=100)
+def test_lightning_needs_no_join(rank: int) -> None:
+    class Module(pl.LightningModule):
+        def configure_model(self) -> None:
+            self.exchange = Exchange(Ring, LightningAdapter(self))
+            self.net = sharded_net()
+
+        def training_step(self, batch: Tensor) -> Any:
+            received = self.exchange.shift(batch)
+            return self.net(received if rank == 1 else batch)
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=1)
+
+    trainer = pl.Trainer(
+        accelerator="cpu",
+        devices=2,
+        strategy=ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1),
+        plugins=[GroupEnvironment()],
+        max_steps=1,
+        barebones=True,
+    )
+    with raises_for("'first'", with_grad="1", without_grad="0"):
+        trainer.fit(Module(), iter([data(rank)]))
+
+
 @pytest.mark.parametrize("hybrid", [False, True])
 @pytest.mark.ranks(4)
 def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
@@ -166,8 +213,7 @@ def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
     exchange = Exchange(Ring, RawDDPAdapter(mesh.get_group("row")))
     model = sharded_net(mesh if hybrid else None)
-    with torch.set_grad_enabled(rank < 2):
-        gathered = exchange.all_gather(data(rank).requires_grad_())
+    gathered = exchange.all_gather(data(rank).requires_grad_(rank == 0))
     with raises_for("'first'", with_grad="[01]", without_grad="[23]"):
         exchange.join(model(gathered)).backward()
 
