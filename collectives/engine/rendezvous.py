@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-PROTOCOL = 5  # The version of the messages between ranks and of the store keys.
+PROTOCOL = 6  # The version of the messages between ranks and of the store keys.
 
 _IMPORT_TIME = time.monotonic()
 

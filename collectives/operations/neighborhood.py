@@ -332,7 +332,8 @@ def _group_by_dtype(
     if isinstance(params, Module):
         params = _named_tensors(params).values()
     groups: dict[torch.dtype, list[Tensor]] = {}
-    for x in () if isinstance(params, Tensor) else params:
+    items: Iterable[object] = () if isinstance(params, Tensor) else params
+    for x in items:
         if not isinstance(x, Tensor):
             problem = f"params must contain tensors, got {type(x).__name__}"
             raise rank_error(self, operation, problem, "pass a module or a list of tensors")
