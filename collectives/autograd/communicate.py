@@ -145,9 +145,13 @@ def _run_recorded(
     call: Call,
     options: Options,
     tensors: Sequence[Tensor | None],
-    gradient_of: Tensor | None = None,
+    forward_token: Tensor | None = None,
 ) -> Sequence[Tensor]:
-    """Run an exchange, and record it in the autograd graph unless it turns out to be constant."""
+    """Run an exchange, and record it in the autograd graph unless it turns out to be constant.
+
+    In a backward pass with ``create_graph=True``, ``forward_token`` is the token of the node that
+    is being differentiated. It is an input of the new node, because its chain may be closed.
+    """
     # Detaching keeps both gradients and tangents out of the copies that the engine makes.
     data = [x if x is None else x.detach() for x in tensors]
     label, results = request.run(call, data, options)
@@ -157,7 +161,13 @@ def _run_recorded(
         return results
     backward = _Backward(call, label, tensors, flow)
     outputs = apply_ordered(
-        _Communicate, call.communicator, backward, results, *tensors, gradient_of=gradient_of
+        _Communicate,
+        call.communicator,
+        backward,
+        results,
+        forward_token,
+        *tensors,
+        is_gradient=forward_token is not None,
     )
     return outputs[: len(results)]
 
@@ -194,12 +204,17 @@ class _Backward:
             self._receives = sorted(flow.receives)
             self._constants = flow.constants()
 
-    def attach(self, ctx: Any, link: Link, results: Sequence[Tensor]) -> Any:
+    def attach(self, ctx: Any, link: Link, results: Sequence[Any]) -> Any:
         """Put the node that starts this backward on the token chain, and return its outputs."""
         ctx.backward_pass = self
         constants = [results[j] for j in self._constants]
-        if not self._receives and not forward_ad_active():
-            results = [*results, device_anchor(self.call.device)]
+        device = link.backward_device(self.call.device)
+        # In a double backward, the results are gradients and may be None.
+        reaches_device = device == self.call.device and any(
+            results[j] is not None for j in self._receives
+        )
+        if not reaches_device and not forward_ad_active():
+            results = [*results, device_anchor(device)]
         return link.finish_forward(ctx, results, label=self._label, constants=constants)
 
     def start(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
@@ -209,7 +224,7 @@ class _Backward:
         gradients = [to_dense(grad_outputs[j]) for j in self._receives]
         check_not_vectorized(call.communicator, call.plan, gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
-            received = _run_recorded(call, options, gradients, gradient_of=token)
+            received = _run_recorded(call, options, gradients, forward_token=token)
             self._wait_for_gradients = lambda: received
         else:
             self._wait_for_gradients = request.start(call, gradients, options).wait
@@ -238,6 +253,7 @@ class _Communicate(torch.autograd.Function):
         token: Tensor,
         backward: _Backward,
         results: list[Tensor],
+        forward_token: Tensor | None,
         *tensors: Tensor,
     ) -> Any:
         return backward.attach(ctx, link, results)
@@ -246,14 +262,14 @@ class _Communicate(torch.autograd.Function):
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         token, _ = ctx.link.begin_backward_with_token(ctx)
         ctx.backward_pass.start(token, grad_outputs)
-        return None, None, None, None, *ctx.backward_pass.finish(ctx)
+        return None, None, None, None, None, *ctx.backward_pass.finish(ctx)
 
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
         def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
             return _run_recorded(call, Options(), tensors)
 
-        received = send_tangents(ctx.backward_pass.call, tangents[4:], run)
+        received = send_tangents(ctx.backward_pass.call, tangents[5:], run)
         return torch.zeros(0, device="cpu"), *received
 
 

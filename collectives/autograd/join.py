@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -73,10 +72,10 @@ def grad(
     if not pairs:
         return (None,) * len(inputs)
     roots = [communicator.order.root_token for communicator in communicators]
-    # Autograd runs nodes in reverse order of creation, but each thread counts its nodes separately.
-    # If a device's thread created the graph of the gradients, the order of the next backward pass
-    # would depend on the rank, and so would the moment when a checkpoint repeats its exchanges.
-    with torch.autograd.set_multithreading_enabled(False) if create_graph else nullcontext():
+    # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
+    # any of them. A device's thread would race with the tokens, which are on the CPU. With
+    # create_graph=True, it would also number the new nodes separately from those of this thread.
+    with torch.autograd.set_multithreading_enabled(False):
         gradients = torch.autograd.grad(
             [output for output, _ in pairs],
             [*inputs, *roots],

@@ -53,7 +53,7 @@ def apply_ordered(
     function: type[torch.autograd.Function],
     communicator: Communicator,
     *args: object,
-    gradient_of: Tensor | None = None,
+    is_gradient: bool = False,
 ) -> list[Any]:
     """Call ``function.apply(link, token, *args)`` and return its outputs without the token.
 
@@ -61,18 +61,15 @@ def apply_ordered(
         function: A Function that follows the protocol shown in the module docstring.
         communicator: The communicator over which the Function exchanges tensors.
         args: The remaining arguments of ``function.forward``.
-        gradient_of: For a gradient exchange under ``create_graph=True``, the output token of the
-            node that is being differentiated.
+        is_gradient: Whether the Function sends gradients under ``create_graph=True``.
     """
     order = communicator.order
     # A checkpoint's recomputation repeats exchanges that are already on a chain.
-    recomputing = gradient_of is None and inside_backward()
+    recomputing = not is_gradient and inside_backward()
     chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
     token = previous = order.root_token if chain is None else order.token
     is_freed = False
-    if gradient_of is not None:
-        token = token + gradient_of  # The forward node may belong to a chain that is closed.
-    elif chain is not None:
+    if chain is not None and not is_gradient:
         args, is_freed = prepare_inputs(communicator, args)
     link = Link(communicator, chain, is_freed=is_freed)
     token, *outputs = function.apply(link, token, *args)
@@ -101,7 +98,7 @@ class _Recompute(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, link: Link, _: Tensor, device: torch.device) -> Any:
-        return link.finish_forward(ctx, [device_anchor(device)])
+        return link.finish_forward(ctx, [device_anchor(link.backward_device(device))])
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor | None) -> tuple[None, None, None]:
@@ -110,11 +107,7 @@ class _Recompute(torch.autograd.Function):
 
 
 def device_anchor(device: torch.device) -> Tensor:
-    """Return an empty output for a node that has no other differentiable one on ``device``.
-
-    Autograd chooses the thread of a node by the devices of its outputs. On the thread of the CPU,
-    an exchange would race with those that the thread of the accelerator repeats for a checkpoint.
-    """
+    """Return an empty output that makes autograd run a node on the thread of ``device``."""
     return torch.empty(0, dtype=torch.float32, device=device)
 
 
@@ -131,6 +124,16 @@ class Link:
         self._chain = chain
         self._previous_count = communicator.progress.count
         self._label: Label | None = None
+
+    def backward_device(self, device: torch.device) -> torch.device:
+        """Return the device on whose autograd thread a node with tensors on ``device`` must run.
+
+        That is the accelerator once the chain has a node there. Its thread would otherwise go on,
+        and repeat the exchanges of an earlier checkpoint before this node has run its own.
+        """
+        if self._chain is not None and self._chain.uses_accelerator:
+            return self._communicator.device
+        return device
 
     def finish_forward(
         self,
@@ -155,6 +158,8 @@ class Link:
             label = self._communicator.progress.latest
         if label is not None and self._chain is not None:
             self._chain.add(label)
+        if self._chain is not None and any(x is not None and not x.is_cpu for x in outputs):
+            self._chain.uses_accelerator = True
         self._label = label
         ctx.link = self
         # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
@@ -174,7 +179,7 @@ class Link:
         return self.begin_backward_with_token(ctx)[1]
 
     def begin_backward_with_token(self, ctx: Any) -> tuple[Tensor, list[Any]]:
-        """Like :meth:`begin_backward`, but also return the token for ``gradient_of``."""
+        """Like :meth:`begin_backward`, but also return the node's own token."""
         if saved_tensors_freed(ctx):
             raise ExchangeError(
                 f"the backward of {self._label or 'an exchange'} has already run and freed its"

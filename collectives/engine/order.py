@@ -31,11 +31,13 @@ class Chain:
     Attributes:
         numbers: The numbers of the exchanges in the chain.
         backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
+        uses_accelerator: Whether any of its nodes has an output on the accelerator.
     """
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
         self.backward_started = False
+        self.uses_accelerator = False
 
     def add(self, label: Label) -> None:
         """Append an exchange."""

@@ -250,6 +250,16 @@ def test_accelerator(world_size: int) -> None:
     check_real_rank(world_size, range(103, 106))
 
 
+@accelerator.ranks(3)
+def test_double_backward_through_checkpoints_on_the_accelerator(world_size: int) -> None:
+    """The CPU's and the device's autograd threads must not race for the order of exchanges."""
+    for seed in range(12):
+        program = random_program(seed, world_size, "penalty")
+        checkpointed = [step._replace(checkpointed=True) for step in program.instructions]
+        program = program._replace(instructions=checkpointed)
+        check_on_rank(RawDDPAdapter(), program, run_in_one_process(program))
+
+
 @pytest.mark.matrix
 @accelerator.ranks(2, 3, 5, timeout=280)
 def test_many_programs_on_the_accelerator(world_size: int) -> None:

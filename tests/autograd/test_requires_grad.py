@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
@@ -271,20 +272,30 @@ def test_offloading_is_not_mistaken_for_a_checkpoint() -> None:
     assert not exchange.join(total).requires_grad
 
 
+@pytest.mark.parametrize("later", ["constant", "CPU tensor", "only sent"])
 @accelerator.ranks(2)
-def test_checkpoints_of_constants_are_repeated_in_order(rank: int) -> None:
-    """Their nodes must not run on the CPU's autograd thread while the device's thread goes on."""
+def test_exchange_without_a_gradient_on_the_device_keeps_its_place(rank: int, later: str) -> None:
+    """Its node must not run on the CPU's autograd thread while the device's thread goes on."""
     exchange = Exchange(Ring, RawDDPAdapter())
     x = torch.ones(2, device=exchange.device, requires_grad=True)
+    operations: dict[str, Callable[[], object]] = {
+        "constant": lambda: exchange.all_gather(x.detach()),
+        "CPU tensor": lambda: exchange.shift(torch.ones(2)),
+        "only sent": lambda: exchange.gather(x, 0, shapes="same"),
+    }
 
-    def slow_constant(x: Tensor) -> Tensor:
-        time.sleep(0.1 * rank)
-        return exchange.all_gather(x)
+    # If the two threads ran at once, these delays would reverse the order on one rank.
+    def first(x: Tensor) -> Tensor:
+        time.sleep(0.2 * (1 - rank))
+        return exchange.shift(x).sin()
 
-    for _ in range(3):
-        y = checkpoint(lambda x: exchange.shift(x).sin(), x, use_reentrant=False)
-        checkpoint(slow_constant, x.detach(), use_reentrant=False)
-        exchange.join(y.sum()).backward()
+    def second() -> None:
+        time.sleep(0.2 * rank)
+        operations[later]()
+
+    y = checkpoint(first, x, use_reentrant=False)
+    checkpoint(second, use_reentrant=False)
+    exchange.join(y.sum()).backward()
 
 
 @pytest.mark.parametrize("max_direct_bytes", [0, 10**6], ids=["ring", "direct"])
@@ -464,3 +475,22 @@ def test_double_backward_through_a_checkpoint_on_the_accelerator() -> None:
     for _ in range(100):  # This puts the count of this thread's nodes ahead of the device's.
         torch.ones(1, requires_grad=True).sin()
     check_penalty_through_a_checkpoint(RawDDPAdapter())
+
+
+@accelerator.ranks(2)
+def test_double_backward_runs_in_one_thread() -> None:
+    """A node on the CPU between two exchanges would let the device's thread overtake them."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(2, device=exchange.device, requires_grad=True)
+    (slope,) = exchange.grad(exchange.shift(x).sin().sum(), x, create_graph=True)
+    assert slope is not None
+    loss = exchange.join(slope.sum())
+    threads = set()
+    stack: list[Any] = [loss.grad_fn]
+    while stack:
+        node = stack.pop()
+        if node is not None and node.next_functions:
+            node.register_prehook(lambda _: threads.add(threading.get_ident()))
+            stack += [parent for parent, _ in node.next_functions]
+    loss.backward()
+    assert len(threads) == 1

@@ -164,10 +164,12 @@ def test_invalid_exchange_configuration_raises(text: str, make: Callable[[], Any
         make()
 
 
-@accelerator.ranks(1)
-def test_tensors_on_different_devices_raise() -> None:
-    with pytest.raises(ArgumentError, match="expected all tensors on one device"):
-        Exchange(Ring, RawDDPAdapter()).shift([X, X.to(accelerator.device())])
+@accelerator.ranks(2)
+def test_tensor_on_the_device_of_another_rank_raises(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    with pytest.raises(ArgumentError, match=f"expected a tensor on cuda:{rank}"):
+        exchange.shift([X, X.to(f"cuda:{1 - rank}")])
+    assert exchange.stats()["exchanges"] == 0
 
 
 def test_closed_exchange_raises() -> None:
