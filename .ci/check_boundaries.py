@@ -2,6 +2,7 @@
 
 1. The library uses private PyTorch API only in ``collectives/utils/torch_internals.py``.
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests.
+3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 """
 
 from __future__ import annotations
@@ -13,6 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 TORCH_INTERNALS = Path("collectives/utils/torch_internals.py")
+REPORTING = Path("collectives/utils/reporting.py")
+# The rank in an f-string whose replacement fields are written as {}.
+RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 # Public standard-library API that starts with an underscore.
 STANDARD_NAMES = frozenset(
     {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
@@ -81,11 +85,31 @@ def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, s
                         yield path, node.lineno, name
 
 
+def formatted_ranks(tree: ast.Module) -> Iterator[int]:
+    """Yield the line of each f-string that formats a rank. The parser joins adjacent strings."""
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.JoinedStr):
+            continue
+        template = ""
+        for part in node.values:
+            if isinstance(part, ast.Constant):
+                template += str(part.value)
+            else:
+                template += "{}"
+        if RANK_IN_MESSAGE.search(template):
+            yield node.lineno
+
+
 def violations() -> Iterator[str]:
     """Yield one message per violation in the current directory."""
-    for path, line, name in private_uses(parse("collectives", "adapters")):
+    library = parse("collectives", "adapters")
+    for path, line, name in private_uses(library):
         if path != TORCH_INTERNALS:
             yield f"{path}:{line}: {name} is private; wrap it in {TORCH_INTERNALS}"
+    for path, tree in library.items():
+        if path != REPORTING:
+            for line in formatted_ranks(tree):
+                yield f"{path}:{line}: formats the rank; use rank_error or at_rank of {REPORTING}"
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):

@@ -22,8 +22,11 @@ from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives.errors import ArgumentError
-from collectives.parallel import distributed_sampler, gather
+from collectives.parallel import gather
+from collectives.parallel.data import find_replicas
 from collectives.runtime.bind import GroupChoice, bind_torch, has_attributes
+from collectives.topology.group import Group, group_along
+from collectives.utils.reporting import RankAndSize, rank_error
 from collectives.utils.torch_internals import pytree
 
 if TYPE_CHECKING:
@@ -90,7 +93,7 @@ class HFTrainerAdapter:
         known: Any = trainer
         # Without an index, a copy of the adapter in another process uses that process's device.
         self._device = torch.device(known.args.device.type)
-        reported = known.args.process_index, known.args.world_size
+        reported = _rank_of(known)
         bind_torch(GroupChoice(), "Trainer", _HINT, device=self._device, rank_and_size=reported)
         is_sequence = isinstance(replicate, Sequence) and not isinstance(replicate, str)
         axes: Any = replicate if is_sequence else [replicate]
@@ -107,34 +110,36 @@ class HFTrainerAdapter:
         return bind_torch(GroupChoice(), "Trainer", _HINT, device=self._device)
 
 
-def _invalid(trainer: Any, problem: str, remedy: str) -> ArgumentError:
-    here = f"(rank {trainer.args.process_index} of {trainer.args.world_size})"
-    return ArgumentError(f"HFTrainerAdapter: {problem} {here}. {remedy}")
+def _rank_of(trainer: Any) -> RankAndSize:
+    return RankAndSize(rank=trainer.args.process_index, size=trainer.args.world_size)
 
 
 def _check_supported(trainer: Any) -> None:
     """Refuse a Trainer that counts processes or divides work without asking its Accelerator."""
-    args, accelerator = trainer.args, trainer.accelerator
+    args = trainer.args
+    accelerator = trainer.accelerator
     backend = accelerator.distributed_type.value
     if isinstance(accelerator, _ReplicaAccelerator):
-        problem, remedy = "the Trainer already replicates its batches", "Reuse the first adapter"
+        problem = "the Trainer already replicates its batches"
+        remedy = "reuse the first adapter"
     elif backend not in ("NO", "FSDP") and not backend.startswith("MULTI_"):
-        problem, remedy = f"expected DDP or FSDP, got {backend}", "Use one of these instead"
+        problem = f"expected DDP or FSDP, got {backend}"
+        remedy = "use one of these instead"
     elif accelerator.parallelism_config is not None:
         problem = "expected a Trainer without a parallelism_config"
-        remedy = "Remove it, and describe the data-parallel axis with a Mesh"
+        remedy = "remove it, and describe the data-parallel axis with a Mesh"
     elif args.n_gpu > 1:
         problem = f"expected one process per GPU, got DataParallel on {args.n_gpu} GPUs"
-        remedy = "Launch the script with torchrun"
+        remedy = "launch the script with torchrun"
     elif getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
         problem = "train_sampling_strategy='batch_rebalance' gives each rank different samples"
-        remedy = "Use 'group_by_length' instead"
+        remedy = "use 'group_by_length' instead"
     elif hasattr(trainer, "generation_config"):
         problem = f"{type(trainer).__name__} generates different completions on each rank"
-        remedy = "Use a trainer that takes them from a dataset, such as DPOTrainer"
+        remedy = "use a trainer that takes them from a dataset, such as DPOTrainer"
     else:
         return
-    raise _invalid(trainer, problem, remedy)
+    raise rank_error(_rank_of(trainer), "HFTrainerAdapter", problem, remedy)
 
 
 def _averages_gradients(model: nn.Module) -> bool:
@@ -144,10 +149,11 @@ def _averages_gradients(model: nn.Module) -> bool:
 
 def _check_wrapped(trainer: Any) -> None:
     if trainer.args.world_size > 1 and not _averages_gradients(trainer.model_wrapped):
-        raise _invalid(
-            trainer,
+        raise rank_error(
+            _rank_of(trainer),
+            "HFTrainerAdapter",
             "the Trainer has not wrapped the model in DDP or FSDP, so gradients are not averaged",
-            "If you call evaluate() before train(), pass eval_on_start=True instead",
+            "if you call evaluate() before train(), pass eval_on_start=True instead",
         )
 
 
@@ -155,37 +161,47 @@ class _Replicas(NamedTuple):
     """The data-parallel replicas, as seen from this rank."""
 
     exchange: Exchange
-    axes: list[int]  # The mesh axes along which the batches differ.
-    rank: int
-    size: int
+    group: Group  # This rank's counterpart in each replica.
     is_first: bool  # Whether this is the first rank of its replica.
+
+    @property
+    def rank(self) -> int:
+        return self.group.position
+
+    @property
+    def size(self) -> int:
+        return len(self.group.ranks)
+
+    @property
+    def axes(self) -> list[int]:
+        """The mesh axes along which the batches differ."""
+        return [axis for axis in self.group.axes if self.group.mesh.shape[axis] > 1]
 
 
 def _find_exchange(trainer: Any) -> Any:
     """Ask the model, because an Exchange contacts its adapter only after data has been loaded."""
     state = getattr(trainer.model, "context_parallel_state", None)
     if state is None:
-        raise _invalid(
-            trainer,
+        raise rank_error(
+            _rank_of(trainer),
+            "HFTrainerAdapter",
             "replicate= expects a converted model, or else the ranks would repeat the same work",
-            "Call context_parallel(trainer.model, exchange), or convert the model in model_init",
+            "call context_parallel(trainer.model, exchange), or convert the model in model_init",
         )
     return state.exchange
 
 
 def _find_replicas(trainer: Any, replicate: Sequence[Axis], exchange: Exchange[Mesh]) -> _Replicas:
     if exchange.size != trainer.args.world_size:
-        raise _invalid(
-            trainer,
+        raise rank_error(
+            _rank_of(trainer),
+            "HFTrainerAdapter",
             f"expected the model to use an Exchange over all ranks, got one over {exchange.size}",
-            "Create the Exchange with this adapter, and a Mesh if there are several replicas",
+            "create the Exchange with this adapter, and a Mesh if there are several replicas",
         )
-    mesh = exchange.topology
-    replicated = [mesh.axis_index(axis, "HFTrainerAdapter") for axis in replicate]
-    axes = [axis for axis, size in enumerate(mesh.shape) if axis not in replicated and size > 1]
-    sampler = distributed_sampler(range(0), exchange, replicate=replicated)
-    is_first = not any(mesh.coords(exchange.rank)[axis] for axis in replicated)
-    return _Replicas(exchange, axes, sampler.rank, sampler.num_replicas, is_first)
+    group = find_replicas(exchange, replicate, "HFTrainerAdapter")
+    own_replica = group_along(exchange.topology, exchange.rank, replicate, "HFTrainerAdapter")
+    return _Replicas(exchange, group, is_first=own_replica.position == 0)
 
 
 def _replicate(trainer: Any, axes: Sequence[Axis]) -> None:
@@ -194,8 +210,8 @@ def _replicate(trainer: Any, axes: Sequence[Axis]) -> None:
     # The Trainer has handed out references to this object, so it cannot be replaced.
     accelerator.__class__ = type("ReplicaAccelerator", (_ReplicaAccelerator, type(accelerator)), {})
     # The cache keeps num_processes readable after the process group has been destroyed.
-    find_replicas = lru_cache(maxsize=1)(partial(_find_replicas, trainer, axes))
-    accelerator.replicas = lambda: find_replicas(_find_exchange(trainer))
+    cached_replicas = lru_cache(maxsize=1)(partial(_find_replicas, trainer, axes))
+    accelerator.replicas = lambda: cached_replicas(_find_exchange(trainer))
     accelerator.check_wrapped = partial(_check_wrapped, trainer)
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=args.eval_use_gather_object

@@ -18,7 +18,6 @@ from torch.distributed import (  # type: ignore[attr-defined]
     HashStore,
     PrefixStore,
     Store,
-    TCPStore,
 )
 
 from collectives import integration
@@ -32,6 +31,7 @@ from collectives.runtime.bind import (
 )
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
+from collectives.runtime.store import connect_store
 from collectives.utils.settings import check_timeout
 from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
 
@@ -222,7 +222,7 @@ def _rendezvous(launch: Launch, timeout: float) -> Store:
     """Wait for all ranks, and return a store whose keys are private to this attempt."""
 
     def attempt() -> Store:
-        store = PrefixStore("RawDDPAdapter", _connect_store(launch, timeout))
+        store = PrefixStore("RawDDPAdapter", connect_store(launch, timeout))
         return integration.rendezvous(store, launch.rank, launch.size, timeout)
 
     try:
@@ -230,26 +230,6 @@ def _rendezvous(launch: Launch, timeout: float) -> Store:
     except dist.DistNetworkError:
         # This rank may have reached the store of the previous group just before rank 0 closed it.
         return attempt()
-
-
-def _connect_store(launch: Launch, timeout: float) -> Store:
-    host, port = address_of(launch, os.environ)
-    is_master = launch.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    try:
-        return TCPStore(
-            "localhost" if is_master else host,
-            port,
-            is_master=is_master,
-            timeout=timedelta(seconds=timeout),
-            wait_for_workers=False,
-            multi_tenant=True,  # Reuse a server that this process is already running.
-        )
-    except RuntimeError as error:
-        expected = "a free port" if is_master else "the store of rank 0"
-        raise ContextError(
-            f"expected {expected} at {host}:{port} (MASTER_ADDR, MASTER_PORT), got: {error}. Unset"
-            " or change --master-port and MASTER_PORT, and check the logs of rank 0"
-        ) from error
 
 
 def _set_device(device: torch.device) -> None:

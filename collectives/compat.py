@@ -31,6 +31,7 @@ from .errors import ArgumentError
 from .exchange import Exchange
 from .runtime.bind import GroupAdapter, GroupOrFunction, default_group
 from .topology import Graph
+from .utils.reporting import at_rank, rank_error
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -147,9 +148,9 @@ def _warn_if_detaching(
     if torch.is_grad_enabled() and any(x.requires_grad for x in tensors):
         context = GroupAdapter(_weak(group or default_group()), None).context()
         warnings.warn(
-            f"{operation} is not differentiable, but a tensor requires grad (rank {context.rank} of"
-            f" {context.size}), so it will get no gradient from the rank that receives it; use"
-            f" {alternative}, or detach the tensor if that is intended",
+            f"{operation} is not differentiable, but a tensor requires grad {at_rank(context)}, so"
+            f" it will get no gradient from the rank that receives it; use {alternative}, or"
+            " detach the tensor if that is intended",
             stacklevel=3,
         )
 
@@ -174,9 +175,13 @@ def _group_rank(exchange: Exchange, group: ProcessGroup | None, rank: int) -> in
     """Translate a global rank into a group rank."""
     members = _global_ranks(group or default_group())
     if rank not in members:
-        shown = ", ".join(map(str, members[:16])) + ", ..." * (len(members) > 16)
-        raise ArgumentError(
-            f"neighbour_exchange: expected the global rank of a group member ({shown}), got {rank}"
-            f" {exchange._communicator.here}; see dist.get_global_rank()"
+        shown = ", ".join(map(str, members[:16]))
+        if len(members) > 16:
+            shown += ", ..."
+        raise rank_error(
+            exchange,
+            "neighbour_exchange",
+            f"expected the global rank of a group member ({shown}), got {rank}",
+            "see dist.get_global_rank()",
         )
     return members.index(rank)

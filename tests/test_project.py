@@ -84,6 +84,8 @@ def imported_modules(path: Path) -> set[str | None]:
 def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
     allowed = {
         "collectives/utils/torch_internals.py": "import torch._C",
+        "collectives/utils/reporting.py": "f'(rank {rank} of {size})'",
+        "collectives/peer.py": "f'rank {peer} of {size} did not report'",
         "collectives/own.py": "self._cache = {}; other._cache.clear()",
         "tests/test_good.py": "from tests.support import docs",
     }
@@ -94,6 +96,8 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "tests/test_d.py": "from . import test_good",
         "tests/test_e.py": "import benchmarks.jobs",
         "benchmarks/f.py": "from tests.support import docs",
+        "collectives/g.py": "f'failed (rank {rank} of {size})'",
+        "adapters/h.py": "('failed (rank'\n f' {dist.get_rank()} of'\n f' {size})')",
     }
     for name, source in (allowed | forbidden).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

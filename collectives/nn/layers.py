@@ -19,6 +19,7 @@ from ..operations.halo import Halo, exchange_edges, plan_halo, recompute_padding
 from ..operations.metadata import Subject, gather_sizes
 from ..operations.send import check_shapes_option
 from ..utils.compiler import specialize
+from ..utils.reporting import rank_error
 from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
@@ -272,9 +273,11 @@ def _apply(
     """Pad ``x`` with its halos and apply ``compute``, which must not add padding of its own."""
     first_dim = x.dim() - len(layer._windows)
     if first_dim < 1:
-        raise ArgumentError(
-            f"{type(layer).__name__}: expected a shard with channels and {len(layer._windows)}"
-            f" spatial dims, got shape {tuple(x.shape)} {layer.exchange._communicator.here}"
+        raise rank_error(
+            layer.exchange,
+            type(layer).__name__,
+            f"expected a shard with channels and {len(layer._windows)} spatial dims, got shape"
+            f" {tuple(x.shape)}",
         )
     halos, crops = [], []
     padding: list[int] = []  # The F.pad argument for the dimensions that are not sharded.
@@ -339,9 +342,11 @@ def _plan(
             after = max(after, start + length - window.before - shard_size)
     sizes[position] = size
     if all(window.span(sizes, i)[1] == 0 for i in range(len(sizes))):
-        raise ArgumentError(
-            f"{name}: a window of {window.extent} rows does not fit into a field of {sum(sizes)}"
-            f" rows with padding {window.before, window.after} {exchange._communicator.here}"
+        raise rank_error(
+            exchange,
+            name,
+            f"a window of {window.extent} rows does not fit into a field of {sum(sizes)} rows with"
+            f" padding {window.before, window.after}",
         )
     width, boundary = (window.before, after), "zeros" if mode == "circular" else mode
     halo = plan_halo(exchange, name, size, dim, axis, width, boundary, wrap=mode == "circular")

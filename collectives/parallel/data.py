@@ -15,16 +15,20 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
 
-from ..engine.plan import find_axis
-from ..errors import ArgumentError, ExchangeMismatch
+from ..engine.plan import find_axis, find_group
+from ..errors import ExchangeMismatch
 from ..operations.metadata import Subject, gather_sizes
 from ..topology.group import group_along
+from ..utils.reporting import rank_error
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from ..engine.plan import Axis
+    from ..errors import CollectivesError
     from ..exchange import Exchange
+    from ..topology.group import Group
 
 T = TypeVar("T")
 
@@ -81,25 +85,39 @@ def distributed_sampler(
     """
     if _spans_subgroup(exchange):
         # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
-        raise ArgumentError(
-            f"distributed_sampler: expected an Exchange over all {dist.get_world_size()} ranks, got"
-            f" one over {exchange.size} {exchange._communicator.here}, which does not tell whether"
-            f" the others need the same samples or different ones; {_SUBGROUP_REMEDY}"
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
+            f" {exchange.size}, which does not tell whether the others need the same samples or"
+            " different ones",
+            _SUBGROUP_REMEDY,
         )
     if not hasattr(dataset, "__len__"):
-        raise ArgumentError(
-            f"distributed_sampler: expected a map-style dataset, got {type(dataset).__name__}"
-            f" {exchange._communicator.here}; shard an iterable dataset by the data-parallel"
-            " coordinate in exchange.topology.coords(exchange.rank)"
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected a map-style dataset, got {type(dataset).__name__}",
+            "shard an iterable dataset by the data-parallel coordinate in"
+            " exchange.topology.coords(exchange.rank)",
         )
-    mesh, _ = find_axis(exchange.topology, 0, "distributed_sampler")
-    replicated = {mesh.axis_index(axis, "distributed_sampler") for axis in _as_axes(replicate)}
-    replica, num_replicas = 0, 1
-    for axis, coordinate in enumerate(mesh.coords(exchange.rank)):
-        if axis not in replicated:
-            replica = replica * mesh.shape[axis] + coordinate
-            num_replicas *= mesh.shape[axis]
-    return DistributedSampler(dataset, num_replicas, replica, shuffle, seed, drop_last)  # type: ignore[arg-type]
+    replicas = find_replicas(exchange, replicate, "distributed_sampler")
+    return DistributedSampler(
+        dataset,  # type: ignore[arg-type]
+        num_replicas=len(replicas.ranks),
+        rank=replicas.position,
+        shuffle=shuffle,
+        seed=seed,
+        drop_last=drop_last,
+    )
+
+
+def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
+    """Return this rank's counterpart in each data-parallel replica, which has other samples."""
+    mesh, _ = find_axis(exchange.topology, 0, operation)
+    replicated = {mesh.axis_index(axis, operation) for axis in _as_axes(replicate)}
+    other_axes = [axis for axis in range(len(mesh.axes)) if axis not in replicated]
+    return group_along(mesh, exchange.rank, other_axes, operation)
 
 
 def _spans_subgroup(exchange: Exchange) -> bool:
@@ -109,20 +127,24 @@ def _spans_subgroup(exchange: Exchange) -> bool:
 
 
 def is_replicated(
-    tensors: Sequence[Tensor], exchange: Exchange, axes: Axis | Sequence[Axis], options: str = ""
+    tensors: Sequence[Tensor],
+    exchange: Exchange,
+    axes: Axis | Sequence[Axis],
+    operation: str,
+    options: str = "",
 ) -> bool:
     """Return whether all ranks along ``axes`` hold bitwise identical tensors.
 
     Every rank must call this function. Checksums are computed on the host, so each tensor on an
-    accelerator costs one device-to-host synchronization. Different ``options`` raise
-    ``ExchangeMismatch``.
+    accelerator costs one device-to-host synchronization. Ranks that differ in ``operation`` or
+    ``options`` raise ``ExchangeMismatch``.
     """
     checksum = zlib.crc32(repr([(x.shape, x.dtype) for x in tensors]).encode())
     for tensor in tensors:
         flat = tensor.detach().cpu().flatten().clone(memory_format=torch.contiguous_format)
         checksum = zlib.crc32(flat.view(torch.uint8).numpy().data, checksum)
-    group = group_along(exchange.topology, exchange.rank, _as_axes(axes))
-    checksums = gather_sizes(exchange, group, Subject("is_replicated", options), [checksum])
+    group = group_along(exchange.topology, exchange.rank, _as_axes(axes), operation)
+    checksums = gather_sizes(exchange, group, Subject(operation, options), [checksum])
     return all(other == [checksum] for other in checksums)
 
 
@@ -134,20 +156,25 @@ def check_same_sample(
     options: str = "",
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
-    if not is_replicated(tensors, exchange, axes, options):
-        axes = find_axis(exchange.topology, 0, operation)[0].axes[0] if axes is None else axes
-        sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={axes!r})"
-        if _spans_subgroup(exchange):
-            sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"
-        raise ExchangeMismatch(
-            f"{operation}: the ranks that split a sample hold different samples"
-            f" {exchange._communicator.here}. With a Trainer of transformers or TRL, create the"
-            f" Exchange with HFTrainerAdapter(trainer, replicate={axes!r}). Otherwise, {sampler} to"
-            " every DataLoader. For random augmentations in its workers, also pass"
-            " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
-            " Lightning's seed_everything(), which seeds the workers of each rank differently."
-            " Without workers, seed torch, NumPy and random identically on these ranks"
-        )
+    if is_replicated(tensors, exchange, axes, operation, options):
+        return
+    if axes is None:
+        axes = find_group(exchange.topology, exchange.rank, None, operation).axis_name
+    sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={axes!r})"
+    if _spans_subgroup(exchange):
+        sampler = f"{_SUBGROUP_REMEDY}. Pass that sampler"
+    raise rank_error(
+        exchange,
+        operation,
+        "the ranks that split a sample hold different samples",
+        "with a Trainer of transformers or TRL, create the Exchange with"
+        f" HFTrainerAdapter(trainer, replicate={axes!r}). Otherwise, {sampler} to every DataLoader."
+        " For random augmentations in its workers, also pass"
+        " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
+        " Lightning's seed_everything(), which seeds the workers of each rank differently."
+        " Without workers, seed torch, NumPy and random identically on these ranks",
+        kind=ExchangeMismatch,
+    )
 
 
 def sample_weights(model: nn.Module) -> Tensor:
@@ -164,12 +191,14 @@ def sample_weights(model: nn.Module) -> Tensor:
     return torch.cat([x.to(samples[0].device, torch.float32) for x in samples] or [torch.empty(0)])
 
 
-def different_weights(exchange: Exchange, operation: str) -> ExchangeMismatch:
+def different_weights(exchange: Exchange, operation: str) -> CollectivesError:
     """Return the error for ranks that disagree on the result of :func:`sample_weights`."""
-    return ExchangeMismatch(
-        f"{operation}: the ranks that split a sample have different weights"
-        f" {exchange._communicator.here}; initialize them identically, and average the gradients"
-        " over all ranks with DDP or FSDP2"
+    return rank_error(
+        exchange,
+        operation,
+        "the ranks that split a sample have different weights",
+        "initialize them identically, and average the gradients over all ranks with DDP or FSDP2",
+        kind=ExchangeMismatch,
     )
 
 
@@ -209,20 +238,25 @@ def share_random_state(
     np.random.set_state((name, np.array(numbers, np.uint32), int(position), int(has_gauss), gauss))
 
 
-def check_fsdp_mesh(model: nn.Module, exchange: Exchange, axis: Axis, operation: str) -> None:
-    """Refuse parameters whose device mesh, and so their gradient reduction, omits ``axis``."""
+def check_fsdp_mesh(
+    model: nn.Module, exchange: Exchange, axes: Axis | Sequence[Axis], operation: str
+) -> None:
+    """Refuse parameters whose device mesh, and so their gradient reduction, omits an axis."""
     sharded = [p for p in model.parameters() if hasattr(p, "device_mesh")]
     if not sharded:
         return
-    global_rank = torch.tensor([dist.get_rank()], device="cpu")
-    peers = exchange.all_gather(global_rank, axis=axis, shapes="same").tolist()
+    group = group_along(exchange.topology, exchange.rank, _as_axes(axes), operation)
+    subject = Subject(operation, format_arguments(check="device_mesh"))
+    # A device mesh holds global ranks, whereas the Exchange may span a subgroup.
+    peers = [peer for (peer,) in gather_sizes(exchange, group, subject, [dist.get_rank()])]
     for mesh in {p.device_mesh for p in sharded if p.requires_grad}:
         ranks = mesh.mesh.flatten().tolist()
         if not set(peers) <= set(ranks):
-            raise ArgumentError(
-                f"{operation}: gradients are reduced over ranks {ranks}, but ranks {peers} split a"
-                f" sample {exchange._communicator.here}; call fully_shard with a mesh that includes"
-                " all of these ranks"
+            raise rank_error(
+                exchange,
+                operation,
+                f"gradients are reduced over ranks {ranks}, but ranks {peers} split a sample",
+                "call fully_shard with a mesh that includes all of these ranks",
             )
 
 

@@ -12,6 +12,7 @@ from ..engine.plan import find_group
 from ..errors import ArgumentError
 from ..operations.halo import sharded_axes
 from ..utils.compiler import disable_compile
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import disable_subclass_functions, pytree
 from .data import (
     check_fsdp_mesh,
@@ -171,10 +172,12 @@ class _ShardedMethod:
         leaves, spec = pytree.tree_flatten((args, kwargs))
         tensors = [x for x in leaves if isinstance(x, Tensor)]
         if not tensors:
-            raise ArgumentError(
-                f"domain_parallel: expected a tensor among the arguments"
-                f" {self.exchange._communicator.here}; pass the input in a tuple, list or dict, or"
-                " convert the submodule that receives it"
+            raise rank_error(
+                self.exchange,
+                "domain_parallel",
+                "expected a tensor among the arguments",
+                "pass the input in a tuple, list or dict, or convert the submodule that"
+                " receives it",
             )
         x = max(tensors, key=Tensor.dim)
         sharded = shard(x, self.exchange, self.dims, check=False)
@@ -192,9 +195,9 @@ class _ShardedMethod:
 
     def _check_weights(self, axes: Sequence[Any]) -> None:
         """Raise if gradients are not averaged over the ranks that split a sample."""
-        for axis in axes:
-            check_fsdp_mesh(self.model, self.exchange, axis, "domain_parallel")
-        if not is_replicated([sample_weights(self.model)], self.exchange, axes):
+        check_fsdp_mesh(self.model, self.exchange, axes, "domain_parallel")
+        weights = sample_weights(self.model)
+        if not is_replicated([weights], self.exchange, axes, "domain_parallel"):
             raise different_weights(self.exchange, "domain_parallel")
 
 

@@ -16,9 +16,10 @@ import torch
 from torch import distributed as dist
 
 from ..errors import ArgumentError, ContextError
+from ..utils.reporting import RankAndSize, at_rank, rank_error
 from .context import Context
 from .device import accelerator_kind, with_index
-from .launch import find_launch, local_and_node_rank, unused_torchrun
+from .launch import Launch, find_launch, local_and_node_rank, unused_torchrun
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -122,19 +123,24 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
         ContextError: If this rank is not in the mesh, or there is no such group.
     """
     ranks = mesh.mesh.flatten().tolist()
-    here = f"(rank {dist.get_rank()} of {dist.get_world_size()})"
     if dist.get_rank() not in ranks:
-        raise ContextError(
-            f"from_device_mesh: this process is not in the mesh {here}. Create the Exchange only on"
-            f" ranks {ranks}"
+        raise rank_error(
+            _global_rank(),
+            "from_device_mesh",
+            "this process is not in the mesh",
+            f"create the Exchange only on ranks {ranks}",
+            kind=ContextError,
         )
     for group in (*mesh.get_all_groups(), default_group()):
         if group is not None and dist.get_process_group_ranks(group) == ranks:
             return group
-    raise ContextError(
-        f"from_device_mesh: no process group of the mesh has the ranks {ranks} in this order"
-        f" {here}. Pass a one-dimensional slice of a mesh from init_device_mesh(), or pass that"
-        " whole mesh and select a dimension with axis= in each operation"
+    raise rank_error(
+        _global_rank(),
+        "from_device_mesh",
+        f"no process group of the mesh has the ranks {ranks} in this order",
+        "pass a one-dimensional slice of a mesh from init_device_mesh(), or pass that whole mesh"
+        " and select a dimension with axis= in each operation",
+        kind=ContextError,
     )
 
 
@@ -209,21 +215,23 @@ def bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = N
             if this process cannot use the chosen group.
     """
     check_not_in_dataloader_worker()
-    here = f"(rank {reported.rank} of {reported.size})"
     if choice.alone:
         if reported.size > 1:
-            raise ContextError(
-                f"alone=True: expected a single-process {reported.source}, got {reported.size}"
-                f" processes {here}. Remove alone=True, or use RawDDPAdapter(alone=True) for"
-                " rank-local work"
+            raise rank_error(
+                reported,
+                "alone=True",
+                f"expected a single-process {reported.source}, got {reported.size} processes",
+                "remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work",
+                kind=ContextError,
             )
         return replace(reported, alone=True)
-    default, group = default_group(), choice.find(strategy)
+    default = default_group()
+    group = choice.find(strategy)
     if default is None and group is None:
-        _check_single_process(reported, hint, here)
+        _check_single_process(reported, hint)
         return reported
     if group is not None:
-        _check_member(group, here)
+        _check_member(group, reported)
         return replace(reported, rank=group.rank(), size=group.size(), group=group)
     if (reported.rank, reported.size) != (dist.get_rank(), dist.get_world_size()):
         raise ContextError(
@@ -248,38 +256,52 @@ def check_not_in_dataloader_worker() -> None:
         )
 
 
-def _check_single_process(reported: Context, hint: str, here: str) -> None:
+def _check_single_process(reported: Context, hint: str) -> None:
     """Raise if a process without a process group is part of a multi-process job."""
     if reported.size > 1:
         raise ContextError(
             f"no process group: the {reported.source} runs {reported.size} processes, but"
-            f" torch.distributed is not initialized {here}. {hint}"
+            f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
         )
-    launch, reason = find_launch(os.environ), unused_torchrun(os.environ)
+    launch = find_launch(os.environ)
+    reason = unused_torchrun(os.environ)
+    where: Launch | Context = reported
     if launch is not None and launch.size > 1:
         reason = f"{launch.launcher} started {launch.size} processes"
-        here = f"(rank {launch.rank} of {launch.size})"
+        where = launch
     if reason:
         raise ContextError(
             f"no process group: {reason}, but the {reported.source} runs each process as an"
-            f" independent job {here}. {hint}. If independent jobs are intended, use a separate"
-            " Exchange for them, and pass alone=True to its adapter"
+            f" independent job {at_rank(where)}. {hint}. If independent jobs are intended, use a"
+            " separate Exchange for them, and pass alone=True to its adapter"
         )
 
 
-def _check_member(group: ProcessGroup, here: str) -> None:
+def _check_member(group: ProcessGroup, reported: Context) -> None:
     """Raise unless ``group`` still exists and contains this process."""
     if not isinstance(group, dist.ProcessGroup):  # new_group() returns a sentinel to non-members.
-        raise ContextError(
-            f"group=: this process is not a member of the given group {here}. Use the Exchange only"
-            " on the ranks of the group"
+        raise rank_error(
+            reported,
+            "group=",
+            "this process is not a member of the given group",
+            "use the Exchange only on the ranks of the group",
+            kind=ContextError,
         )
     try:
         dist.get_backend(group)
     except ValueError:
-        raise ContextError(
-            f"group=: the given group has been destroyed {here}. Create a new group and adapter"
+        raise rank_error(
+            reported,
+            "group=",
+            "the given group has been destroyed",
+            "create a new group and adapter",
+            kind=ContextError,
         ) from None
+
+
+def _global_rank() -> RankAndSize:
+    """Return the place of this process in the default process group."""
+    return RankAndSize(rank=dist.get_rank(), size=dist.get_world_size())
 
 
 def _is_group(candidate: object) -> bool:
@@ -312,7 +334,7 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
         return None
     raise ContextError(
         f"mesh_axis is required, because ranks of {kind}'s device mesh {sizes} may hold copies of"
-        f" the same batch (rank {dist.get_rank()} of {dist.get_world_size()}): expected one of"
-        f" {names}. Pass mesh_axis='data_parallel' to the adapter to exchange between different"
-        " batches, or group=lambda: torch.distributed.group.WORLD to exchange over all ranks"
+        f" the same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
+        " mesh_axis='data_parallel' to the adapter to exchange between different batches, or"
+        " group=lambda: torch.distributed.group.WORLD to exchange over all ranks"
     )

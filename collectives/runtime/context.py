@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from ..errors import ContextError
+from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
     import torch
@@ -47,8 +48,8 @@ class Context:
     def __reduce__(self) -> NoReturn:
         """Raise, because the values would be wrong in another process."""
         raise ContextError(
-            f"cannot pickle a Context (rank {self.rank} of {self.size}). Pickle the adapter"
-            " instead, and call adapter.context() after loading it"
+            f"cannot pickle a Context {at_rank(self)}. Pickle the adapter instead, and call"
+            " adapter.context() after loading it"
         )
 
 

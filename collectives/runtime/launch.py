@@ -13,6 +13,7 @@ import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import ContextError
+from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -147,9 +148,9 @@ def address_of(launch: Launch, environ: Mapping[str, str]) -> tuple[str, int]:
     host = host or ("127.0.0.1" if launch.one_host else _first_slurm_host(environ))
     if not host or not (port or job):
         raise ContextError(
-            f"{launch.launcher} did not provide the address of rank 0 (rank {launch.rank} of"
-            f" {launch.size}): expected MASTER_ADDR and MASTER_PORT. Set both to an address of"
-            " rank 0 that all ranks can reach"
+            f"{launch.launcher} did not provide the address of rank 0 {at_rank(launch)}: expected"
+            " MASTER_ADDR and MASTER_PORT. Set both to an address of rank 0 that all ranks can"
+            " reach"
         )
     return host, int(port) if port else 15_000 + zlib.crc32(job.encode()) % 17_000
 

@@ -27,7 +27,7 @@ from typing import NamedTuple, NoReturn
 
 import torch
 from torch import distributed as dist
-from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import FileStore, PrefixStore, Store  # type: ignore[attr-defined]
 
 from ..engine.description import format_ranks
 from ..engine.registry import registry
@@ -38,6 +38,7 @@ from ..runtime.bind import GroupChoice, bind_torch
 from ..runtime.context import Context
 from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
+from ..runtime.store import connect_store, hosts_store
 from ..topology import Ring
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
@@ -88,7 +89,7 @@ def check_address() -> Iterator[Finding]:
         return
     if not _resolve(host):
         yield Finding(f"MASTER_ADDR={host} does not resolve", "correct it or use an IP address")
-    elif launch.rank == 0 and not _torchrun_has_store():
+    elif hosts_store(launch):
         try:
             # Rank 0 listens locally, regardless of the address that its peers use.
             target = host if launch is _LOCAL_PAIR else "localhost"
@@ -165,10 +166,6 @@ def _is_local_address(address: str) -> bool:
     return False
 
 
-def _torchrun_has_store() -> bool:
-    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-
-
 # ---- distributed checks --------------------------------------------------------------------------
 
 
@@ -235,9 +232,7 @@ class Diagnosis:
         host, port = address_of(self.launch, os.environ)
         if not _resolve(host):  # TCPStore would retry until its timeout.
             raise ContextError(f"rank 0 cannot be reached at {host}:{port}")
-        is_host = self.rank == 0 and not _torchrun_has_store()
-        host, timeout = "localhost" if is_host else host, timedelta(seconds=self.seconds)
-        return TCPStore(host, port, is_master=is_host, timeout=timeout, wait_for_workers=False)
+        return connect_store(self.launch, self.seconds)
 
     def gather(self, store: Store, step: str) -> None:
         """Collect reports until all ranks have sent one or the timeout expires."""

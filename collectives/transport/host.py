@@ -22,6 +22,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  
 
 from ..errors import ContextError
 from ..utils.dissemination import dissemination
+from ..utils.reporting import at_rank
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import new_gloo_backend, process_groups
 from . import (
@@ -119,9 +120,9 @@ class HostTransport:
     def connection_error(self, error: Exception) -> ContextError:
         """Return the error to raise when gloo cannot connect."""
         return ContextError(
-            f"could not connect to the other ranks over gloo (rank {self.rank} of {self.size}):"
-            f" {error}. Set GLOO_SOCKET_IFNAME to a network interface that reaches all hosts. On an"
-            " accelerator, Exchange(..., verify=False) skips the checks that need gloo"
+            f"could not connect to the other ranks over gloo {at_rank(self)}: {error}. Set"
+            " GLOO_SOCKET_IFNAME to a network interface that reaches all hosts. On an accelerator,"
+            " Exchange(..., verify=False) skips the checks that need gloo"
         )
 
     def connect(self, peer: int, deadline: float) -> None:

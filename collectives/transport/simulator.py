@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import torch
 
 from ..errors import ExchangeClosed, ExchangeMismatch
+from ..utils.reporting import RankAndSize, rank_error
 from . import memory_of
 
 if TYPE_CHECKING:
@@ -296,9 +297,12 @@ class World:
 
     def _check(self, rank: int) -> None:
         if self.finished:
-            raise ExchangeClosed(
-                f"simulate: cannot exchange after the end of the simulation (rank {rank} of"
-                f" {self.size}); exchange and call backward() inside the simulated function"
+            raise rank_error(
+                RankAndSize(rank=rank, size=self.size),
+                "simulate",
+                "cannot exchange after the end of the simulation",
+                "exchange and call backward() inside the simulated function",
+                kind=ExchangeClosed,
             )
         if self.stopping:
             raise RankEnded

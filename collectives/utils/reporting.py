@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ..errors import ArgumentError, CollectivesError
 
@@ -19,6 +19,13 @@ class Ranked(Protocol):
     def size(self) -> int:
         """The number of ranks."""
         ...
+
+
+class RankAndSize(NamedTuple):
+    """A :class:`Ranked` for callers that have only the two numbers."""
+
+    rank: int
+    size: int
 
 
 def at_rank(where: Ranked) -> str:

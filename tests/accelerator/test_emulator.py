@@ -154,6 +154,17 @@ def test_operators_without_a_cpu_kernel_have_a_reference_or_raise() -> None:
         torch.nn.GRUCell(2, 2).cuda()(full(1))
 
 
+@accelerator.ranks(1, group=False)
+def test_profiler_records_only_the_host() -> None:
+    """The CUPTI library of torch 2.16 crashes on the emulated driver, so it must not be called."""
+    x = full(1)
+    with torch.profiler.profile() as profiler:
+        x.sin()
+    events = profiler.events()
+    assert "aten::sin" in [event.name for event in events]
+    assert {event.device_type.name for event in events} == {"CPU"}
+
+
 # ---- Races ---------------------------------------------------------------------------------------
 
 

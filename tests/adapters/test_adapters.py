@@ -154,7 +154,7 @@ INCONSISTENT: list[
         fake_world(1, 2),
         {},
         lambda: FabricAdapter(fake_fabric(1, 2), alone=True),
-        r"Remove alone=True",
+        r"remove alone=True",
     ),
     (fake_world(1, 2), {}, lambda: RawDDPAdapter(destroyed()), r"has been destroyed"),
     (

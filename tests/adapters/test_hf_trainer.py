@@ -535,7 +535,7 @@ def test_a_forgotten_line_raises(rank: int, tmp_path: Path) -> None:
         trainer = plain(tmp_path)
         HFTrainerAdapter(trainer, replicate="ring")
         for stage in (trainer.train, trainer.evaluate):
-            with pytest.raises(ArgumentError, match=r"Call context_parallel\(trainer.model"):
+            with pytest.raises(ArgumentError, match=r"call context_parallel\(trainer.model"):
                 stage()
 
         trainer = plain(tmp_path)

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from ...nn.attention import Shards, autocast_inputs, zigzag
+from ...utils.reporting import rank_error
 from ...utils.torch_internals import disable_subclass_functions
 from ..sharded import ShardedTensor
 from ..sharded.layout import Layout, Split, overlay
@@ -131,8 +132,11 @@ def uses_ring(call: AttentionCall, qkv: Sequence[Tensor], recipe: MaskRecipe) ->
     else:
         return True
     if context.method == "ring":
-        raise context.invalid(
-            f"ring attention cannot reproduce {name}, which uses {obstacle}", 'pass method="auto"'
+        raise rank_error(
+            context.exchange,
+            "context_parallel",
+            f"ring attention cannot reproduce {name}, which uses {obstacle}",
+            'pass method="auto"',
         )
     return False
 

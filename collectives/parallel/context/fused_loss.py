@@ -20,10 +20,11 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.overrides import TorchFunctionMode
 
-from ...errors import ArgumentError
+from ...errors import ArgumentError, CollectivesError
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import HALF_DTYPES, upcast
+from ...utils.reporting import rank_error
 from ..data import own_method
 from ..sharded import gather, local_map
 
@@ -99,8 +100,13 @@ class _FusedForward:
         return internals.pytree.tree_map_only(_DeferredLogits, lambda _: None, output)
 
 
-def _refusal(context: Context, problem: str) -> ArgumentError:
-    return context.invalid(f"cannot fuse the loss, because {problem}", "pass fused_loss=False")
+def _refusal(context: Context, problem: str) -> CollectivesError:
+    return rank_error(
+        context.exchange,
+        "context_parallel",
+        f"cannot fuse the loss, because {problem}",
+        "pass fused_loss=False",
+    )
 
 
 class _DeferLinear(TorchFunctionMode):

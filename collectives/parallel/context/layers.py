@@ -30,6 +30,7 @@ from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
 from ...utils.precision import upcast
+from ...utils.reporting import rank_error
 from ...utils.sketch import Sketch
 from ..data import own_method
 from ..sharded import ShardedTensor, gather
@@ -207,7 +208,9 @@ class LayerForward:
         results = [x for x in leaves if isinstance(x, Tensor) and x.is_floating_point()]
         runs += map(Sketch.of, results[:1])
         if len(runs) > 1 and runs[0].differs(runs.pop()):
-            raise self.context.invalid(
+            raise rank_error(
+                self.context.exchange,
+                "context_parallel",
                 f"{self.name} gave a different result when it was recomputed in backward",
                 "call backward() before changing its adapter, parameters, hooks or mode",
             )

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from ...utils.torch_internals import make_wrapper_subclass, pytree, tensor_version
 from .checks import is_from_transformers
 from .kernels import intercepted
@@ -109,7 +110,9 @@ class MaskRecipe:
             never_skip = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
             mask = self._create(**self._options | never_skip)
             if not isinstance(mask, Tensor) or mask.shape != self.shape:
-                raise self.context.invalid(
+                raise rank_error(
+                    self.context.exchange,
+                    "context_parallel",
                     f"the model reads its mask, which {self.implementation} does not build",
                     'load it with attn_implementation="sdpa" or "eager"',
                 )

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from ...errors import GatherWarning
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from ...utils.torch_internals import pytree
 from ..data import own_method
 from ..sharded import gather
@@ -96,7 +97,12 @@ class _ShardedForward:
         caches = [kwargs[name] for name in _CACHE_NAMES if kwargs.get(name) is not None]
         if any(isinstance(cache, _MissingCache) for cache in caches):
             remedy = "pass use_cache=True and no labels to the first call, or use generate()"
-            raise context.invalid("a sharded call does not fill the cache", remedy)
+            raise rank_error(
+                context.exchange,
+                "context_parallel",
+                "a sharded call does not fill the cache",
+                remedy,
+            )
         if caches or (kwargs.get("use_cache") and kwargs.get("labels") is None):
             self._warn_if_training()
             return context.unsharded(self.__wrapped__, **kwargs)

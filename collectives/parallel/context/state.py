@@ -10,10 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...engine.plan import find_axis, find_group
+from ...engine.plan import find_group
 from ...errors import ArgumentError
 from ...topology.group import Group
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from ...utils.torch_internals import disable_subclass_functions
 from ..data import (
     check_fsdp_mesh,
@@ -104,9 +105,14 @@ class Context:
 
     def _axis_indices(self) -> list[int]:
         topology = self.exchange.topology
-        indices = [find_axis(topology, axis, "context_parallel")[1] for axis in self.axes]
+        indices = [topology.axis_index(axis, "context_parallel") for axis in self.axes]
         if len(set(indices)) < len(indices):
-            raise self.invalid(f"axis={self.axis} names one axis twice", "pass two different axes")
+            raise rank_error(
+                self.exchange,
+                "context_parallel",
+                f"axis={self.axis} names one axis twice",
+                "pass two different axes",
+            )
         return indices
 
     def split(self, seq_len: int) -> Split | None:
@@ -164,7 +170,9 @@ class Context:
             return output
         if not isinstance(output, Tensor) or output.dim() < 3:
             given = tuple(output.shape) if isinstance(output, Tensor) else type(output).__name__
-            raise self.invalid(
+            raise rank_error(
+                self.exchange,
+                "context_parallel",
                 f"expected {type(module).__name__} to return a tensor of shape (batch_size,"
                 f" seq_len, features), got {given}",
                 "pass a module that does as embedding=",
@@ -174,26 +182,21 @@ class Context:
 
     def begin_call(self, batch: Sequence[Tensor]) -> None:
         """Check that the ranks agree on batch and weights, and share their random state."""
-        exchange, axes = self.exchange, self.axis
+        exchange = self.exchange
+        axes = self.axis
         intercept_trl_head()  # TRL may have been imported since the conversion.
         if not self.was_called:
-            for axis in self._axis_indices():
-                check_fsdp_mesh(self.model, exchange, axis, "context_parallel")
+            check_fsdp_mesh(self.model, exchange, self._axis_indices(), "context_parallel")
             self.was_called = True
         parts = [_fingerprint(x) for x in (*batch, sample_weights(self.model))]
         # One concatenated copy costs only one synchronization.
         flat = torch.cat([x.flatten().to(parts[0].device) for x in parts]).cpu()
         copies = flat.split([x.numel() for x in parts])
         *values, weights = (x.view(like.shape) for x, like in zip(copies, parts, strict=True))
-        if not is_replicated([*values, weights], exchange, axes):
+        if not is_replicated([*values, weights], exchange, axes, "context_parallel"):
             check_same_sample(values, exchange, axes, "context_parallel")
             raise different_weights(exchange, "context_parallel")
         share_random_state(exchange, axes, exchange.device)
-
-    def invalid(self, problem: str, remedy: str) -> ArgumentError:
-        """Return the error for a call that cannot be sharded."""
-        here = self.exchange._communicator.here
-        return ArgumentError(f"context_parallel: {problem} {here}; {remedy}")
 
 
 @lru_cache(maxsize=1024)

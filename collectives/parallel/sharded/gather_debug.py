@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 from ...errors import ArgumentError, GatherWarning
 from ...utils.call_site import find_call_site
+from ...utils.reporting import at_rank
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -88,9 +89,9 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
     site = find_call_site()
     message = (
         f"{name} gathers {nbytes:,} bytes, a sharded tensor of shape {tuple(shape)}, at {site}"
-        f" {gathered.exchange._communicator.here}. The result is exact, but every rank holds the"
-        " whole tensor. Use operations that stay sharded, or call collectives.parallel.gather"
-        " first if this is intended"
+        f" {at_rank(gathered.exchange)}. The result is exact, but every rank holds the whole"
+        " tensor. Use operations that stay sharded, or call collectives.parallel.gather first"
+        " if this is intended"
     )
     if _settings.mode == "error":
         raise ArgumentError(message)

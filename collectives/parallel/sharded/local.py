@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from ...autograd.sparse import to_dense
-from ...errors import ArgumentError
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from .copies import check_copies
 from .gather_debug import report_gather
 from .layout import Layout
@@ -162,10 +162,11 @@ def _assemble(local: Tensor, layout: Layout, order: Order, total: Sequence[int])
 
 def _is_recorded(x: Tensor, layout: Layout) -> bool:
     if internals.forward_ad_active() or internals.transforms_active():
-        raise ArgumentError(
-            "ShardedTensor: forward-mode AD and torch.func transforms are not supported"
-            f" {layout.exchange._communicator.here}; use torch.autograd.grad, with"
-            " create_graph=True for higher derivatives"
+        raise rank_error(
+            layout.exchange,
+            "ShardedTensor",
+            "forward-mode AD and torch.func transforms are not supported",
+            "use torch.autograd.grad, with create_graph=True for higher derivatives",
         )
     return torch.is_grad_enabled() and x.requires_grad
 

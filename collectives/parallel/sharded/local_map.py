@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from ...errors import ArgumentError
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from ...utils.torch_internals import disable_subclass_functions, pytree, tensor_version
 from .gather_debug import current_operation
 from .layout import Layout, Split
@@ -136,7 +136,12 @@ def _run(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any])
     finally:
         restore()
     if _versions(inputs) != versions:
-        raise _invalid("the function writes to an argument", "return a new tensor instead", layout)
+        raise rank_error(
+            layout.exchange,
+            "local_map",
+            "the function writes to an argument",
+            "return a new tensor instead",
+        )
 
     out_dims = _for_each(declaration.out_dims, outputs, "out_dims", layout)
     unused = _unused_inputs(outputs, nodes, layout)
@@ -163,7 +168,12 @@ def _choose_split(
     sizes = [x.size(dim) for x, dim in mapped]
     if not sizes or any(size and max(sizes) % size for size in sizes):
         problem = f"expected sizes along in_dims that divide the largest of them, got {sizes}"
-        raise _invalid(problem, "pass None for an argument that each rank needs in full", layout)
+        raise rank_error(
+            layout.exchange,
+            "local_map",
+            problem,
+            "pass None for an argument that each rank needs in full",
+        )
     group = next(iter(layout.splits.values())).group.along(layout.axes)
     rows = max(sizes) if repeats_groups else math.gcd(*sizes)
     if rows < len(group.ranks) or 0 in sizes:
@@ -199,7 +209,9 @@ def _assemble_output(y: Tensor, out_dim: OutDim, target: Layout, source: Tensor 
     dim, count = _negative_dim(y, out_dim, "out_dims", target), target.splits[-1].count
     if y.size(dim) % count or not y.size(dim):
         problem = f"expected a multiple of {count} rows along out_dims, got {tuple(y.shape)}"
-        raise _invalid(problem, "name the dimension that corresponds to in_dims", target)
+        raise rank_error(
+            target.exchange, "local_map", problem, "name the dimension that corresponds to in_dims"
+        )
     with disable_subclass_functions():
         y = assemble(y, _with_rows_per_unit(target, dim, y.size(dim) // count), y)
         if source is None or len(layout_of(source).splits) > 1:
@@ -216,7 +228,12 @@ def _for_each(dims: Any, values: Sequence[object], name: str, layout: Layout) ->
         return [dims] * len(values)
     if len(dims) != len(values):
         problem = f"expected {len(values)} entries in {name}, got {dims}"
-        raise _invalid(problem, "give one for each positional argument and for each result", layout)
+        raise rank_error(
+            layout.exchange,
+            "local_map",
+            problem,
+            "give one for each positional argument and for each result",
+        )
     return dims
 
 
@@ -224,7 +241,7 @@ def _negative_dim(x: Tensor, dim: object, name: str, layout: Layout) -> int:
     if not isinstance(dim, int) or not -x.dim() <= dim < x.dim():
         problem = f"expected a dimension of shape {tuple(x.shape)} in {name}, got {dim!r}"
         remedy = 'use None for an argument without that dimension, and "sum" for such a result'
-        raise _invalid(problem, remedy, layout)
+        raise rank_error(layout.exchange, "local_map", problem, remedy)
     return range(-x.dim(), 0)[dim]
 
 
@@ -234,10 +251,15 @@ def _unused_inputs(
     """Walk the graph back to the inputs. A captured tensor would get a partial gradient."""
     remedy = "pass it as an argument; for a module, use torch.func.functional_call"
     if any(isinstance(y, ShardedTensor) for y in outputs):
-        raise _invalid("the function uses a sharded tensor that is not an argument", remedy, layout)
+        raise rank_error(
+            layout.exchange,
+            "local_map",
+            "the function uses a sharded tensor that is not an argument",
+            remedy,
+        )
     if not all(y is None or isinstance(y, Tensor) for y in outputs):
         problem = f"expected tensors as results, got {[type(y).__name__ for y in outputs]}"
-        raise _invalid(problem, "return numbers as tensors", layout)
+        raise rank_error(layout.exchange, "local_map", problem, "return numbers as tensors")
     visited = {None}
     recorded = [y for y in _tensors(outputs) if y.requires_grad and torch.is_grad_enabled()]
     pending: list[Any] = [get_gradient_edge(y).node for y in recorded]
@@ -245,7 +267,7 @@ def _unused_inputs(
         if (node := pending.pop()) not in visited:
             if hasattr(node, "variable"):
                 problem = "the function uses a tensor that requires grad and is not an argument"
-                raise _invalid(problem, remedy, layout)
+                raise rank_error(layout.exchange, "local_map", problem, remedy)
             visited.add(node)
             pending += [] if node in inputs else [child for child, _ in node.next_functions]
     return [x for node, x in inputs.items() if node not in visited and torch.is_grad_enabled()]
@@ -275,7 +297,12 @@ def _check(declaration: _Declaration, args: Sequence[Any], kwargs: dict[str, Any
     for name, expected in evaluate(declaration.function, gather((args, kwargs))).items():
         if difference := _difference(actual[name], expected):
             remedy = "choose in_dims along which the function is independent, or do not map it"
-            raise _invalid(f"{name} differs from that of one process {difference}", remedy, layout)
+            raise rank_error(
+                layout.exchange,
+                "local_map",
+                f"{name} differs from that of one process {difference}",
+                remedy,
+            )
 
 
 def _copy_as_leaf(x: Tensor) -> Tensor:
@@ -295,7 +322,3 @@ def _difference(actual: Tensor, expected: Tensor) -> str:
 
 def _tensors(tree: object) -> list[Tensor]:
     return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
-
-
-def _invalid(problem: str, remedy: str, layout: Layout) -> ArgumentError:
-    return ArgumentError(f"local_map: {problem} {layout.exchange._communicator.here}; {remedy}")

@@ -18,9 +18,10 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ...errors import ArgumentError
+from ...errors import CollectivesError
 from ...utils import torch_internals as internals
 from ...utils.compiler import disable_compile
+from ...utils.reporting import rank_error
 from .gather_debug import current_operation
 
 if TYPE_CHECKING:
@@ -304,8 +305,8 @@ def negative_dims(x: Tensor, dim: Any) -> list[int]:
     return negative
 
 
-def unsupported(x: ShardedTensor, problem: str, remedy: str = "") -> ArgumentError:
+def unsupported(x: ShardedTensor, problem: str, remedy: str = "") -> CollectivesError:
     """Return the error for an operation that cannot be exact on a sharded tensor."""
     remedy = remedy or "call collectives.parallel.gather on the tensor first"
-    here = x._shard.layout.exchange._communicator.here
-    return ArgumentError(f"ShardedTensor: {problem} {here}; {remedy}")
+    exchange = x._shard.layout.exchange
+    return rank_error(exchange, "ShardedTensor", problem, remedy)

@@ -74,6 +74,39 @@ MATRIX_PRODUCTS(D)
 MATRIX_PRODUCTS(C)
 MATRIX_PRODUCTS(Z)
 
+// ---- CUPTI, without which the profiler records only the host -----------------------------------
+
+// The real library needs undocumented parts of the driver. Without them, version 13.0 returns an
+// error, but 13.2 overflows the stack, because cuptiGetResultString() calls itself.
+#define NOT_INITIALIZED(name) \
+  extern "C" int name() { return 15; /* CUPTI_ERROR_NOT_INITIALIZED */ }
+
+extern "C" int cuptiGetResultString(int, const char** text) {
+  *text = "CUPTI is not emulated";
+  return 0;
+}
+
+NOT_INITIALIZED(cuptiActivityDisable)
+NOT_INITIALIZED(cuptiActivityEnable)
+NOT_INITIALIZED(cuptiActivityEnableCudaEventDeviceTimestamps)
+NOT_INITIALIZED(cuptiActivityEnableDriverApi)
+NOT_INITIALIZED(cuptiActivityEnableRuntimeApi)
+NOT_INITIALIZED(cuptiActivityFlushAll)
+NOT_INITIALIZED(cuptiActivityGetNextRecord)
+NOT_INITIALIZED(cuptiActivityGetNumDroppedRecords)
+NOT_INITIALIZED(cuptiActivityPopExternalCorrelationId)
+NOT_INITIALIZED(cuptiActivityPushExternalCorrelationId)
+NOT_INITIALIZED(cuptiActivityRegisterCallbacks)
+NOT_INITIALIZED(cuptiActivityRegisterTimestampCallback)
+NOT_INITIALIZED(cuptiActivitySetAttribute)
+NOT_INITIALIZED(cuptiEnableCallback)
+NOT_INITIALIZED(cuptiEnableDomain)
+NOT_INITIALIZED(cuptiFinalize)
+NOT_INITIALIZED(cuptiGetCallbackName)
+NOT_INITIALIZED(cuptiGetVersion)
+NOT_INITIALIZED(cuptiSubscribe)
+NOT_INITIALIZED(cuptiUnsubscribe)
+
 // ---- NCCL features that are not emulated --------------------------------------------------------
 
 // The real functions would crash on an emulated communicator.

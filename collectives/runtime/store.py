@@ -1,0 +1,47 @@
+"""Connects to the store through which the processes of a launch find each other."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+# These names are public, although they are missing from __all__.
+from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
+
+from ..errors import ContextError
+from .launch import address_of
+
+if TYPE_CHECKING:
+    from .launch import Launch
+
+
+def hosts_store(launch: Launch) -> bool:
+    """Return whether this process runs the store's server. Rank 0 does, unless torchrun does."""
+    torchrun_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return launch.rank == 0 and not torchrun_has_store
+
+
+def connect_store(launch: Launch, timeout: float) -> Store:
+    """Start or connect to the store at the launcher's address. ``timeout`` is in seconds.
+
+    Raises:
+        ContextError: If the address is unknown, the port is in use, or the server does not answer.
+    """
+    host, port = address_of(launch, os.environ)
+    is_master = hosts_store(launch)
+    try:
+        return TCPStore(
+            "localhost" if is_master else host,
+            port,
+            is_master=is_master,
+            timeout=timedelta(seconds=timeout),
+            wait_for_workers=False,
+            multi_tenant=True,  # Reuse a server that this process is already running.
+        )
+    except RuntimeError as error:
+        expected = "a free port" if is_master else "the store of rank 0"
+        raise ContextError(
+            f"expected {expected} at {host}:{port} (MASTER_ADDR, MASTER_PORT), got: {error}. Unset"
+            " or change --master-port and MASTER_PORT, and check the logs of rank 0"
+        ) from error
