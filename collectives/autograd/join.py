@@ -11,6 +11,7 @@ from torch import Tensor
 from ..utils.reporting import Ranked, rank_error
 from ..utils.torch_internals import transforms_active
 from . import compile as compiled
+from .fsdp import check_fsdp2_in_backward
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,9 +26,9 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     if not torch.is_grad_enabled() or transforms_active():
         return loss
     token = communicator.order.join()
-    if token is None:
-        return loss
-    return cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    if token is not None:
+        loss = cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    return check_fsdp2_in_backward(communicator, loss)
 
 
 def check_grad_arguments(
