@@ -125,6 +125,15 @@ def test_invalid_inputs_raise() -> None:
     simulate(3, program)
 
 
+def test_mismatch_names_the_operation_that_the_user_called() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        shard(EXAMPLE, exchange, {2 + exchange.rank: "ring"})
+
+    with pytest.raises(ExchangeMismatch, match=r"shard\(dims=\{2: 'ring'\}"):
+        simulate(2, program)
+
+
 @pytest.mark.parametrize("shape", [(3,), (2, 2)], ids=str)
 def test_input_gradient_and_gradient_penalty(shape: tuple[int, ...]) -> None:
     original = nn.Sequential(nn.Conv2d(3, 2, 3), nn.Tanh()).double()
