@@ -31,6 +31,7 @@ from torch import Tensor
 from ..engine.rendezvous import group_store
 from ..errors import ExchangeMismatch
 from ..utils import torch_internals as internals
+from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -104,7 +105,7 @@ def _check(communicator: Communicator, root: Node) -> None:
             error = _comparisons[group].run(group, usages, error)
     if error is not None:
         communicator.leave(f"raised ExchangeMismatch: {error}", failed=True)
-        raise ExchangeMismatch(f"backward {communicator.here}: {error}")
+        raise ExchangeMismatch(f"backward {at_rank(communicator)}: {error}")
 
 
 def _find_usages(root: Node) -> dict[ProcessGroup, list[_Usage]]:
