@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -11,6 +10,7 @@ from torch import Tensor
 from ..utils.reporting import Ranked, rank_error
 from ..utils.torch_internals import transforms_active
 from . import compile as compiled
+from .fsdp import check_fsdp2_in_backward
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,9 +25,9 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     if not torch.is_grad_enabled() or transforms_active():
         return loss
     token = communicator.order.join()
-    if token is None:
-        return loss
-    return cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    if token is not None:
+        loss = cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+    return check_fsdp2_in_backward(communicator, loss)
 
 
 def check_grad_arguments(
@@ -72,10 +72,10 @@ def grad(
     if not pairs:
         return (None,) * len(inputs)
     roots = [communicator.order.root_token for communicator in communicators]
-    # Autograd runs nodes in reverse order of creation, but each thread counts its nodes separately.
-    # If a device's thread created the graph of the gradients, the order of the next backward pass
-    # would depend on the rank, and so would the moment when a checkpoint repeats its exchanges.
-    with torch.autograd.set_multithreading_enabled(False) if create_graph else nullcontext():
+    # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
+    # any of them. A device's thread would race with the tokens, which are on the CPU. With
+    # create_graph=True, it would also number the new nodes separately from those of this thread.
+    with torch.autograd.set_multithreading_enabled(False):
         gradients = torch.autograd.grad(
             [output for output, _ in pairs],
             [*inputs, *roots],

@@ -122,10 +122,11 @@ def remedy_for_absence(waiting: Description) -> str:
 
 def _compare_passes(first: Side, second: Side) -> Diagnosis | None:
     """Tell a skipped backward exchange from an extra call before the backward pass."""
-    if first.description.is_backward and second.description.is_backward:
-        if first.description.phase == second.description.phase:
-            if first.description.operation == second.description.operation:
-                return None
+    ours = first.description
+    theirs = second.description
+    if ours.is_backward and theirs.is_backward:
+        if ours.phase == theirs.phase and ours.operation == theirs.operation:
+            return None
         problem, remedy = diagnose_skipped_backward(first, second)
         return Diagnosis(f"{problem}: {first.activity}, but {second.activity}", remedy)
     if second.description.is_backward:
@@ -231,9 +232,9 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     name = _name(ours)
     only_one_discovers = (_DISCOVER in ours.operation) != (_DISCOVER in theirs.operation)
     # These discover only the sizes of tensors, so a rank that has only values skips that.
-    if only_one_discovers and name in ("all_gather", "gather"):
-        if diagnosis := _compare_values(first, second):
-            return diagnosis
+    values = _compare_values(first, second)
+    if values and only_one_discovers and name in ("all_gather", "gather"):
+        return values
     if only_one_discovers:
         discovers, other = (first, second) if _DISCOVER in ours.operation else (second, first)
         remedy = f"Pass the same shapes= to {name} on all ranks."
@@ -242,11 +243,11 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
         problem = f"shapes= differs: {discovers} uses {_DISCOVER} in {name}, but {other} does not"
         return Diagnosis(problem, remedy)
     if ours.operation == theirs.operation:
-        return _compare_values(first, second)
+        return values
 
     contrast = f"{first.activity}, but {second.activity}"
     if _options_except_dtype(ours) == _options_except_dtype(theirs):
-        return _compare_values(first, second) or Diagnosis(
+        return values or Diagnosis(
             f"the dtypes differ: {_contrast_dtypes(first, second)}", _same_dtypes(name)
         )
     if "names_and_shapes=" in ours.operation:
@@ -348,8 +349,8 @@ def _simplify(text: str) -> str:
 
 def _structures(text: str) -> set[str]:
     """Return the signatures of the pytrees. That of a single tensor is empty."""
-    channels = text.split(" | ")
-    return {channel.partition(" as ")[2].rstrip(")") for channel in channels if "..." != channel[:3]}
+    channels = [channel for channel in text.split(" | ") if not channel.startswith("...")]
+    return {channel.partition(" as ")[2].rstrip(")") for channel in channels}
 
 
 def _dtypes_differ(sent: str, expected: str) -> bool:
@@ -392,7 +393,7 @@ def _same_shapes(name: str) -> str:
         dims = "dim and cat_dim" if name == "all_to_all" else "dim"
         return (
             f"In {name}, only the size of {dims} may differ between ranks, so pad the other"
-            " dimensions. With shapes='same', none may differ, so remove that option if you pass it."
+            " dimensions. With shapes='same', none may differ, so omit that option."
         )
     if name.startswith("halo_"):
         return (

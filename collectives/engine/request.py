@@ -142,7 +142,9 @@ class Request:
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
         read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step
-        description = at_step(call.description, step_numbers, communicator.iteration, unjoined=unjoined)
+        description = at_step(
+            call.description, step_numbers, communicator.iteration, unjoined=unjoined
+        )
         communicator.progress.count += 1
         return Label(communicator.progress.count, description, find_call_site(), {})
 

@@ -138,7 +138,13 @@ class Steps:
     ) -> Leaves:
         subject = self._subject
         plan = Plan(
-            subject.name, sends, receives, subject.arguments, collective=True, native=native, inputs=self._inputs
+            subject.name,
+            sends,
+            receives,
+            subject.arguments,
+            collective=True,
+            native=native,
+            inputs=self._inputs,
         )
         return communicate(self._exchange, plan, tensors, expected, device=self._device)
 

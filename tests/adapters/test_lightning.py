@@ -8,6 +8,7 @@ import gc
 import importlib
 import pickle
 import signal
+import traceback
 import weakref
 from collections.abc import Callable
 from itertools import cycle
@@ -605,3 +606,18 @@ def test_training_on_an_accelerator_resumes_after_sigterm(tmp_path: Path) -> Non
     resumed = make_net()
     fit(resumed, ckpt_path=tmp_path / "on_exception.ckpt")
     torch.testing.assert_close(resumed.nets.state_dict(), train_single_process(2, 1).state_dict())
+
+
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_call_on_one_rank_is_not_taken_for_a_skipped_backward(rank: int) -> None:
+    def training_step(self: Any, batch: list[Tensor], batch_idx: int) -> Any:  # noqa: ARG001
+        local, remote = self.nets(batch[0])
+        loss = (local * self.exchange.shift(remote)).sum()
+        if rank == 0:
+            self.exchange.all_reduce(loss.detach())
+        return loss
+
+    with pytest.raises(ExchangeMismatch, match=r"^only some ranks make this call") as caught:
+        make_runtime("Trainer").fit(make_net(training_step=training_step), batches())
+    assert "join" not in str(caught.value)
+    assert "".join(traceback.format_exception(caught.value)).count("Traceback") == 1

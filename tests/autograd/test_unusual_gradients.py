@@ -12,7 +12,7 @@ from torch.nn.functional import embedding
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ExchangeMismatch
-from collectives.operations import collective
+from collectives.operations import algorithms
 from collectives.testing import simulate
 
 # ---- ZeroTensor ----------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
 def test_received_tensor_can_be_a_sparse_embedding_table(
     max_direct_bytes: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collective, "MAX_DIRECT_BYTES", max_direct_bytes)
+    monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", max_direct_bytes)
     once = torch.tensor([[2, 2], [0, 0], [4, 4]], dtype=dtype)
 
     def program(adapter: Adapter) -> None:
@@ -105,7 +105,7 @@ def broadcast_steps(adapter: Adapter, placeholder: Callable[[Tensor], Tensor], a
 @pytest.mark.parametrize("api", ["inputs", "grad"])
 def test_exchange_that_only_some_ranks_need_raises_and_has_remedies(api: str) -> None:
     """Autograd prunes a node that does not lead to the inputs, even if a peer needs it."""
-    with pytest.raises(ExchangeMismatch, match=r"inputs=.*0 \* w.sum"):
+    with pytest.raises(ExchangeMismatch, match=r"exchange\.grad.*inputs="):
         simulate(2, broadcast_steps, torch.empty_like, api)
     assert simulate(2, broadcast_steps, torch.empty_like, "backward") == [6, 2]
     assert simulate(2, broadcast_steps, lambda w: torch.empty_like(w) + 0 * w.sum(), api) == [6, 2]

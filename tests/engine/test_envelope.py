@@ -30,7 +30,7 @@ from collectives.utils.dissemination import dissemination
 def test_mismatch_is_reported_before_any_separate_payload() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         exchange = Exchange(Ring, adapter, name="键" * 300)
-        with pytest.raises(ExchangeMismatch, match=r"different exchanges; tensors: .*\[100001\]"):
+        with pytest.raises(ExchangeMismatch, match=r"the shapes differ: .*\[100001\]"):
             exchange.shift(torch.ones(100_000 + adapter.rank))
 
     simulation = Simulation(2)
@@ -62,7 +62,7 @@ def test_autocast_does_not_affect_buckets() -> None:
 
 def test_longest_header_fits_into_the_posted_receive() -> None:
     """A message that is longer than its buffer would kill the receiver over gloo."""
-    label = Label(1, Description(*["键" * 1000] * 7), "", {1: 1})
+    label = Label(1, Description(*["键" * 1000] * 8), "", {1: 1})
     envelopes, absent = Envelopes(0, label, {}), 2**MAX_GRADIENTS - 1
     header = envelopes.header(1, 0, 0, absent)
     assert len(header) == MAX_HEADER_BYTES
@@ -201,7 +201,7 @@ def test_mark_step_does_not_hide_the_step_of_the_adapter() -> None:
         stepping.batch = 1 + adapter.rank
         exchange.shift(torch.ones(1))
 
-    with pytest.raises(ExchangeMismatch, match=r"step: '[12]/7' / '[12]/7'"):
+    with pytest.raises(ExchangeMismatch, match=r"step 1/7 on rank 0, but step 2/7 on rank 1"):
         simulate(2, program)
 
 

@@ -74,7 +74,7 @@ def test_store_is_not_used_while_exchanges_complete() -> None:
 
 def test_status_has_a_fixed_size() -> None:
     job, long = Job(4096), "键" * 100_000
-    label = Label(1, Description(*[long] * 7), long, dict.fromkeys(range(4096), 64))
+    label = Label(1, Description(*[long] * 8), long, dict.fromkeys(range(4096), 64))
     progress = job.progress[0]
     progress.envelopes.update(label.sequence_numbers)
     progress.closed.extend([label.sequence_numbers] * 1000)
@@ -94,7 +94,8 @@ def test_cycle_is_named_within_seconds_among_4096_ranks(length: int) -> None:
     assert len(job.causes) == 4096
     (cause,) = set(job.causes.values())
     assert cause.error_type == "ExchangeMismatch"
-    assert "are waiting for each other; operation: " in cause.text
+    assert cause.text.startswith("the options differ: ")
+    assert "are waiting for each other" in cause.text
     assert f"shift(offset={length - 1})" in cause.text
 
 

@@ -54,7 +54,7 @@ def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
 def test_mismatch_fails_the_group_on_all_ranks(rank: int, world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))
-    with pytest.raises(ExchangeMismatch, match="tensors: "):  # noqa: PT012
+    with pytest.raises(ExchangeMismatch, match="the dtypes differ"):  # noqa: PT012
         for _ in range(world_size):  # A distant rank may complete a few exchanges first.
             exchange.shift(torch.ones(1, dtype=torch.int32 if rank == 1 else None))
     with pytest.raises(ExchangeError, match="can no longer be used"):

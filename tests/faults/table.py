@@ -26,7 +26,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing from __all__
 
-from collectives import Mesh, Ring, errors
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Mesh, Ring, errors
 
 from .harness import ACCELERATOR, GLOO, SAME_HOST, STALL, STORE, Action, Expected, Fault, Worker
 
@@ -172,35 +173,38 @@ def forward_twice(worker: Worker, used: int = 1) -> None:
 keys, values = step_with(name="k"), step_with(name="v")
 
 MISMATCHES = (
-    Fault("skipped call", loop(skip), mismatch("exchange(", "step: ")),
-    Fault("extra call", loop(chain(step, step)), mismatch("exchange(", "step: ")),
+    Fault("skipped call", loop(skip), mismatch("exchange(", "the steps differ")),
+    Fault("extra call", loop(chain(step, step)), mismatch("exchange(", "the steps differ")),
     Fault("swapped calls", loop(chain(values, keys), normal=chain(keys, values)),
-          mismatch("exchange(", "name: ", "'k'", "'v'")),
-    Fault("larger tensor", loop(partial(step, shape=[128])), mismatch("tensors: ", "128")),
-    Fault("smaller tensor", loop(partial(step, shape=[32])), mismatch("tensors: ", "32")),
-    Fault("empty tensor", loop(partial(step, shape=[0])), mismatch("tensors: ")),
+          mismatch("exchange(", "the names of the Exchanges differ", "'k'", "'v'")),
+    Fault("larger tensor", loop(partial(step, shape=[128])), mismatch("the shapes differ", "128")),
+    Fault("smaller tensor", loop(partial(step, shape=[32])), mismatch("the shapes differ", "32")),
+    Fault("empty tensor", loop(partial(step, shape=[0])), mismatch("the shapes differ")),
     Fault("different shape of the same size", loop(partial(step, shape=[8, 8])),
           mismatch("float32[64]", "float32[8, 8]")),
     Fault("different dtype of the same size", loop(partial(step, dtype=torch.int32)),
           mismatch("float32", "int32")),
-    Fault("different name", loop(step_with(name="other")), mismatch("name: ", "kv", "other")),
+    Fault("different name", loop(step_with(name="other")),
+          mismatch("the names of the Exchanges differ", "kv", "other")),
     Fault("different step", loop(chain(lambda worker: worker.exchange.mark_step(14), step)),
-          mismatch("step: ", "14")),
+          mismatch("the steps differ", "14")),
     Fault("backward against forward",
           loop(lambda worker: forward(worker).backward(), normal=chain(forward, forward)),
-          mismatch("phase: ", "forward", "backward")),
+          mismatch("has skipped a backward exchange")),
     Fault("skipped backward", loop(partial(forward_twice, used=0), normal=forward_twice),
           mismatch("backward passes of different calls", "join(loss)")),
+    Fault("extra call in a cycle", loop(chain(shift_by(2), step)),
+          replace(mismatch("the operations differ", "only some ranks"), latency=STALL + 2), size=5),
     Fault("different peers", loop(shift_by(2), normal=shift_by(1)),
           replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
     Fault("different peers of large tensors", loop(shift_by(2, 10**5), normal=shift_by(1, 10**5)),
           replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
     Fault("no_grad on one rank", loop(torch.no_grad()(forward), normal=forward),
-          mismatch("grad: ", "no grad")),
+          mismatch("the grad modes differ", "no grad")),
     Fault("reversed ring", loop(step_with(topology=Reversed)), mismatch("Ring(4)", "Reversed(4)")),
     Fault("different topology with the same neighbors",
           loop(step_with(topology=Mesh((4,), periodic=True))),
-          mismatch("topology: ", "Ring(4)", "Mesh((4,)")),
+          mismatch("the topologies differ", "Ring(4)", "Mesh((4,)")),
 )  # fmt: skip
 
 
@@ -235,6 +239,21 @@ def raise_error(_: Worker) -> NoReturn:
 def raise_and_catch(worker: Worker) -> None:
     with suppress(ValueError), worker.exchange:
         raise_error(worker)
+
+
+def raise_alone(worker: Worker) -> None:
+    with RawDDPAdapter(alone=True):
+        raise_error(worker)
+
+
+def raise_alone_without_an_outer_block(worker: Worker) -> None:
+    """Only the exit of the process can report this exception."""
+    dist.init_process_group("gloo", rank=worker.index, world_size=worker.fault.size)
+    dist.barrier()
+    if worker.index == 2:
+        worker.report("fault")
+        raise_alone(worker)
+    Exchange(Ring, RawDDPAdapter(), timeout=worker.fault.timeout).shift(torch.ones(1))
 
 
 def shift_64_mib(worker: Worker) -> None:
@@ -300,6 +319,12 @@ LOSSES = (
           {0: None, 2: peer_lost()}),
     Fault("early exit", loop(exit_cleanly), peer_lost("rank 2"), RANK_2_EXITS),
     Fault("uncaught exception", loop(raise_error), peer_lost("rank 2"), RANK_2_RAISES),
+    Fault("uncaught exception in a block of one rank", loop(raise_alone),
+          peer_lost("rank 2 raised ValueError: bad batch"), RANK_2_RAISES),
+    Fault("uncaught exception in a block of one rank at startup",
+          raise_alone_without_an_outer_block, peer_lost("rank 2 raised ValueError: bad batch"),
+          RANK_2_RAISES, external_store=True,
+          not_applicable={ACCELERATOR: "The program creates its own gloo group."}),
     Fault("caught exception", loop(chain(raise_and_catch, idle)),
           peer_lost("rank 2 raised ValueError: bad batch"), EXCEPT_2),
     Fault("early destroy_process_group",

@@ -1,0 +1,194 @@
+"""A failure leads with what differs, gives the likely remedy first, and is printed once."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.errors import ExchangeMismatch, ExchangeTimeout, PeerLost
+from collectives.testing import simulate
+from tests.support import accelerator
+
+X = torch.ones(2, 4)
+Y = torch.ones(3, 4)
+
+
+def extra_call_before_backward(e: Exchange, odd: bool) -> None:
+    loss = e.shift(X.clone().requires_grad_()).sum()
+    if odd:
+        e.all_reduce(loss.detach())
+    e.join(loss).backward()
+
+
+def extra_call_before_next_step(e: Exchange, odd: bool) -> None:
+    for step in range(2):
+        e.mark_step(step)
+        e.shift(X)
+        if odd:
+            e.all_reduce(X)
+
+
+def skipped_backward(e: Exchange, odd: bool) -> None:
+    received = e.shift(X.clone().requires_grad_())
+    if not odd:
+        received.sum().backward()
+    e.all_reduce(X)
+
+
+def pruned_backward(e: Exchange, odd: bool) -> None:
+    x = X.clone().requires_grad_()
+    received = e.shift(X if odd else x)
+    torch.autograd.grad(e.join((x + received).sum()), x)
+
+
+def grad_modes(e: Exchange, odd: bool) -> None:
+    with torch.set_grad_enabled(not odd):
+        e.shift(X)
+
+
+# Each entry has a program in which rank 0 is odd, and the beginning of its error.
+CASES: dict[str, tuple[Callable[[Exchange, bool], Any], str]] = {
+    "shapes": (
+        lambda e, odd: e.shift(X if odd else Y),
+        r"the shapes differ: float32\[2, 4\] on rank 0, but float32\[3, 4\] on rank \d.\n"
+        "Pass shapes='discover' to shift",
+    ),
+    "like": (
+        lambda e, odd: e.shift(X, like=Y if odd else X),
+        r"the shapes differ: rank \d sends float32\[2, 4\], but rank 0 expects float32\[3, 4\]",
+    ),
+    "shapes of a large reduction": (
+        lambda e, odd: e.all_reduce(torch.ones(500 + odd, 500, dtype=torch.bfloat16)),
+        r"the shapes differ: bfloat16\[501, 500\] on rank 0, but bfloat16\[500, 500\] .*\n"
+        "all_reduce needs the same shapes",
+    ),
+    "undiscovered dimension": (
+        lambda e, odd: e.all_gather(X if odd else Y, dim=1),
+        r"the shapes differ: float32\[2, 4\] on rank 0.*\nIn all_gather, only the size of dim",
+    ),
+    "dtypes": (lambda e, odd: e.shift(X.double() if odd else X), "the dtypes differ: float64"),
+    "dtypes of a reduction": (
+        lambda e, odd: e.all_reduce(X.half() if odd else X),
+        r"the dtypes differ: float16\[2, 4\] on rank 0, but float32",
+    ),
+    "keys": (lambda e, odd: e.shift({odd: X}), "the pytrees differ in structure"),
+    "keys in metadata": (lambda e, odd: e.all_gather({odd: X}), "the pytrees differ in structure"),
+    "discovery": (
+        lambda e, odd: e.shift(X, shapes="discover" if odd else "same"),
+        "shapes= differs: rank 0 uses shapes='discover'",
+    ),
+    "value": (lambda e, odd: e.all_reduce(1 if odd else X), "rank 0 has a Python value where"),
+    "gathered value": (lambda e, odd: e.all_gather(1 if odd else X), "rank 0 has a Python value"),
+    "options": (lambda e, odd: e.all_reduce(X, "max" if odd else "sum"), "the options differ"),
+    "operations": (lambda e, odd: (e.all_reduce if odd else e.shift)(X), "the operations differ"),
+    "grad modes": (grad_modes, r"the grad modes differ: no grad on rank 0.*\n.*torch.no_grad\(\)"),
+    "extra call before backward": (
+        extra_call_before_backward,
+        "only some ranks make this call: rank 0 calls all_reduce.*\nMake this call on all ranks",
+    ),
+    "extra call before the next step": (
+        extra_call_before_next_step,
+        "only some ranks make this call: rank 0 calls all_reduce.*\nMake this call on all ranks",
+    ),
+    "skipped backward": (
+        skipped_backward,
+        r"rank 0 has skipped a backward exchange.*\nCall backward.*join.*exchange.grad.*no_grad",
+    ),
+    "pruned backward": (pruned_backward, r"(?s:simulate: deadlock.*)\n  Use exchange.grad"),
+}
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("case", CASES)
+def test_error_leads_with_the_difference_and_its_remedy(case: str, size: int) -> None:
+    call, beginning = CASES[case]
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        call(exchange, exchange.rank == 0)
+
+    with pytest.raises(ExchangeMismatch, match=f"^{beginning}") as caught:
+        simulate(size, program)
+    assert "int64" not in str(caught.value)
+    assert "uint8" not in str(caught.value)
+
+
+def check_shapes_are_reported_once(rank: int, device: torch.device) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+
+    def train() -> None:
+        for _ in range(exchange.size):  # A distant rank may complete a few exchanges first.
+            exchange.shift((Y if rank else X).to(device))
+
+    beginning = r"^the shapes differ: float32\[2, 4\] on rank 0, but float32\[3, 4\] on rank \d"
+    with pytest.raises(ExchangeMismatch, match=beginning) as caught:
+        train()
+    printed = "".join(traceback.format_exception(caught.value))
+    assert printed.count("the shapes differ") == 1
+    assert printed.count("Traceback") == 1
+
+
+@pytest.mark.ranks(2, 3)
+def test_shapes_are_reported_once(rank: int) -> None:
+    check_shapes_are_reported_once(rank, torch.device("cpu"))
+
+
+@accelerator.ranks(2)
+def test_shapes_are_reported_once_on_an_accelerator(rank: int) -> None:
+    check_shapes_are_reported_once(rank, accelerator.device())
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("peers", ["close", "idle"])
+def test_extra_call_that_meets_no_exchange(rank: int, peers: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    exchange.all_reduce(X)
+    if rank == 0:
+        kind: type[Exception] = PeerLost
+        if peers == "idle":
+            exchange = Exchange(Ring, RawDDPAdapter(), timeout=0.5)
+            kind = ExchangeTimeout
+        with pytest.raises(kind, match=r"^rank .*\nMake this call on all ranks"):
+            exchange.all_reduce(X)
+    elif peers == "close":
+        exchange.close()
+    dist.barrier()
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("used_before", [False, True])
+@pytest.mark.parametrize("block", ["alone", "group", "function", "default group"])
+def test_caught_exception_fails_only_the_group_of_the_adapter(
+    rank: int, world_size: int, block: str, used_before: bool
+) -> None:
+    other = dist.new_group()
+    adapter = {
+        "alone": RawDDPAdapter(alone=True),
+        "group": RawDDPAdapter(other),
+        "function": RawDDPAdapter(lambda: other),
+        "default group": RawDDPAdapter(),
+    }[block]
+    inside = Exchange(Ring, adapter, timeout=20)
+    outside = Exchange(Ring, RawDDPAdapter(dist.new_group()), timeout=20)
+    assert inside.size == (1 if block == "alone" else world_size)
+    if used_before:
+        inside.all_reduce(1)
+        outside.all_reduce(1)
+    dist.barrier()
+    if rank == 0:
+        with suppress(ValueError), adapter:
+            raise ValueError("no labels")
+    elif block != "alone":
+        with pytest.raises(PeerLost, match="rank 0 raised ValueError: no labels"):
+            inside.all_reduce(1)
+    assert outside.all_reduce(1) == world_size
+    if block != "default group":
+        assert Exchange(Ring, RawDDPAdapter(), timeout=20).all_reduce(1) == world_size
