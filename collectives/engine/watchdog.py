@@ -424,7 +424,11 @@ class Watchdog:
 
     def _describe_cycle(self, cycle: Mapping[int, Status]) -> Cause:
         local = Side(self._rank, cycle[self._rank].description)
-        diagnoses = (diagnose(local, Side(r, status.description)) for r, status in cycle.items())
+        sides = [Side(rank, status.description) for rank, status in cycle.items()]
+        pairs = list(zip(sides, [*sides[1:], local], strict=True))
+        # Distant ranks may legitimately be a step apart, so a difference within a step says more.
+        pairs.sort(key=lambda pair: pair[0].description.step != pair[1].description.step)
+        diagnoses = (diagnose(waiter, peer) for waiter, peer in pairs)
         waiting = f"{format_ranks(sorted(cycle))} are waiting for each other"
         if diagnosis := next(filter(None, diagnoses), None):
             text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"

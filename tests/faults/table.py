@@ -194,7 +194,7 @@ MISMATCHES = (
     Fault("skipped backward", loop(partial(forward_twice, used=0), normal=forward_twice),
           mismatch("backward passes of different calls", "join(loss)")),
     Fault("extra call in a cycle", loop(chain(shift_by(2), step)),
-          replace(mismatch("the operations differ", "only some ranks"), latency=STALL + 2), size=5),
+          replace(mismatch("only some ranks make"), latency=STALL + 2), size=5),
     Fault("different peers", loop(shift_by(2), normal=shift_by(1)),
           replace(mismatch("offset=1", "offset=2"), latency=STALL + 2), size=5),
     Fault("different peers of large tensors", loop(shift_by(2, 10**5), normal=shift_by(1, 10**5)),
