@@ -49,6 +49,8 @@ _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cy
 _MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
 _MAX_HOLDERS = 8  # The most ranks that are remembered to hold back payloads from one rank.
 _MAX_TEXT_LENGTH = 300
+_STORE_DOWN = "the store is down"
+_HANDLER_BLOCKED = "and its handler may be blocked"
 # The reasons to leave that are causes in themselves, so that advice about the calls would mislead.
 _FAILURES = ("raised", "aborted", "was interrupted")
 
@@ -251,12 +253,12 @@ class Watchdog:
         """Derive a cause from the error that ended this rank's wait."""
         if isinstance(error, TransportTimeoutError):
             status = self._status(self._progress.wait)
-            straggler = self._try_store(partial(self._find_straggler, status), "the store is down")
+            straggler = self._try_store(partial(self._find_straggler, status), _STORE_DOWN)
             text = f"rank {self._rank} got no response from rank {status.peer} within {timeout:g} s"
             text += f"; {straggler}."
             if isinstance(error.__cause__, CollectivesError):
                 text += f" It also {error.__cause__}."
-            return Cause("ExchangeTimeout", self._rank, f"{text}\n{_remedy(status)}")
+            return Cause("ExchangeTimeout", self._rank, f"{text}\n{_remedy(status, straggler)}")
         if isinstance(error, ConnectionLostError):
             # A gloo timeout closes the connection before the peer can publish the cause.
             time.sleep(0.3)
@@ -309,7 +311,11 @@ class Watchdog:
             self._warnings += 1
             straggler = self._find_straggler(status)
             _log.warning(
-                "%s has waited %.0f s: %s. %s", wait.label, quiet, straggler, _remedy(status)
+                "%s has waited %.0f s: %s. %s",
+                wait.label,
+                quiet,
+                straggler,
+                _remedy(status, straggler),
             )
 
     def _status(self, wait: Wait | None) -> Status:
@@ -461,7 +467,7 @@ class Watchdog:
         if last.exit_reason:
             return f"rank {rank} {last.exit_reason}"
         if last.signal:
-            return f"rank {rank} has received {last.signal}, and its handler may be blocked"
+            return f"rank {rank} has received {last.signal}, {_HANDLER_BLOCKED}"
         if last.peer is not None and not last.in_stream:
             return f"rank {rank} is waiting too, for rank {last.peer} in {last.exchange}"
         if not last.exchange:
@@ -514,7 +520,11 @@ class Watchdog:
         return Cause(*json.loads(published))
 
 
-def _remedy(status: Status) -> str:
+def _remedy(status: Status, straggler: str) -> str:
+    if straggler == _STORE_DOWN:
+        return "Check whether its host, usually rank 0, is suspended or unreachable, and restart."
+    if straggler.endswith(_HANDLER_BLOCKED):
+        return "Let the handler only set a flag that the training loop reads."
     longer = "pass a longer timeout, as in Exchange(..., timeout=)."
     if status.payload:
         return f"Check the logs of that rank. If the transfer is only slow, {longer}"
