@@ -85,7 +85,7 @@ def _encode_value(value: object) -> object:
 @lru_cache(maxsize=4096)
 def _deserialize(text: str) -> _Constants:
     exchange, plan, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
-    name, sends, receives, *plan_options = plan
+    name, sends, receives, *plan_options = plan[:6]  # A graph does not keep Plan.inputs.
     sends, receives = (tuple(Transfer(*t) for t in side) for side in (sends, receives))
     return _Constants(exchange, Plan(name, sends, receives, *plan_options), *others)
 
