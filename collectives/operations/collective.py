@@ -237,7 +237,7 @@ def reduce_scatter(
     call.check_op(op)
     lengths = call.split_lengths(dim, sizes)
     tensors = call.run(partial(algorithms.reduce_scatter, dim=dim, op=op), lengths)
-    return cast("T", call.unflatten(tensors))
+    return cast("T", call.unflatten(tensors, call.values))
 
 
 def all_reduce(
@@ -345,7 +345,8 @@ def all_to_all(
     is_even = all(algorithms.all_equal(parts) for parts in lengths)
     equal_shapes = is_even and algorithms.all_equal(rows)
     algorithm = partial(algorithms.all_to_all, dim=dim, cat_dim=cat_dim, equal_shapes=equal_shapes)
-    return cast("T", call.unflatten(call.run(algorithm, lengths, incoming)))
+    tensors = call.run(algorithm, lengths, incoming)
+    return cast("T", call.unflatten(tensors, call.values))
 
 
 def broadcast(

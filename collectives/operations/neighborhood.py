@@ -34,7 +34,7 @@ from ..utils.reporting import rank_error
 from ..utils.values import format_arguments, join_arguments
 from .metadata import Subject, gather_sizes
 from .send import send_trees
-from .trees import flatten, unflatten
+from .trees import flatten, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -187,9 +187,7 @@ def neighbor_allreduce(
     plan, default_weights = _plan_and_weights(self, "neighbor_allreduce", step)
     weights = default_weights if weights is None else _check_weights(self, plan, weights)
     leaves, values, spec = flatten(tree, self, plan.operation)
-    if values:
-        problem = f"only tensors can be averaged, got {values[0]!r}"
-        raise rank_error(self, plan.operation, problem, "convert it to a tensor, or remove it")
+    refuse_values(values, self, plan.operation)
     _check_floating(self, plan.operation, leaves)
     receives = plan.receives
     if plan.sends and not receives:  # Adding zeros keeps the exchange in the graph of the result.
@@ -197,7 +195,7 @@ def neighbor_allreduce(
         weights = (*weights, 0.0)
     plan = Plan(plan.name, plan.sends, receives, with_dtypes(plan.arguments, leaves))
     sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
-    trees = _send_to_all(self, plan, unflatten(spec, sent))
+    trees = _send_to_all(self, plan, unflatten(spec, sent, values))
     received = [flatten(tree, self, plan.operation).tensors for tree in trees]
     # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
     edges = [i for i, edge in enumerate(plan.receives) if weights[i + 1] or edge.peer != self.rank]
@@ -205,7 +203,7 @@ def neighbor_allreduce(
     for index, leaf in enumerate(leaves):
         neighbors = [(weights[i + 1], received[i][index]) for i in edges]
         sums.append(_weighted_sum([(weights[0], sent[index]), *neighbors], leaf.dtype))
-    return cast("T", unflatten(spec, sums))
+    return cast("T", unflatten(spec, sums, values))
 
 
 def _weighted_sum(terms: Sequence[tuple[float, Tensor]], dtype: torch.dtype) -> Tensor:

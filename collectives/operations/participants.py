@@ -23,7 +23,7 @@ from .algorithms import Steps, part_length, resized
 from .discovery import decode_tree, decode_values, encode_tree, encode_values
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
-from .trees import FlatTree, unflatten
+from .trees import FlatTree, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,7 +87,7 @@ class CollectiveCall:
                 results[indices[i]] = result.to(self.tensors[indices[i]].dtype)
         return accept_sparse_gradients([results[i] for i in range(len(results))])
 
-    def unflatten(self, tensors: Sequence[Tensor], values: Sequence[object] = ()) -> Any:
+    def unflatten(self, tensors: Sequence[Tensor], values: Sequence[object]) -> Any:
         """Build the resulting pytree."""
         return unflatten(self._spec, tensors, values)
 
@@ -235,9 +235,7 @@ class CollectiveCall:
     def check_only_tensors(self) -> None:
         """Check that the pytree has no Python values."""
         self.check_has_tree()
-        if self.values:
-            problem = f"expected only tensors, got {self.values[0]!r:.80}"
-            raise self.error(problem, "convert it to a tensor, or remove it")
+        refuse_values(self.values, self._exchange, self._operation)
 
     def check_dim(self, dim: object) -> None:
         """Check that ``dim`` is a valid dimension of every tensor."""

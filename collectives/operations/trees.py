@@ -12,7 +12,7 @@ that ranks may insert their keys in different orders.
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, namedtuple
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import Any, NamedTuple
@@ -85,6 +85,14 @@ def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
 def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object] = ()) -> Any:
     """Build a pytree. From iterators, this consumes only as many leaves as the pytree has."""
     return _build(spec, iter(tensors), iter(values))
+
+
+def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
+    """Raise an ArgumentError for an operation that has no meaning for Python values."""
+    for value in values:
+        if value != []:  # This may as well be a list of no tensors.
+            problem = f"expected only tensors, got {value!r:.80}"
+            raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
 
 
 def is_value(node: object) -> bool:

@@ -65,7 +65,7 @@ def test_statistics_of_gathered_data_keep_no_batch_alive(size: int) -> None:
             x = exchange.all_gather(torch.ones(8, 4))
             gram += x.T @ x
             batches.append(weakref.ref(x.untyped_storage()))
-        del x
+            del x
         assert not gram.requires_grad
         assert [batch() for batch in batches] == [None] * 3
 

@@ -115,6 +115,14 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
     simulate(size, program)
 
 
+@pytest.mark.parametrize("operation", ["all_to_all", "reduce_scatter", "neighbor_allreduce"])
+def test_operations_without_python_values_accept_an_empty_list(operation: str) -> None:
+    def program(adapter: Adapter) -> object:
+        return getattr(Exchange(Ring, adapter), operation)({"x": torch.ones(2), "rest": []})["rest"]
+
+    assert simulate(2, program) == [[], []]
+
+
 def test_numpy_scalars_arrive_as_python_values() -> None:
     tree = [np.int32(1), np.float32(0.5), np.bool_(True), np.str_("a")]
     received = Exchange(Ring, RawDDPAdapter(alone=True)).shift(tree)
@@ -378,7 +386,7 @@ def test_length_of_python_values_is_bounded(
 
 def mutate(node: Any, rng: random.Random) -> Any:
     """Replace, drop or repeat one random part of a JSON document."""
-    junk = [None, True, -1, 2**80, 0.5, "", "tensor", "value", "custom", "dict", [], {}, [[]]]
+    junk: list[object] = [None, True, -1, 2**80, 0.5, "", "tensor", "value", "custom", "dict", [], {}, [[]]]
     if not node or not isinstance(node, list | dict) or rng.random() < 0.1:
         return rng.choice(junk)
     key: Any = rng.choice(list(node) if isinstance(node, dict) else range(len(node)))

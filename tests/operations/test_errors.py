@@ -210,7 +210,7 @@ class Model(torch.nn.Module):
         (lambda e: e(to_left=X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
         (lambda e: e.world_size, AttributeError, "exchange.size"),
         (
-            lambda e: Exchange(Ring, Model()),
+            lambda e: Exchange(Ring, Model()),  # type: ignore[arg-type]
             ArgumentError,
             "Exchange(Ring, LightningAdapter(self))",
         ),

@@ -253,7 +253,7 @@ INVALID_CALLS: list[tuple[Any, Callable[[Any], object], str]] = [
         "cannot be combined",
     ),
     (Ring, lambda e: e.neighbor_allreduce(X.int()), "only floating-point and complex"),
-    (Ring, lambda e: e.neighbor_allreduce([X, 1.0]), "only tensors can be averaged"),
+    (Ring, lambda e: e.neighbor_allreduce([X, 1.0]), "expected only tensors, got 1.0"),
     (Ring, lambda e: e.neighbor_allreduce(X, [0.5, 0.5]), "weights must be 3 finite numbers"),
     (Ring, lambda e: e.neighbor_allreduce(X, [0, 1, float("inf")]), "3 finite numbers"),
     (Ring, lambda e: e.neighbor_allreduce(X, torch.ones(3).requires_grad_()), "must be constants"),

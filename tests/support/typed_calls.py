@@ -64,7 +64,7 @@ def only_the_sender_needs_a_pytree(exchange: Exchange, batch: dict[str, Tensor] 
     part = assert_type(exchange.scatter(batch, 0), dict[str, Tensor])
     assert_type(exchange.gather(part, 0), dict[str, Tensor] | None)
 
-    exchange.exchange(part, part)  # type: ignore[misc]
+    exchange.exchange(part, part)  # type: ignore[call-arg]
     exchange(to_left=part)  # type: ignore[operator]
     _ = exchange.world_size  # type: ignore[attr-defined]
 
