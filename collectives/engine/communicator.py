@@ -72,7 +72,6 @@ class Communicator:
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
         self.rank, self.size = (transport.rank, transport.size) if transport else (0, 1)
-        self.here = at_rank(self)
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.order = BackwardOrder()

@@ -34,6 +34,7 @@ from .. import errors
 from ..errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
 from ..runtime.launch import find_launch
 from ..transport.same_host import host_identity
+from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import process_groups
 from .description import digest, format_ranks
@@ -177,7 +178,7 @@ class Rendezvous:
                 **(settings or {}),
             },
         )
-        self._here = f"(rank {rank} of {size}, {self._info.process})"
+        self._here = f"{at_rank(RankAndSize(rank, size))} in {self._info.process}"
         self._run = ""  # The ID of the run that this rank has joined.
         self._updates = 0  # The value of the update counter at the last poll.
         self._followers: dict[int, _PeerInfo] = {}  # Only the leader fills this.

@@ -179,7 +179,7 @@ def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
         return _scale(steps, steps.native("all_reduce", leaves, _specs(leaves)), op)
     if not _use_chunks(steps, leaves):
         return _reduce(steps, _replicate(leaves, steps.size), op)
-    chunks = _chunk(leaves, steps.size)
+    chunks = _chunk(steps, leaves)
     return _gather_chunks(steps, _reduce(steps, chunks, op), chunks, like=leaves)
 
 
@@ -205,7 +205,7 @@ def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Leaves:
         return steps.native("broadcast", leaves, _specs(leaves), root)
     if not _use_chunks(steps, leaves):
         return steps.from_root(root, _replicate(leaves, steps.size))
-    chunks = _chunk(leaves, steps.size)
+    chunks = _chunk(steps, leaves)
     return _gather_chunks(steps, steps.from_root(root, chunks), chunks, like=leaves)
 
 
@@ -313,8 +313,12 @@ def _split(leaves: Leaves, lengths: Lengths, dim: int, count: int) -> list[Leave
     return _by_participant(pieces, count)
 
 
-def _chunk(leaves: Leaves, count: int) -> list[Leaves]:
+def _chunk(steps: Steps, leaves: Leaves) -> list[Leaves]:
     """Flatten each leaf and split it into one chunk per participant."""
+    # Chunks no longer tell [2, 3] from [3, 2], so neighbors compare empty tensors of these shapes.
+    empty = [x.new_empty((0, *x.shape), dtype=torch.uint8) for x in leaves]
+    steps.ring_step(empty, _specs(empty))
+    count = steps.size
     lengths = [[part_length(x.numel(), count, i) for i in range(count)] for x in leaves]
     return _split([x.reshape(-1) for x in leaves], lengths, 0, count)
 

@@ -8,9 +8,10 @@ import pickle
 import random
 import shlex
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -481,6 +482,8 @@ def test_on_an_accelerator(
 @ranks(1)
 def test_docstring_example() -> None:
     """This runs in its own process, because accelerate keeps global state."""
+    with suppress(ImportError):  # If `make matrix` has installed it, its import prints a warning.
+        import_module("deepspeed")
     result = doctest.testmod(hf_trainer, extraglobs={"Exchange": Exchange, "Ring": Ring})
     assert result.attempted
     assert not result.failed

@@ -386,7 +386,21 @@ def test_length_of_python_values_is_bounded(
 
 def mutate(node: Any, rng: random.Random) -> Any:
     """Replace, drop or repeat one random part of a JSON document."""
-    junk: list[object] = [None, True, -1, 2**80, 0.5, "", "tensor", "value", "custom", "dict", [], {}, [[]]]
+    junk: list[object] = [
+        None,
+        True,
+        -1,
+        2**80,
+        0.5,
+        "",
+        "tensor",
+        "value",
+        "custom",
+        "dict",
+        [],
+        {},
+        [[]],
+    ]
     if not node or not isinstance(node, list | dict) or rng.random() < 0.1:
         return rng.choice(junk)
     key: Any = rng.choice(list(node) if isinstance(node, dict) else range(len(node)))

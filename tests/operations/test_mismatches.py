@@ -50,6 +50,12 @@ def test_dtypes(size: int, name: str, other: torch.dtype) -> None:
     assert_compared(size, OPERATIONS[name].call, x.bfloat16(), x.to(other))
 
 
+@pytest.mark.parametrize("name", ["all_reduce", "broadcast"])
+def test_shapes_of_tensors_that_are_sent_in_flat_chunks(size: int, name: str) -> None:
+    x = torch.ones(300, 400)
+    assert_compared(size, OPERATIONS[name].call, x, x.T)
+
+
 @pytest.mark.parametrize(
     "other", [{"is_causal": True}, {"window_size": 2}, {"zigzag": True}, {"scale": 1}], ids=str
 )
