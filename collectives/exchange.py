@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import zlib
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Generic, cast
 
 import torch
@@ -265,7 +266,7 @@ class Exchange(Generic[TopologyT_co]):
         All ranks must call this. Like a joined ``backward()``, it runs the backward of every
         exchange since the last :meth:`join`, on all process groups that this thread uses. That
         includes the exchanges from which the inputs were computed, so pass ``retain_graph=True``
-        if a later backward pass needs those.
+        if a later backward pass needs those. If an output has been joined, pass the joined tensor.
 
         Args:
             outputs: The tensors to differentiate. On a rank that has none, they may be constants
@@ -281,7 +282,8 @@ class Exchange(Generic[TopologyT_co]):
             For each input, its gradient, or ``None`` if no output of any rank depends on it.
 
         Raises:
-            ArgumentError: An input does not require grad, or ``grad_outputs`` has the wrong length.
+            ArgumentError: An input does not require grad, ``grad_outputs`` has the wrong length, or
+                there is no graph and grad mode is disabled.
             ExchangeError: Communication failed.
 
         Example:
@@ -463,8 +465,10 @@ def _bind_while_compiling(handle: str) -> None:
     exchange._bind()
 
 
-def _as_sequence(values: Tensor | Sequence[Any]) -> Sequence[Any]:
-    return [values] if isinstance(values, torch.Tensor) else list(values)
+def _as_sequence(values: object) -> Sequence[Any]:
+    if isinstance(values, Iterable) and not isinstance(values, torch.Tensor):
+        return list(values)
+    return [values]
 
 
 def _check_adapter(adapter: object) -> None:

@@ -74,6 +74,8 @@ def communicate(
         return transforms.communicate(call, Options(fill=fill), tensors)
     if not _needs_autograd(call):
         _, results = request.run(call, tensors, Options(fill=fill))
+        if plan.collective and call.grad:
+            record_constant(call.communicator, call.device)
         return results
     flow = None
     if plan.collective and call.has_envelopes and not forward_ad_active():
@@ -269,7 +271,8 @@ class _Communicate(torch.autograd.Function):
         def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
             return _run_recorded(call, Options(), tensors)
 
-        received = send_tangents(ctx.backward_pass.call, tangents[5:], run)
+        call = ctx.backward_pass.call
+        received = send_tangents(call, tangents[len(tangents) - len(call.sent) :], run)
         return torch.zeros(0, device="cpu"), *received
 
 

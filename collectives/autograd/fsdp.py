@@ -72,7 +72,7 @@ class _Check(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
-        # Of several joins, the outermost runs first and sees the whole graph.
+        # Of nested joins, the outermost runs first and sees the most of the graph.
         this_pass = internals.backward_pass_id()
         if this_pass != _Check.checked_pass and internals.is_plain_backward():
             _Check.checked_pass = this_pass
@@ -255,5 +255,6 @@ def _describe(name: str, *, with_grad: int, without_grad: int) -> str:
         f"the input of the FSDP2 module {name} requires grad on global rank {with_grad} but not on"
         f" global rank {without_grad}, so FSDP2 would hang or mix up gradients. A tensor from an"
         " exchange can require grad where plain data does not. Call requires_grad_() on the data"
-        " that the other ranks pass to this module"
+        " that the other ranks pass to this module. If it does require grad there, join the whole"
+        " loss instead of some of its terms"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -13,7 +14,7 @@ from . import compile as compiled
 from .fsdp import check_fsdp2_in_backward
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from ..engine.communicator import Communicator
 
@@ -69,13 +70,22 @@ def grad(
     pairs = [pair for pair in zip(outputs, grad_outputs, strict=True) if pair[0].requires_grad]
     tokens = [communicator.order.last_token() for communicator in communicators]
     pairs += [(token, torch.zeros_like(token)) for token in tokens if token is not None]
+    if not pairs and not torch.is_grad_enabled():
+        raise rank_error(
+            communicators[0],
+            "grad",
+            "no output requires grad, and grad mode is disabled",
+            "compute the outputs under torch.enable_grad(); in Lightning's evaluation, also pass"
+            " inference_mode=False to the Trainer",
+        )
     if not pairs:
         return (None,) * len(inputs)
     roots = [communicator.order.root_token for communicator in communicators]
+    keep_open = _keep_open(communicators, enabled=bool(retain_graph))
     # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
     # any of them. A device's thread would race with the tokens, which are on the CPU. With
     # create_graph=True, it would also number the new nodes separately from those of this thread.
-    with torch.autograd.set_multithreading_enabled(False):
+    with torch.autograd.set_multithreading_enabled(False), keep_open:
         gradients = torch.autograd.grad(
             [output for output, _ in pairs],
             [*inputs, *roots],
@@ -85,6 +95,18 @@ def grad(
             allow_unused=True,
         )
     return gradients[: len(inputs)]
+
+
+@contextmanager
+def _keep_open(communicators: Sequence[Communicator], *, enabled: bool) -> Iterator[None]:
+    """Let a later join cover the same exchanges again, even if new ones come in between."""
+    for communicator in communicators:
+        communicator.order.stays_open = enabled
+    try:
+        yield
+    finally:
+        for communicator in communicators:
+            communicator.order.stays_open = False
 
 
 class _Join(torch.autograd.Function):

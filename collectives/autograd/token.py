@@ -86,11 +86,15 @@ def record_constant(communicator: Communicator, device: torch.device) -> None:
     ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
     do so, whatever else they have saved and whichever results they use.
     """
-    if not inside_checkpoint():
-        return
-    apply_ordered(_Recompute, communicator, device)
-    if inside_backward():
-        after_backward(communicator.order.record_backward_of_constants)
+    order = communicator.order
+    if not inside_backward():
+        chain = order.open_chain()  # So does a peer that has a gradient to send or to receive.
+        if inside_checkpoint():
+            chain.count(communicator.progress.latest)
+            apply_ordered(_Recompute, communicator, device)
+    elif inside_checkpoint():
+        apply_ordered(_Recompute, communicator, device)
+        after_backward(order.record_backward_of_constants)
 
 
 class _Recompute(torch.autograd.Function):
@@ -186,8 +190,8 @@ class Link:
                 f" graph {at_rank(self._communicator)}. A backward pass covers every exchange since"
                 " the previous join, even through detach(). Join a tensor that is backpropagated"
                 " later where you compute it, as in fake = exchange.join(generator(x)), or pass"
-                " retain_graph=True to the earlier backward(). Exchange constants that are reused"
-                " across steps under torch.no_grad()"
+                " retain_graph=True to the earlier backward() or exchange.grad(). Exchange"
+                " constants that are reused across steps under torch.no_grad()"
             )
         token, *saved = ctx.saved_tensors
         self._communicator.order.record_backward(self._chain)

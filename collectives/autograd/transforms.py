@@ -50,7 +50,7 @@ def _check_reachable(call: Call, tensors: Sequence[Tensor]) -> None:
             call.plan.operation,
             "a rank that only sends cannot receive gradients inside torch.func transforms, which"
             " ignore join",
-            "use torch.autograd with exchange.join(loss) instead",
+            "use torch.autograd through exchange.grad or exchange.join(loss).backward() instead",
         )
 
 

@@ -76,8 +76,20 @@ def diagnose_skipped_backward(one: Side, other: Side) -> Diagnosis:
     """Explain why two ranks are in the backward passes of different calls."""
     first, second = sorted([one, other])
     problem = f"{first} and {second} are in the backward passes of different calls"
+    if first.description.operation != second.description.operation:
+        problem += f": {first.activity}, but {second.activity}"
     remedy = _run_backward(first.description, second.description)
     return Diagnosis(problem, f"{remedy} {_SAME_ORDER}")
+
+
+def diagnose_recomputation(*, repeating: Side, other: Side) -> Diagnosis:
+    """Explain why only one rank repeats an exchange for an activation checkpoint."""
+    return Diagnosis(
+        f"only some ranks recompute a checkpoint: {repeating} repeats"
+        f" {repeating.description.operation}, but {other.activity} anew",
+        "Call backward() on every rank, after loss = exchange.join(loss). All ranks must run the"
+        " exchange inside a checkpoint with use_reentrant=False, and in the same grad mode.",
+    )
 
 
 def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
@@ -127,8 +139,7 @@ def _compare_passes(first: Side, second: Side) -> Diagnosis | None:
     if ours.is_backward and theirs.is_backward:
         if ours.phase == theirs.phase and ours.operation == theirs.operation:
             return None
-        problem, remedy = diagnose_skipped_backward(first, second)
-        return Diagnosis(f"{problem}: {first.activity}, but {second.activity}", remedy)
+        return diagnose_skipped_backward(first, second)
     if second.description.is_backward:
         return _diagnose_forward_and_backward(first, second)
     if first.description.is_backward:

@@ -20,7 +20,13 @@ from functools import lru_cache
 from ..errors import ExchangeMismatch
 from ..transport import MAX_HEADER_BYTES
 from .description import Description, Label, digest
-from .diagnosis import Side, diagnose, diagnose_skipped_backward, diagnose_tensors
+from .diagnosis import (
+    Side,
+    diagnose,
+    diagnose_recomputation,
+    diagnose_skipped_backward,
+    diagnose_tensors,
+)
 
 # The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
@@ -32,6 +38,7 @@ _MAX_FIELD_BYTES = 80
 NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
 MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES) - NUM_FLAGS
 ANY_FORWARD = 2**63 - 1  # Stands in for an unknown sequence number of a forward exchange.
+REPEATED = 2**63 - 2  # Takes its place in a forward exchange that a checkpoint repeats.
 
 
 class Envelopes:
@@ -41,10 +48,12 @@ class Envelopes:
         rank: The rank of this process.
         label: The exchange.
         forward: In a backward pass, the sequence numbers that identify the forward exchange.
+        default: What takes the place of such a number for other peers: 0 in the forward pass,
+            ``REPEATED`` or ``ANY_FORWARD``.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
-    __slots__ = ("_forward", "_label", "_rank", "_step", "_text")
+    __slots__ = ("_default", "_forward", "_label", "_rank", "_step", "_text")
 
     def __init__(
         self,
@@ -52,11 +61,13 @@ class Envelopes:
         label: Label,
         forward: Mapping[int, int],
         *,
+        default: int = 0,
         compares_step: bool = True,
     ) -> None:
         self._rank = rank
         self._label = label
         self._forward = forward
+        self._default = default
         self._text, step = _encode(label.description)
         self._step = step if compares_step else 0
 
@@ -98,7 +109,8 @@ class Envelopes:
 
     def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
-        return self._forward.get(peer, 0), sequence_number, self._step, sends, receives
+        forward = self._forward.get(peer, self._default)
+        return forward, sequence_number, self._step, sends, receives
 
     def _mismatch(
         self,
@@ -110,10 +122,15 @@ class Envelopes:
         peer_sends_wrongly: bool,
     ) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.
-        here = _side(self._rank, local, self._forward.get(peer, 0))
+        own_forward = self._forward.get(peer, self._default)
+        here = _side(self._rank, local, own_forward)
         there = _side(peer, remote.description, remote_forward)
         both_in_backward = here.description.is_backward and there.description.is_backward
-        if both_in_backward and not same_forward:
+        if (own_forward, remote_forward) == (REPEATED, 0):
+            diagnosis = diagnose_recomputation(repeating=here, other=there)
+        elif (own_forward, remote_forward) == (0, REPEATED):
+            diagnosis = diagnose_recomputation(repeating=there, other=here)
+        elif both_in_backward and not same_forward:
             diagnosis = diagnose_skipped_backward(here, there)
         elif peer_sends_wrongly:
             diagnosis = diagnose(here, there) or diagnose_tensors(sender=there, receiver=here)
@@ -128,7 +145,7 @@ class Envelopes:
 
 def _side(rank: int, description: Description, forward: int) -> Side:
     """A hand-written backward pass runs forward exchanges, which only their key tells apart."""
-    if forward and not description.is_backward:
+    if forward not in (0, REPEATED, ANY_FORWARD) and not description.is_backward:
         description = description._replace(phase="backward")
     return Side(rank, description)
 

@@ -31,18 +31,28 @@ class Chain:
     Attributes:
         numbers: The numbers of the exchanges in the chain.
         backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
+        expects_backward: Whether this rank has sent to one whose loss may require grad, even if
+            nothing on this rank does.
         uses_accelerator: Whether any of its nodes has an output on the accelerator.
     """
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
         self.backward_started = False
+        self.expects_backward = False
         self.uses_accelerator = False
+        self._length = 0
 
     def add(self, label: Label) -> None:
         """Append an exchange."""
-        self.numbers.add(label.number)
-        if len(self.numbers) == _LONG_CHAIN:
+        if label.number not in self.numbers:
+            self.numbers.add(label.number)
+            self.count(label)
+
+    def count(self, label: Label | None) -> None:
+        """Count a node, and warn once if there are suspiciously many."""
+        self._length += 1
+        if self._length == _LONG_CHAIN:
             warnings.warn(
                 f"{_LONG_CHAIN} exchanges under grad without backward() or join() are keeping"
                 f" their autograd graphs alive; the latest is {label}. Wrap evaluation in"
@@ -61,6 +71,7 @@ class BackwardOrder:
             input, so the compiler cannot reorder them even under ``no_grad``.
         compiled_exchanges: The Exchanges of this step's compiled graphs. A graph stores only a
             handle, so this keeps them alive for the backward pass.
+        stays_open: Whether the running backward pass retains its graph for a later loss.
     """
 
     def __init__(self) -> None:
@@ -70,6 +81,7 @@ class BackwardOrder:
             self.compiled_number = torch.zeros(1, dtype=torch.int64, device="cpu")
         self.token = self.root_token
         self.compiled_exchanges: set[object] = set()
+        self.stays_open = False
         self._chain = Chain()
         self._joined_in_graph = False
         # After backward(retain_graph=True), the chain can still be joined to another loss.
@@ -98,11 +110,13 @@ class BackwardOrder:
     def join(self) -> Tensor | None:
         """Close the current chain and return its last token, or ``None`` if nothing is left."""
         token = self.last_token()
+        if token is None and self._chain.expects_backward:
+            token = self.root_token
         self._close_chain()
         return token
 
     def last_token(self) -> Tensor | None:
-        """Return what :meth:`join` would, but leave the chain open."""
+        """Return the last token of the chain, or ``None`` if it has no nodes, and leave it open."""
         token = self.token
         earlier = self._token_before_backward
         if earlier is not None and not saved_tensors_freed(earlier.grad_fn):
@@ -121,7 +135,9 @@ class BackwardOrder:
 
         A pass with ``create_graph=True`` is ignored, because it is part of computing a later loss.
         """
-        if chain is self._chain and not chain.backward_started and not torch.is_grad_enabled():
+        if self.stays_open or torch.is_grad_enabled():
+            return
+        if chain is self._chain and not chain.backward_started:
             self._token_before_backward = self.token
             self.token = self.root_token
             chain.backward_started = True

@@ -25,12 +25,14 @@ from ..utils.precision import cat
 from ..utils.torch_internals import (
     disable_dispatch_modes,
     dispatch_modes_active,
+    inside_backward,
+    inside_checkpoint,
     is_zero_tensor,
     profiler_enabled,
 )
 from .communicator import State
 from .description import Label, at_step, describe, in_step
-from .envelope import Envelopes
+from .envelope import ANY_FORWARD, REPEATED, Envelopes
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
 from .watchdog import Wait
 
@@ -106,7 +108,11 @@ class Request:
         forward = options.forward
         numbers = communicator.backward_of if forward is None else forward.sequence_numbers
         self._envelopes = Envelopes(
-            communicator.rank, self.label, numbers, compares_step=forward is None
+            communicator.rank,
+            self.label,
+            numbers,
+            default=_pass_marker(call),
+            compares_step=forward is None,
         )
         self._sent_bits: dict[int, int] = {}
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
@@ -418,6 +424,15 @@ class Request:
         if messages := [message for message in self._messages if message.peer in self._matched]:
             with suppress(RuntimeError):
                 self._post(partial(transport.post_last, messages, self.label), _LAST_POST_TIMEOUT)
+
+
+def _pass_marker(call: Call) -> int:
+    """Return what keeps an exchange that a checkpoint repeats from meeting a new, equal one."""
+    if call.is_backward or not inside_backward():
+        return 0
+    if call.grad or torch.is_grad_enabled() or inside_checkpoint():
+        return REPEATED
+    return ANY_FORWARD  # A hook may make a call that another rank makes after its backward pass.
 
 
 def _absence_bits(tensors: Sequence[Tensor | None], indices: Sequence[int]) -> int:

@@ -393,9 +393,15 @@ class _RingAttention(torch.autograd.Function):
     @staticmethod
     @disable_compile
     def backward(ctx: Any, _token: None, grad: Tensor | None) -> tuple[Tensor | None, ...]:
-        refuse_create_graph("ring_attention", ctx.ring.exchange)
+        ring: _Ring = ctx.ring
         if grad is None:
             propagate_absence(ctx)
         saved = ctx.link.begin_backward(ctx)
         with ctx.scope:
-            return None, None, None, *ctx.ring.backward(grad, *saved)
+            if torch.is_grad_enabled():
+                # With create_graph=True, the token chain may lead here although no gradient does.
+                flags = gather_sizes(ring.exchange, ring.group, ring.subject, [grad is not None])
+                if not any(flag for (flag,) in flags):
+                    return (None,) * len(ctx.needs_input_grad)
+                refuse_create_graph("ring_attention", ring.exchange)
+            return None, None, None, *ring.backward(grad, *saved)

@@ -361,7 +361,6 @@ class _ReduceBlocks(torch.autograd.Function):
     def backward(ctx: Any, _: Tensor | None, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
         loss: _ContrastiveLoss = ctx.loss
         batch: _GlobalBatch = ctx.batch
-        refuse_create_graph(type(loss).__name__, loss.exchange)
         image, text, scale, bias, local, *stats = ctx.link.begin_backward(ctx)
         has_grad = any(grad is not None for grad in grads)
         if grads[0] is None:
@@ -376,6 +375,7 @@ class _ReduceBlocks(torch.autograd.Function):
         any_has_grad, any_needs_text_grad = map(any, flags)
         if not any_has_grad:
             return (None,) * len(ctx.needs_input_grad)
+        refuse_create_graph(type(loss).__name__, loss.exchange)
         dense = [torch.zeros_like(x) if g is None else g for x, g in zip(stats, grads, strict=True)]
         # The feature gradients are accumulated in at least float32, and scaled at the end.
         grad_image = scale.new_zeros(image.shape)

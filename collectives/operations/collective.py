@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from .algorithms import Op
     from .participants import Sizes
     from .send import Shapes
-    from .trees import Scalar, Value
+    from .trees import Value
 
 T = TypeVar("T")
 
@@ -49,8 +49,8 @@ def all_gather(
 
     Args:
         tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks. A
-            number or a string becomes a list with one item per rank, and lists of them are
-            concatenated.
+            number or a string becomes a list with one item per rank. Lists and tuples that hold
+            no tensors are concatenated like rows.
         dim: The dimension to concatenate along.
         axis: The mesh axis to gather over. Defaults to all ranks.
         sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.
@@ -97,7 +97,8 @@ def gather(
 
     All ranks must call this with the same arguments. The backward pass is a :func:`scatter`. The
     other ranks have no result that their loss could use, so they receive their gradients only
-    through ``join``. A result requires grad only if that tensor does on some rank.
+    through ``join``. A result requires grad only if that tensor does on some rank. If only the
+    destination then uses some parameters, DDP needs ``find_unused_parameters=True``, or it hangs.
 
     Args:
         tree: See :func:`all_gather`.
@@ -133,6 +134,7 @@ def gather(
     values = [_concatenate_values(of_all_ranks) for of_all_ranks in call.gather_values()]
     tensors = call.run(partial(algorithms.gather, dim=dim, root=root), lengths)
     if call.position != root:
+        call.expect_backward()
         return None
     return cast("T", call.unflatten(tensors, values))
 
@@ -153,8 +155,8 @@ def scatter(
     :func:`gather`. A result requires grad only if the tensor of the source does.
 
     Args:
-        tree: On the source, a tensor or a pytree. Lists of numbers or strings are split like the
-            rows of a tensor, and single ones are copied. For other ranks, see :func:`broadcast`.
+        tree: On the source, a tensor or a pytree. Lists and tuples that hold no tensors are split
+            like rows, and numbers and strings are copied. For other ranks, see :func:`broadcast`.
         source: The source rank or, with ``axis``, its coordinate on that axis.
         dim: The dimension to split.
         axis: The mesh axis to scatter along. Defaults to all ranks.
@@ -184,12 +186,13 @@ def scatter(
     """
     call = CollectiveCall(self, "scatter", tree, axis, source=source, dim=dim)
     root = call.check_root("source", source)
+    call.check_dim_type(dim)
     if call.position == root:  # The source checks its arguments before it sends a description.
         call.split_lengths(dim, sizes)
-        call.split_values(sizes)
+        call.split_values(dim, sizes)
     sizes = call.follow_source(root, shapes, sizes)
     lengths = call.split_lengths(dim, sizes)
-    values = call.split_values(sizes)
+    values = call.split_values(dim, sizes)
     tensors = call.run(partial(algorithms.scatter, dim=dim, root=root), lengths)
     return cast("T", call.unflatten(tensors, values))
 
@@ -366,7 +369,8 @@ def broadcast(
     Args:
         tree: On the source, a tensor or a pytree of tensors, numbers, strings and ``None``. Other
             ranks may pass ``None``. They need a placeholder with the same structure only for
-            containers other than tuples, lists and dicts, such as a dataclass.
+            containers other than plain tuples, lists, and dicts whose keys are strings or numbers.
+            Inside ``torch.func`` transforms, they need one that the transform tracks.
         source: The source rank or, with ``axis``, its coordinate on that axis.
         axis: The mesh axis to broadcast along. Defaults to all ranks.
         shapes: With "discover", the source first describes its pytree on the host, which breaks a
@@ -429,17 +433,19 @@ def _concatenated(specs: Sequence[Spec], dim: int) -> Spec:
     return Spec(tuple(shape), specs[0].dtype)
 
 
-def _concatenate_values(values: Sequence[Value]) -> list[Scalar]:
+def _concatenate_values(values: Sequence[Value]) -> Value:
     """Concatenate the Python values of all participants, where a scalar counts as one item."""
-    items: list[Scalar] = []
+    items: list[object] = []
     for value in values:
-        items += value if isinstance(value, list) else [value]
+        items += value if isinstance(value, (list, tuple)) else [value]
+    if any(isinstance(value, tuple) for value in values):
+        return tuple(items)
     return items
 
 
 def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
-    """Reduce the numbers of all participants in rank order, or their lists item by item."""
-    lengths = [len(value) if isinstance(value, list) else None for value in values]
+    """Reduce the numbers of all participants in rank order, or their sequences item by item."""
+    lengths = [len(value) if isinstance(value, (list, tuple)) else None for value in values]
     for position, length in enumerate(lengths):
         if length != lengths[0]:
             raise call.error(
@@ -449,7 +455,8 @@ def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
                 kind=ExchangeMismatch,
             )
     if lengths[0] is not None:
-        return [_reduce_values(call, items, op) for items in zip(*values, strict=True)]
+        reduced = [_reduce_values(call, items, op) for items in zip(*values, strict=True)]
+        return type(values[0])(reduced)
     if op == "sum":
         return sum(values)
     if op == "mean":

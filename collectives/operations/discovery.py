@@ -9,7 +9,8 @@ used. For ``{"x": torch.ones(2, 3), "names": ["a", "b"]}``, it is::
 
 The leaves are in the order of ``trees.flatten``. A receiver cannot create other containers than
 tuples, lists and dictionaries, so for those the structure is ``["custom", signature]``. The
-receiver must then have a pytree with the same signature.
+receiver must then have a pytree with the same signature. Within a value, a tuple is written as
+``{"tuple": items}`` and a dictionary as ``{"dict": pairs}``.
 """
 
 from __future__ import annotations
@@ -18,11 +19,13 @@ import json
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from ..engine.messages import Spec
 from ..errors import ArgumentError
+from ..utils.compiler import runs_on_host
 from .metadata import check_allocation, reject_metadata
 from .trees import FlatTree, TreeSpec, Value, flatten, is_value
 
@@ -74,7 +77,7 @@ def encode_tree(tree: object, flat: FlatTree) -> bytes:
     for x in flat.tensors:
         dtype = str(x.dtype).removeprefix("torch.")
         tensors.append([dtype, list(x.shape), "cpu" if x.is_cpu else "accelerator"])
-    return _dump({"structure": structure, "tensors": tensors, "values": flat.values})
+    return _dump({"structure": structure, "tensors": tensors, "values": _encode_data(flat.values)})
 
 
 def decode_tree(
@@ -105,7 +108,7 @@ def decode_tree(
             spec=spec,
             tensors=[_decode_spec(dtype, shape) for dtype, shape, _ in description["tensors"]],
             devices=[devices[device] for _, _, device in description["tensors"]],
-            values=_check_values(description["values"]),
+            values=_decode_values(description["values"]),
         )
     except _MALFORMED as error:
         raise reject_metadata(exchange, operation, _malformed(error)) from error
@@ -128,19 +131,25 @@ def decode_tree(
 
 def encode_values(values: Sequence[object]) -> bytes:
     """Encode the Python values of a pytree whose structure the receiver knows."""
-    return _dump(values)
+    return _dump(_encode_data(list(values)))
 
 
 def decode_values(exchange: Exchange, operation: str, message: bytes, count: int) -> list[Value]:
     """Read the ``count`` values that another rank has sent, or fail as :func:`decode_tree` does."""
     try:
-        values = _check_values(json.loads(message))
+        values = _decode_values(json.loads(message))
     except _MALFORMED as error:
         raise reject_metadata(exchange, operation, _malformed(error)) from error
     if len(values) != count:
         reason = f"expected {count} values, got {len(values)}"
         raise reject_metadata(exchange, operation, _malformed(reason))
     return values
+
+
+@runs_on_host
+def copy_values(values: Sequence[Value]) -> list[Value]:
+    """Return the Python values of this rank as another one would receive them."""
+    return _decode_values(_encode_data(list(values)))
 
 
 def _dump(data: object) -> bytes:
@@ -174,7 +183,7 @@ def _decode_structure(structure: object) -> object:
         case "tensor":
             return _ANY_TENSOR
         case "value":
-            return []  # A list of scalars would count as a single value, but one of lists does not.
+            return 0
         case [str(kind), list(children)]:
             return _SEQUENCES[kind]([_decode_structure(child) for child in children])
         case [str(kind), list(keys), list(children)]:
@@ -190,7 +199,32 @@ def _decode_spec(dtype: str, shape: object) -> Spec:
     return Spec(tuple(shape), _DTYPES[dtype])
 
 
-def _check_values(values: object) -> list[Value]:
+def _encode_data(data: Any) -> Any:
+    if type(data) is list:
+        return [_encode_data(item) for item in data]
+    if type(data) is tuple:
+        return {"tuple": _encode_data(list(data))}
+    if type(data) is dict:
+        return {"dict": _encode_data([list(pair) for pair in data.items()])}
+    return data.item() if isinstance(data, np.generic) else data
+
+
+def _decode_data(data: object) -> Any:
+    match data:
+        case list(items):
+            return [_decode_data(item) for item in items]
+        case {"tuple": list(items)}:
+            return tuple(_decode_data(items))
+        case {"dict": list(pairs)}:
+            return dict(_decode_data(pairs))
+        case dict():
+            raise ValueError("unknown container")
+        case _:
+            return data
+
+
+def _decode_values(data: object) -> list[Value]:
+    values = _decode_data(data)
     if type(values) is not list or not all(is_value(value) for value in values):
-        raise ValueError("a value is not a number, a string or a list of those")
+        raise ValueError("a value is not a number, a string, a list or a tuple")
     return values

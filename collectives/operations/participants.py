@@ -18,9 +18,10 @@ from ..topology.group import whole_group
 from ..utils.compiler import runs_on_host, specialize
 from ..utils.precision import with_dtypes
 from ..utils.reporting import rank_error
+from ..utils.torch_internals import inside_backward
 from ..utils.values import format_arguments, join_arguments
 from .algorithms import Steps, part_length, resized
-from .discovery import decode_tree, decode_values, encode_tree, encode_values
+from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
 from .trees import FlatTree, refuse_values, unflatten
@@ -92,6 +93,15 @@ class CollectiveCall:
         """Build the resulting pytree."""
         return unflatten(self._spec, tensors, values)
 
+    def expect_backward(self) -> None:
+        """Let ``join`` return a loss that requires grad, on a rank that has no result to use.
+
+        This rank cannot tell whether the destination's result requires grad.
+        """
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or inside_backward():
+            return
+        self._exchange._communicator.order.open_chain().expects_backward = True
+
     def _subject(self, extra_arguments: str = "") -> Subject:
         options = dict(self._options)
         for key in ("dim", "cat_dim"):
@@ -121,6 +131,7 @@ class CollectiveCall:
     def gather_lengths(self, dim: int, sizes: Sizes | None, shapes: Shapes) -> list[list[int]]:
         """Return, for each tensor, its size along ``dim`` on each participant."""
         self.check_dim(dim)
+        check_shapes_option(self._exchange, self._operation, shapes)
         if sizes is not None:
             given = self._check_sizes(sizes)
             self._check_length(dim, given[self.position])
@@ -157,6 +168,8 @@ class CollectiveCall:
             The ``sizes`` that apply, which are those of ``root`` with discovery.
         """
         check_shapes_option(self._exchange, self._operation, shapes)
+        if self.position == root and self.values:
+            self.values = copy_values(self.values)
         if self.size == 1:
             return sizes
         if shapes == "discover":
@@ -165,13 +178,15 @@ class CollectiveCall:
             remedy = "pass shapes='discover' on all ranks, or a placeholder such as torch.empty(3)"
             raise self.error("expected tensors, got None", remedy)
         if self.values:
-            self._receive_values(root)
+            self._receive_values(root, sizes)
         return sizes
 
     @runs_on_host
-    def _receive_values(self, root: int) -> None:
+    def _receive_values(self, root: int, sizes: Sizes | None) -> None:
+        # Each rank cuts its own part out of a list, so no tensor would reveal different sizes.
+        arguments = "" if sizes is None else format_arguments(sizes=self._check_sizes(sizes))
         own = encode_values(self.values) if self.position == root else b""
-        message = gather_bytes(self._exchange, self._group, self._subject(), own)[root]
+        message = gather_bytes(self._exchange, self._group, self._subject(arguments), own)[root]
         self.values = decode_values(self._exchange, self._operation, message, len(self.values))
 
     @runs_on_host
@@ -211,17 +226,22 @@ class CollectiveCall:
         self._check_length(dim, sum(given))
         return [given] * len(self.tensors)
 
-    def split_values(self, sizes: Sizes | None) -> list[Value]:
+    def split_values(self, dim: int, sizes: Sizes | None) -> list[Value]:
         """Return this participant's part of each list, and the other Python values as they are."""
+        rows = [x.shape[dim] for x in self.tensors]
         parts: list[Value] = []
         for value in self.values:
-            if not isinstance(value, list):
+            if not isinstance(value, (list, tuple)):
                 parts.append(value)
                 continue
             lengths = self._even_lengths(len(value)) if sizes is None else self._check_sizes(sizes)
             if sum(lengths) != len(value):
+                problem = f"sizes= implies {sum(lengths)} items, but a list has {len(value)}"
+                raise self.error(problem)
+            if value and rows and len(value) not in rows:
                 raise self.error(
-                    f"sizes= implies {sum(lengths)} items, but a list has {len(value)}"
+                    f"{value!r:.80} has {len(value)} items, but the tensors have {rows[0]} rows",
+                    "broadcast what is not one item per row",
                 )
             start = sum(lengths[: self.position])
             parts.append(value[start : start + lengths[self.position]])
@@ -238,14 +258,21 @@ class CollectiveCall:
         self.check_has_tree()
         refuse_values(self.values, self._exchange, self._operation)
 
-    def check_dim(self, dim: object) -> None:
-        """Check that ``dim`` is a valid dimension of every tensor."""
+    def check_dim_type(self, dim: object) -> None:
+        """Check that ``dim`` is an int."""
         if isinstance(dim, bool) or not isinstance(dim, int):
             raise self.error(f"dim must be an int, got {dim!r}")
+
+    def check_dim(self, dim: int) -> None:
+        """Check that ``dim`` is a valid dimension of every tensor."""
+        self.check_dim_type(dim)
         for x in self.tensors:
             if not -x.dim() <= dim < x.dim():
                 problem = f"every tensor must have dim {dim}, got shape {tuple(x.shape)}"
-                raise self.error(problem, "use x.unsqueeze(0) for a scalar")
+                remedy = "use x.unsqueeze(0) for a scalar"
+                if self._name == "scatter":
+                    remedy = "to copy a scalar to all ranks, pass x.item() or broadcast it"
+                raise self.error(problem, remedy)
 
     def check_root(self, name: str, root: SupportsIndex) -> int:
         """Check that ``root`` is the position of a participant, and return it as an int."""
@@ -271,10 +298,9 @@ class CollectiveCall:
                 problem = f"{op} is not supported for {x.dtype}"
                 raise self.error(problem, "convert the tensor, as in x.float()")
         for value in self.values:
-            items = value if isinstance(value, list) else [value]
-            if any(isinstance(item, str) for item in items):
+            if not _holds_only_numbers(value):
                 problem = f"only tensors and numbers can be reduced, got {value!r:.80}"
-                raise self.error(problem, "collect strings with all_gather")
+                raise self.error(problem, "collect other values with all_gather")
 
     def error(
         self, problem: str, remedy: str = "", *, kind: type[CollectivesError] = ArgumentError
@@ -302,3 +328,9 @@ class CollectiveCall:
                     f"sizes= implies {expected} elements in dim {dim}, but a tensor has"
                     f" {x.shape[dim]}"
                 )
+
+
+def _holds_only_numbers(value: object) -> bool:
+    if isinstance(value, (list, tuple)):
+        return all(_holds_only_numbers(item) for item in value)
+    return value is not None and not isinstance(value, (str, dict))

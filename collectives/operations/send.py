@@ -202,7 +202,7 @@ def _prepare(
 
 
 def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.device) -> IncomingTree:
-    """Return what a rank expects from a template. Without a sender, the values stay ``None``."""
+    """Return what a rank expects from a template. Without a sender, this is the result."""
     devices = []
     for x in template.tensors:
         if x.is_meta:
@@ -210,7 +210,8 @@ def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.devic
         else:
             devices.append(x.device if x.is_cpu else exchange.device)
     specs = [spec_of(x) for x in template.tensors]
-    return IncomingTree(template.spec, specs, devices, [None] * template.spec.num_values)
+    values = [x[:0] if isinstance(x, (list, tuple)) else None for x in template.values]
+    return IncomingTree(template.spec, specs, devices, values)
 
 
 def _discover(

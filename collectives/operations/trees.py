@@ -1,7 +1,8 @@
 """Flattens pytrees in an order that is the same on every rank.
 
 The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
-list of those, which may have a different length on each rank.
+list or tuple that holds only such plain data. Its items count as rows, and their number may differ
+between ranks. Plain data also includes ``None``, and lists, tuples and dicts of plain data.
 
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
@@ -15,6 +16,7 @@ from collections import OrderedDict, defaultdict, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,7 +28,7 @@ from ..utils.torch_internals import pytree
 from ..utils.values import to_builtin
 
 Scalar = bool | int | float | str
-Value = Scalar | list[Scalar]
+Value = Scalar | list[Any] | tuple[Any, ...]
 
 _MAX_DEPTH = 100
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
@@ -90,16 +92,32 @@ def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object
 def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
     """Raise an ArgumentError for an operation that has no meaning for Python values."""
     for value in values:
-        if value != []:  # This may as well be a list of no tensors.
+        # An empty list may as well be a list of no tensors.
+        if not isinstance(value, (list, tuple)) or value:
             problem = f"expected only tensors, got {value!r:.80}"
             raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
 
 
 def is_value(node: object) -> bool:
-    """Return whether a node of a pytree is a Python scalar, or a list of them."""
-    if type(node) is list:
-        return all(_is_scalar(item) for item in node)
+    """Return whether a node of a pytree is a Python scalar, or a list or tuple of plain data."""
+    if type(node) in (list, tuple):
+        return _is_plain(node, depth=0)
     return _is_scalar(node)
+
+
+def _is_plain(node: Any, depth: int) -> bool:
+    if node is None or _is_scalar(node):
+        return True
+    if depth > _MAX_DEPTH:
+        return False
+    if type(node) is dict:
+        return _is_plain(list(node), depth + 1) and _is_plain(list(node.values()), depth + 1)
+    if type(node) not in (list, tuple):
+        return False
+    for item in node:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
+        if not _is_plain(item, depth + 1):
+            return False
+    return True
 
 
 def _is_scalar(node: object) -> bool:
@@ -133,7 +151,7 @@ def _flatten_into(
     if tree is None:
         return TreeSpec("None")
     if is_value(tree):
-        values.append(_to_builtin_value(tree))
+        values.append(tree)
         return TreeSpec("value", num_values=1)
     if len(path) > _MAX_DEPTH:
         problem = f"the tree contains itself at tree{''.join(path[:8])}..."
@@ -167,12 +185,6 @@ def _flatten_into(
         build=node.build,
         children=tuple(children),
     )
-
-
-def _to_builtin_value(value: Any) -> Any:
-    if type(value) is list:
-        return [_to_builtin_value(item) for item in value]
-    return value.item() if isinstance(value, np.generic) else value
 
 
 def _open_container(node: Any) -> _Node | None:
@@ -209,9 +221,30 @@ def _open_container(node: Any) -> _Node | None:
             [getattr(node, name) for name in names],
             _format_keys(names),
             "",
-            lambda new: kind(**dict(zip(names, new, strict=True))),
+            partial(_build_dataclass, kind, names, construct=_needs_constructor(node, names)),
         )
     return None
+
+
+def _needs_constructor(node: object, names: list[str]) -> bool:
+    """Return whether a dataclass is rebuilt by calling it.
+
+    A ``__post_init__`` that transforms the fields would do so a second time, so it is skipped
+    unless it also creates other attributes.
+    """
+    if not hasattr(node, "__post_init__"):
+        return True
+    return any(name not in names for name in getattr(node, "__dict__", ()))
+
+
+def _build_dataclass(kind: Any, names: list[str], children: list[Any], *, construct: bool) -> Any:
+    contents = dict(zip(names, children, strict=True))
+    if construct:
+        return kind(**contents)
+    instance = object.__new__(kind)
+    for name, child in contents.items():
+        object.__setattr__(instance, name, child)  # The class may be frozen.
+    return instance
 
 
 def _format_keys(keys: Iterable[object]) -> list[str]:

@@ -8,6 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
-from collectives.nn import ClipLoss, SigLipLoss
+from collectives.nn import ClipLoss, SigLipLoss, ring_attention
 from collectives.operations import algorithms
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -42,7 +43,8 @@ def check_constants_leave_no_trace(adapter: Adapter) -> None:
     results = [y for operation in COLLECTIVES.values() for y in operation.call(exchanges, x, x)]
     results += [ClipLoss(ring)(x, x, 1.0), SigLipLoss(ring)(x, x, 1.0, 0.0)]
     assert not any(y.requires_grad for y in results)
-    assert not ring.join(x.sum()).requires_grad
+    assert ring.grad(results[-1], []) == ()
+    assert ring._communicator.order.last_token() is None
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -98,6 +100,31 @@ def test_backward_sends_only_the_gradients_that_are_wanted() -> None:
         return exchange.stats()["bytes_sent"] - before
 
     assert simulate(3, program) == [0, 40, 40]
+
+
+@on_two_and_three_ranks
+def test_rank_that_only_sent_constants_to_a_gather_can_call_backward(size: int) -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        w = torch.ones((), requires_grad=True)
+        rows = exchange.gather(torch.ones(2), 0)
+        exchange.join(torch.zeros(()) if rows is None else (w * rows).sum()).backward()
+        return w.grad
+
+    assert simulate(size, program) == [2 * size] + [None] * (size - 1)
+
+
+def test_constant_rank_of_a_gather_starts_a_new_chain_like_the_others() -> None:
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones(1, requires_grad=True)
+        exchange.shift(x).sum().backward(retain_graph=True)
+        rows = exchange.gather(x if exchange.rank < 2 else x.detach(), 0)
+        exchange.join(0 * x.sum() if rows is None else rows.sum()).backward()
+        assert x.grad is not None
+        return exchange.all_reduce(x.grad).item()
+
+    assert simulate(3, program) == [5] * 3
 
 
 def contrastive_reference(loss_type: type[nn.Module], features: Sequence[Tensor]) -> Tensor:
@@ -223,7 +250,7 @@ def test_neighbors_must_agree_on_the_grad_mode() -> None:
 
 
 @on_two_and_three_ranks
-@pytest.mark.parametrize("operation", ["all_reduce", "loss"])
+@pytest.mark.parametrize("operation", ["all_reduce", "integers", "number", "loss"])
 def test_checkpoint_repeats_an_exchange_of_constants_on_all_ranks(
     operation: str, size: int
 ) -> None:
@@ -234,12 +261,15 @@ def test_checkpoint_repeats_an_exchange_of_constants_on_all_ranks(
         w = torch.ones((), requires_grad=True)
         x = torch.eye(2)
 
+        operations: dict[str, Callable[[], Any]] = {
+            "all_reduce": lambda: exchange.all_reduce(x.sum()),
+            "integers": lambda: exchange.all_reduce(x.sum().long()),
+            "number": lambda: torch.tensor(exchange.all_reduce(1.0)),
+            "loss": lambda: ClipLoss(exchange)(x, x, 1.0),
+        }
+
         def block(w: Tensor) -> Tensor:
-            y = (
-                ClipLoss(exchange)(x, x, 1.0)
-                if operation == "loss"
-                else exchange.all_reduce(x.sum())
-            )
+            y: Tensor = operations[operation]()
             assert not y.requires_grad
             return w + y if exchange.rank else w * y
 
@@ -263,6 +293,73 @@ def test_checkpoint_of_constants_keeps_nothing_alive_without_join() -> None:
         return sum(reference() is not None for reference in inputs[:-1])
 
     assert simulate(2, program) == [0, 0]
+
+
+def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collectives.engine.order._LONG_CHAIN", 3)
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    run = partial(checkpoint, exchange.all_reduce, torch.ones(1), use_reentrant=False)
+    run()
+    run()
+    with pytest.warns(UserWarning, match="mark_step"):
+        run()
+
+
+@on_two_and_three_ranks
+@pytest.mark.filterwarnings("ignore:None of the inputs")
+@pytest.mark.parametrize("difference", ["grad mode", "no checkpoint", "reentrant"])
+def test_repeated_collective_never_meets_that_of_the_next_step(difference: str, size: int) -> None:
+    """Only rank 0 recomputes, and the others have no backward exchange that would reveal it."""
+    completed = []
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        is_first = exchange.rank == 0
+
+        def block(x: Tensor) -> Tensor:
+            with torch.no_grad() if difference == "grad mode" and not is_first else nullcontext():
+                return x + exchange.all_reduce(x.detach(), "mean")
+
+        for step in range(2):
+            x = torch.tensor(float(step), requires_grad=is_first)
+            if difference == "no checkpoint" and not is_first:
+                y = block(x)
+            else:
+                y = checkpoint(block, x, use_reentrant=difference == "reentrant")
+            completed.append(step)
+            exchange.join(y + torch.zeros((), requires_grad=True)).backward()
+
+    with pytest.raises(ExchangeMismatch, match="only some ranks recompute a checkpoint"):
+        simulate(size, program)
+    assert set(completed) == {0}
+
+
+def test_hook_may_meet_a_call_after_the_backward_pass() -> None:
+    def program(adapter: Adapter) -> list[float]:
+        exchange = Exchange(Ring, adapter)
+        totals: list[float] = []
+        w = torch.ones((), requires_grad=True)
+        if exchange.rank == 0:
+            w.register_hook(lambda grad: totals.append(exchange.all_reduce(grad).item()))
+            w.backward()
+        else:
+            totals.append(exchange.all_reduce(torch.ones(())).item())
+        return totals
+
+    assert simulate(2, program) == [[2], [2]]
+
+
+@accelerator.ranks(2)
+def test_remedy_for_cpu_gradients_after_a_checkpointed_exchange() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    for _ in range(10):
+        x = torch.ones(2, device=exchange.device, requires_grad=True)
+        on_cpu = torch.ones(3, requires_grad=True)
+        y = checkpoint(lambda x: exchange.all_reduce(x).sin(), x, use_reentrant=False)
+        loss = y.sum() + exchange.all_reduce(on_cpu).sum().to(exchange.device)
+        with torch.autograd.set_multithreading_enabled(False):
+            exchange.join(loss).backward()
+        assert_close(on_cpu.grad, torch.full((3,), 2.0))
 
 
 def test_offloading_is_not_mistaken_for_a_checkpoint() -> None:
@@ -412,6 +509,36 @@ def test_grad_can_be_repeated_with_other_grad_outputs() -> None:
     assert simulate(2, one_way_gradient, twice) == [22, 11]
 
 
+def test_retained_graph_stays_on_the_chain_after_another_exchange() -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones((), requires_grad=True)
+        received = exchange.shift(2 * x)
+        loss = received if exchange.rank else 1 * x
+        exchange.grad(loss, x, retain_graph=True)
+        exchange.join(loss + exchange.shift(3 * x)).backward()
+        return x.grad
+
+    assert simulate(2, program) == [6, 3]
+
+
+def test_create_graph_passes_operations_that_it_does_not_differentiate() -> None:
+    """The losses and ring attention have no double backward, but they are on the token chain."""
+
+    def program(adapter: Adapter) -> list[bool]:
+        exchange = Exchange(Ring, adapter)
+        features = torch.eye(2, requires_grad=True)
+        tokens = features[None, None]
+        loss = ClipLoss(exchange)(features, features, 2.0)
+        loss = loss + ring_attention(tokens, tokens, tokens, exchange).sum()
+        x = torch.ones((), requires_grad=True)
+        (slope,) = exchange.grad(exchange.shift(x) ** 2, x, create_graph=True)
+        exchange.join(loss + slope).backward()
+        return [x.grad == 2, features.grad is not None]
+
+    assert simulate(2, program) == [[True, True]] * 2
+
+
 def test_grad_on_ranks_without_outputs_or_without_inputs() -> None:
     def program(adapter: Adapter) -> list[float | None]:
         exchange = Exchange(Ring, adapter)
@@ -434,7 +561,7 @@ def test_grad_covers_the_exchanges_of_other_process_groups(rank: int) -> None:
     ("arguments", "message"),
     [
         (lambda x: (x, x.detach()), "input 0 does not require grad"),
-        (lambda x: ([None], x), "must be tensors, got NoneType"),
+        (lambda x: (None, x), "must be tensors, got NoneType"),
         (lambda x: (x, x, [x, x]), "expected 1 grad_outputs"),
     ],
 )
@@ -442,6 +569,13 @@ def test_grad_rejects_invalid_arguments(arguments: Callable[[Tensor], Any], mess
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     with pytest.raises(ArgumentError, match=message):
         exchange.grad(*arguments(torch.ones((), requires_grad=True)))
+
+
+def test_grad_without_a_graph_raises_under_no_grad() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    x = torch.ones((), requires_grad=True)
+    with torch.no_grad(), pytest.raises(ArgumentError, match="enable_grad"):
+        exchange.grad(exchange.shift(x), x)
 
 
 def check_penalty_through_a_checkpoint(adapter: Adapter) -> None:

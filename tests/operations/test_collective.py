@@ -288,6 +288,8 @@ INVALID_CALLS: dict[str, tuple[Callable[[Any], object], str]] = {
     "a number to split": (lambda e: e.all_to_all((ONES, 3)), "expected only tensors, got 3"),
     "a number to shard": (lambda e: e.reduce_scatter((ONES, 3)), "expected only tensors, got 3"),
     "nothing to gather": (lambda e: e.gather(None, 0), "expected tensors, got None"),
+    "a name for a dim on a receiver": (lambda e: e.scatter(None, 0, "x"), "dim must be an int"),
+    "unused shapes": (lambda e: e.all_gather(ONES, sizes=[4] * e.size, shapes=""), "shapes must"),
     "no such destination": (lambda e: e.gather(ONES, -1), "destination must be in 0"),
     "rows that do not fit": (lambda e: e.scatter(ONES, e.rank, sizes=[9] * e.size), "tensor has 4"),
     "items that do not fit": (lambda e: e.scatter(["a"], e.rank, sizes=[9] * e.size), "list has 1"),

@@ -8,7 +8,7 @@ import math
 import pickle
 import random
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -109,7 +109,7 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
         for source, block in ring.ring_pass(own, shapes=shapes):
             assert_same(block, tree(source))
         received = Exchange(Ring(size, periodic=False), adapter).shift(own, fill=7, shapes=shapes)
-        missing = {"x": torch.tensor(7), "step": None, "names": None}
+        missing = {"x": torch.tensor(7), "step": None, "names": []}
         assert_same(received, left if ring.rank else missing)
 
     simulate(size, program)
@@ -125,8 +125,11 @@ def test_operations_without_python_values_accept_an_empty_list(operation: str) -
 
 def test_numpy_scalars_arrive_as_python_values() -> None:
     tree = [np.int32(1), np.float32(0.5), np.bool_(True), np.str_("a")]
-    received = Exchange(Ring, RawDDPAdapter(alone=True)).shift(tree)
-    assert_same(received, [1, 0.5, True, "a"])
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    assert_same(exchange.shift(tree), [1, 0.5, True, "a"])
+    assert_same(exchange.broadcast(tree, 0), [1, 0.5, True, "a"])
+    with pytest.raises(ArgumentError, match="expected only tensors"):
+        exchange.all_to_all(tree[1])
 
 
 @dataclasses.dataclass
@@ -145,6 +148,28 @@ def test_custom_container_needs_a_placeholder(size: int) -> None:
     assert_same(simulate(size, program, Sample(torch.empty(0), "")), expected)
     with pytest.raises(ExchangeError, match=r"sender's pytree is Sample.* pass a placeholder"):
         simulate(size, program, None)
+
+
+@dataclasses.dataclass(frozen=True)
+class Image:
+    pixels: Tensor
+
+    def __post_init__(self) -> None:
+        self.pixels.div_(255)
+
+
+@dataclasses.dataclass
+class Measured:
+    x: Tensor
+
+    def __post_init__(self) -> None:
+        self.rows = len(self.x)
+
+
+def test_post_init_runs_again_only_to_create_other_attributes() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    assert exchange.all_gather(Image(torch.tensor([255.0]))).pixels == 1
+    assert exchange.all_gather(Measured(torch.ones(3))).rows == 3
 
 
 def test_broadcast_without_discovery_names_it_as_the_remedy() -> None:
@@ -202,6 +227,35 @@ def test_gather_and_scatter_on_the_accelerator() -> None:
     check_round_trip(RawDDPAdapter())
 
 
+@on_every_size
+def test_sequences_without_tensors_keep_their_rows(size: int) -> None:
+    """``default_collate`` puts the strings of a batch into a tuple."""
+
+    def rows(indices: Sequence[int]) -> list[Any]:
+        return [
+            torch.tensor(indices, dtype=torch.int64),
+            tuple(f"{i}.png" for i in indices),
+            {"labels": [None if i % 2 else "cat" for i in indices]},
+            [[0] * i for i in indices],
+            [{"box": (i, i), i: None} for i in indices],
+        ]
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        batch = rows(range(4))
+        own = exchange.scatter(None if exchange.rank else batch, 0)
+        assert_same(own, rows(torch.arange(4).tensor_split(size)[exchange.rank].tolist()))
+        assert_same(exchange.all_gather(own), batch)
+
+    simulate(size, program)
+
+
+def test_scatter_refuses_a_list_that_has_no_item_per_row() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    with pytest.raises(ArgumentError, match="2 items, but the tensors have 4 rows"):
+        exchange.scatter({"x": torch.ones(4), "classes": ["cat", "dog"]}, 0)
+
+
 def test_gather_and_scatter_along_a_mesh_axis() -> None:
     def program(adapter: Adapter) -> tuple[list[int] | None, list[int]]:
         exchange = Exchange(Mesh((2, 3), axes=("y", "x")), adapter)
@@ -226,8 +280,8 @@ def test_python_numbers_are_reduced_exactly(size: int) -> None:
         assert exchange.all_reduce(0.5 if rank else 0) == (size - 1) / 2
         assert_same(exchange.all_reduce(rank == 0, "max"), True)
         assert math.isnan(exchange.all_reduce(math.nan if rank == size - 1 else 1.0, "min"))
-        tree = {"x": torch.tensor(5 - rank), "counts": [rank, -rank]}
-        smallest = {"x": torch.tensor(6 - size), "counts": [0, 1 - size]}
+        tree = {"x": torch.tensor(5 - rank), "counts": [rank, (-rank,)]}
+        smallest = {"x": torch.tensor(6 - size), "counts": [0, (1 - size,)]}
         assert_same(exchange.all_reduce(tree, "min"), smallest)
         assert exchange.all_gather(f"rank {rank}") == [f"rank {r}" for r in range(size)]  # type: ignore[comparison-overlap]
 
@@ -237,6 +291,16 @@ def test_python_numbers_are_reduced_exactly(size: int) -> None:
 def test_lists_of_numbers_must_have_one_length_in_a_reduction() -> None:
     with pytest.raises(ExchangeMismatch, match=r"differ in length: \[1\] .* \[1, 1\]"):
         simulate(2, lambda adapter: Exchange(Ring, adapter).all_reduce([1] * (1 + adapter.rank)))
+
+
+def test_ranks_compare_the_sizes_with_which_they_split_a_list() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        sizes = [1 + exchange.rank, 2 - exchange.rank]
+        exchange.scatter(["a", "b", "c"], 0, sizes=sizes, shapes="same")
+
+    with pytest.raises(ExchangeMismatch, match=r"sizes=\[1, 2\].*sizes=\[2, 1\]"):
+        simulate(2, program)
 
 
 def test_sizes_are_discovered_in_a_logarithmic_number_of_rounds() -> None:
@@ -386,21 +450,8 @@ def test_length_of_python_values_is_bounded(
 
 def mutate(node: Any, rng: random.Random) -> Any:
     """Replace, drop or repeat one random part of a JSON document."""
-    junk: list[object] = [
-        None,
-        True,
-        -1,
-        2**80,
-        0.5,
-        "",
-        "tensor",
-        "value",
-        "custom",
-        "dict",
-        [],
-        {},
-        [[]],
-    ]
+    junk: list[object] = [None, True, -1, 2**80, 0.5, [], {}, [[]], {"dict": [[[], 1]]}]
+    junk += ["", "tensor", "value", "custom", "dict"]
     if not node or not isinstance(node, list | dict) or rng.random() < 0.1:
         return rng.choice(junk)
     key: Any = rng.choice(list(node) if isinstance(node, dict) else range(len(node)))
