@@ -25,10 +25,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from torch import Tensor
-    from torch.distributed import (
-        ProcessGroup,
-        Store,  # type: ignore[attr-defined]  # not in __all__
-    )
+    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
     from .engine.call import Statistics
     from .engine.communicator import Communicator

@@ -534,7 +534,7 @@ def test_create_graph_passes_operations_that_it_does_not_differentiate() -> None
         x = torch.ones((), requires_grad=True)
         (slope,) = exchange.grad(exchange.shift(x) ** 2, x, create_graph=True)
         exchange.join(loss + slope).backward()
-        return [x.grad == 2, features.grad is not None]
+        return [bool(x.grad == 2), features.grad is not None]
 
     assert simulate(2, program) == [[True, True]] * 2
 

@@ -109,7 +109,7 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
         for source, block in ring.ring_pass(own, shapes=shapes):
             assert_same(block, tree(source))
         received = Exchange(Ring(size, periodic=False), adapter).shift(own, fill=7, shapes=shapes)
-        missing = {"x": torch.tensor(7), "step": None, "names": []}
+        missing: dict[str, Any] = {"x": torch.tensor(7), "step": None, "names": []}
         assert_same(received, left if ring.rank else missing)
 
     simulate(size, program)
