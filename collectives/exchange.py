@@ -266,7 +266,8 @@ class Exchange(Generic[TopologyT_co]):
         All ranks must call this. Like a joined ``backward()``, it runs the backward of every
         exchange since the last :meth:`join`, on all process groups that this thread uses. That
         includes the exchanges from which the inputs were computed, so pass ``retain_graph=True``
-        if a later backward pass needs those. If an output has been joined, pass the joined tensor.
+        if a later backward pass needs those. In that case, join the output first, and use the
+        joined tensor in both passes.
 
         Args:
             outputs: The tensors to differentiate. On a rank that has none, they may be constants

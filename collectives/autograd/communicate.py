@@ -20,7 +20,12 @@ from ..engine import request
 from ..engine.call import prepare_call
 from ..engine.flow import GradientFlow
 from ..engine.request import Options
-from ..utils.torch_internals import forward_ad_active, transforms_active, will_run_backward
+from ..utils.torch_internals import (
+    forward_ad_active,
+    inside_backward,
+    transforms_active,
+    will_run_backward,
+)
 from . import compile as compiled
 from . import transforms
 from .absent import propagate_absence
@@ -159,6 +164,8 @@ def _run_recorded(
     label, results = request.run(call, data, options)
     flow = options.flow
     if flow is not None and not flow.sends and not flow.receives:
+        if not inside_backward():
+            call.communicator.order.open_chain()  # So does a rank that does record a node.
         record_constant(call.communicator, call.device)
         return results
     backward = _Backward(call, label, tensors, flow)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -14,7 +13,7 @@ from . import compile as compiled
 from .fsdp import check_fsdp2_in_backward
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from ..engine.communicator import Communicator
 
@@ -81,11 +80,10 @@ def grad(
     if not pairs:
         return (None,) * len(inputs)
     roots = [communicator.order.root_token for communicator in communicators]
-    keep_open = _keep_open(communicators, enabled=bool(retain_graph))
     # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
     # any of them. A device's thread would race with the tokens, which are on the CPU. With
     # create_graph=True, it would also number the new nodes separately from those of this thread.
-    with torch.autograd.set_multithreading_enabled(False), keep_open:
+    with torch.autograd.set_multithreading_enabled(False):
         gradients = torch.autograd.grad(
             [output for output, _ in pairs],
             [*inputs, *roots],
@@ -95,18 +93,6 @@ def grad(
             allow_unused=True,
         )
     return gradients[: len(inputs)]
-
-
-@contextmanager
-def _keep_open(communicators: Sequence[Communicator], *, enabled: bool) -> Iterator[None]:
-    """Let a later join cover the same exchanges again, even if new ones come in between."""
-    for communicator in communicators:
-        communicator.order.stays_open = enabled
-    try:
-        yield
-    finally:
-        for communicator in communicators:
-            communicator.order.stays_open = False
 
 
 class _Join(torch.autograd.Function):

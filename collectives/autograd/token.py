@@ -86,15 +86,13 @@ def record_constant(communicator: Communicator, device: torch.device) -> None:
     ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
     do so, whatever else they have saved and whichever results they use.
     """
-    order = communicator.order
-    if not inside_backward():
-        chain = order.open_chain()  # So does a peer that has a gradient to send or to receive.
-        if inside_checkpoint():
-            chain.count(communicator.progress.latest)
-            apply_ordered(_Recompute, communicator, device)
-    elif inside_checkpoint():
-        apply_ordered(_Recompute, communicator, device)
-        after_backward(order.record_backward_of_constants)
+    if not inside_checkpoint() or forward_ad_active():
+        return
+    if inside_backward():
+        after_backward(communicator.order.record_backward_of_constants)
+    else:
+        communicator.order.open_chain().count(communicator.progress.latest)
+    apply_ordered(_Recompute, communicator, device)
 
 
 class _Recompute(torch.autograd.Function):

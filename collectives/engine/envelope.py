@@ -48,8 +48,7 @@ class Envelopes:
         rank: The rank of this process.
         label: The exchange.
         forward: In a backward pass, the sequence numbers that identify the forward exchange.
-        default: What takes the place of such a number for other peers: 0 in the forward pass,
-            ``REPEATED`` or ``ANY_FORWARD``.
+        default: What takes the place of such a number for other peers: 0 or ``REPEATED``.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
@@ -145,7 +144,7 @@ class Envelopes:
 
 def _side(rank: int, description: Description, forward: int) -> Side:
     """A hand-written backward pass runs forward exchanges, which only their key tells apart."""
-    if forward not in (0, REPEATED, ANY_FORWARD) and not description.is_backward:
+    if forward not in (0, REPEATED) and not description.is_backward:
         description = description._replace(phase="backward")
     return Side(rank, description)
 

@@ -31,15 +31,12 @@ class Chain:
     Attributes:
         numbers: The numbers of the exchanges in the chain.
         backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
-        expects_backward: Whether this rank has sent to one whose loss may require grad, even if
-            nothing on this rank does.
         uses_accelerator: Whether any of its nodes has an output on the accelerator.
     """
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
         self.backward_started = False
-        self.expects_backward = False
         self.uses_accelerator = False
         self._length = 0
 
@@ -71,7 +68,8 @@ class BackwardOrder:
             input, so the compiler cannot reorder them even under ``no_grad``.
         compiled_exchanges: The Exchanges of this step's compiled graphs. A graph stores only a
             handle, so this keeps them alive for the backward pass.
-        stays_open: Whether the running backward pass retains its graph for a later loss.
+        expects_backward: Whether the next join must return a loss that requires grad, even if the
+            chain is empty.
     """
 
     def __init__(self) -> None:
@@ -81,7 +79,7 @@ class BackwardOrder:
             self.compiled_number = torch.zeros(1, dtype=torch.int64, device="cpu")
         self.token = self.root_token
         self.compiled_exchanges: set[object] = set()
-        self.stays_open = False
+        self.expects_backward = False
         self._chain = Chain()
         self._joined_in_graph = False
         # After backward(retain_graph=True), the chain can still be joined to another loss.
@@ -110,8 +108,9 @@ class BackwardOrder:
     def join(self) -> Tensor | None:
         """Close the current chain and return its last token, or ``None`` if nothing is left."""
         token = self.last_token()
-        if token is None and self._chain.expects_backward:
+        if token is None and self.expects_backward:
             token = self.root_token
+        self.expects_backward = False
         self._close_chain()
         return token
 
@@ -135,7 +134,7 @@ class BackwardOrder:
 
         A pass with ``create_graph=True`` is ignored, because it is part of computing a later loss.
         """
-        if self.stays_open or torch.is_grad_enabled():
+        if torch.is_grad_enabled():
             return
         if chain is self._chain and not chain.backward_started:
             self._token_before_backward = self.token
@@ -158,6 +157,7 @@ class BackwardOrder:
     def end_step(self) -> None:
         """Drop the exchanges that were never joined, which releases their autograd graphs."""
         self._close_chain()
+        self.expects_backward = False
         self.compiled_exchanges.clear()
 
     def _close_chain(self) -> None:

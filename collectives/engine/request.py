@@ -27,12 +27,13 @@ from ..utils.torch_internals import (
     dispatch_modes_active,
     inside_backward,
     inside_checkpoint,
+    inside_reentrant_checkpoint,
     is_zero_tensor,
     profiler_enabled,
 )
 from .communicator import State
 from .description import Label, at_step, describe, in_step
-from .envelope import ANY_FORWARD, REPEATED, Envelopes
+from .envelope import REPEATED, Envelopes
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
 from .watchdog import Wait
 
@@ -430,9 +431,9 @@ def _pass_marker(call: Call) -> int:
     """Return what keeps an exchange that a checkpoint repeats from meeting a new, equal one."""
     if call.is_backward or not inside_backward():
         return 0
-    if call.grad or torch.is_grad_enabled() or inside_checkpoint():
+    if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
-    return ANY_FORWARD  # A hook may make a call that another rank makes after its backward pass.
+    return 0  # A hook may make a call that another rank makes after its backward pass.
 
 
 def _absence_bits(tensors: Sequence[Tensor | None], indices: Sequence[int]) -> int:

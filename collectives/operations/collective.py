@@ -49,8 +49,8 @@ def all_gather(
 
     Args:
         tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks. A
-            number or a string becomes a list with one item per rank. Lists and tuples that hold
-            no tensors are concatenated like rows.
+            number or a string becomes a list with one item per rank. Lists without tensors, and
+            tuples of strings, are concatenated like rows.
         dim: The dimension to concatenate along.
         axis: The mesh axis to gather over. Defaults to all ranks.
         sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.
@@ -77,6 +77,7 @@ def all_gather(
     """
     call = CollectiveCall(self, "all_gather", tree, axis, dim=dim)
     call.check_has_tree()
+    call.check_rows()
     lengths = call.gather_lengths(dim, sizes, shapes)
     values = [_concatenate_values(of_all_ranks) for of_all_ranks in call.gather_values()]
     tensors = call.run(partial(algorithms.all_gather, dim=dim), lengths)
@@ -129,12 +130,13 @@ def gather(
     """
     call = CollectiveCall(self, "gather", tree, axis, destination=destination, dim=dim)
     call.check_has_tree()
+    call.check_rows()
     root = call.check_root("destination", destination)
     lengths = call.gather_lengths(dim, sizes, shapes)
     values = [_concatenate_values(of_all_ranks) for of_all_ranks in call.gather_values()]
     tensors = call.run(partial(algorithms.gather, dim=dim, root=root), lengths)
+    call.expect_backward()
     if call.position != root:
-        call.expect_backward()
         return None
     return cast("T", call.unflatten(tensors, values))
 
@@ -155,8 +157,8 @@ def scatter(
     :func:`gather`. A result requires grad only if the tensor of the source does.
 
     Args:
-        tree: On the source, a tensor or a pytree. Lists and tuples that hold no tensors are split
-            like rows, and numbers and strings are copied. For other ranks, see :func:`broadcast`.
+        tree: On the source, a tensor or a pytree. Lists without tensors, and tuples of strings, are
+            split like rows. Numbers and strings are copied. For other ranks, see :func:`broadcast`.
         source: The source rank or, with ``axis``, its coordinate on that axis.
         dim: The dimension to split.
         axis: The mesh axis to scatter along. Defaults to all ranks.
@@ -188,6 +190,7 @@ def scatter(
     root = call.check_root("source", source)
     call.check_dim_type(dim)
     if call.position == root:  # The source checks its arguments before it sends a description.
+        call.check_rows(splits=True)
         call.split_lengths(dim, sizes)
         call.split_values(dim, sizes)
     sizes = call.follow_source(root, shapes, sizes)
@@ -457,6 +460,11 @@ def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
     if lengths[0] is not None:
         reduced = [_reduce_values(call, items, op) for items in zip(*values, strict=True)]
         return type(values[0])(reduced)
+    if all(value is None for value in values):
+        return None
+    if None in values:
+        problem = f"a list has None on only some ranks: {values!r:.80}"
+        raise call.error(problem, "pass a number on all ranks", kind=ExchangeMismatch)
     if op == "sum":
         return sum(values)
     if op == "mean":

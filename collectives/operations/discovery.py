@@ -183,7 +183,7 @@ def _decode_structure(structure: object) -> object:
         case "tensor":
             return _ANY_TENSOR
         case "value":
-            return 0
+            return 0  # Unlike a string, this does not turn its tuple into a single value.
         case [str(kind), list(children)]:
             return _SEQUENCES[kind]([_decode_structure(child) for child in children])
         case [str(kind), list(keys), list(children)]:

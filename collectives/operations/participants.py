@@ -24,7 +24,7 @@ from .algorithms import Steps, part_length, resized
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
-from .trees import FlatTree, refuse_values, unflatten
+from .trees import FlatTree, find_unclear_rows, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -94,13 +94,13 @@ class CollectiveCall:
         return unflatten(self._spec, tensors, values)
 
     def expect_backward(self) -> None:
-        """Let ``join`` return a loss that requires grad, on a rank that has no result to use.
+        """Let ``join`` return a loss that requires grad, even if nothing on this rank does.
 
-        This rank cannot tell whether the destination's result requires grad.
+        A rank that only sends cannot tell whether the destination's loss requires grad.
         """
         if torch.compiler.is_compiling() or not torch.is_grad_enabled() or inside_backward():
             return
-        self._exchange._communicator.order.open_chain().expects_backward = True
+        self._exchange._communicator.order.expects_backward = True
 
     def _subject(self, extra_arguments: str = "") -> Subject:
         options = dict(self._options)
@@ -253,6 +253,16 @@ class CollectiveCall:
             remedy = "pass a pytree on every rank, whose tensors may have no rows"
             raise self.error("expected tensors, got None", remedy)
 
+    def check_rows(self, *, splits: bool = False) -> None:
+        """Check that it is clear which Python values are rows."""
+        if not self.values:
+            return
+        if description := find_unclear_rows(self._spec, iter(self.values), splits=splits):
+            raise self.error(
+                f"cannot tell whether the items of {description} are rows",
+                "use a dict for named fields, and a list of numbers or strings for each column",
+            )
+
     def check_only_tensors(self) -> None:
         """Check that the pytree has no Python values."""
         self.check_has_tree()
@@ -333,4 +343,4 @@ class CollectiveCall:
 def _holds_only_numbers(value: object) -> bool:
     if isinstance(value, (list, tuple)):
         return all(_holds_only_numbers(item) for item in value)
-    return value is not None and not isinstance(value, (str, dict))
+    return not isinstance(value, (str, dict))

@@ -1,8 +1,9 @@
 """Flattens pytrees in an order that is the same on every rank.
 
 The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
-list or tuple that holds only such plain data. Its items count as rows, and their number may differ
-between ranks. Plain data also includes ``None``, and lists, tuples and dicts of plain data.
+sequence whose items count as rows, so that their number may differ between ranks. Such a sequence
+is a list of plain data, or a tuple of strings, which ``default_collate`` creates. Plain data is a
+scalar, ``None``, or a list, tuple or dict of plain data.
 
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
@@ -16,8 +17,7 @@ from collections import OrderedDict, defaultdict, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -92,16 +92,47 @@ def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object
 def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
     """Raise an ArgumentError for an operation that has no meaning for Python values."""
     for value in values:
-        # An empty list may as well be a list of no tensors.
-        if not isinstance(value, (list, tuple)) or value:
+        # A list that is empty or holds only None may as well be a list of tensors.
+        if not isinstance(value, (list, tuple)) or any(item is not None for item in value):
             problem = f"expected only tensors, got {value!r:.80}"
             raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
 
 
+def find_unclear_rows(spec: TreeSpec, values: Iterator[Value], *, splits: bool) -> str | None:
+    """Describe a sequence without tensors whose items may or may not be rows, if there is one.
+
+    Args:
+        spec: The structure of a pytree.
+        values: Its values.
+        splits: Whether the rows are to be split. A tuple of numbers would then be copied whole.
+    """
+    if spec.build is None:
+        value = next(values) if spec.num_values else None
+        is_list = isinstance(value, list) and len(value) > 0
+        if is_list and all(type(item) is tuple and is_value(item) for item in cast("Any", value)):
+            return "a list of tuples of strings"
+        return None
+    kind = "" if spec.num_tensors else spec.signature.partition("(")[0]
+    if kind == "list":
+        return "a list of objects other than numbers, strings, lists, tuples and dicts"
+    own_values = [next(values) for _ in range(spec.num_values)]
+    is_flat = all(child.build is None for _, child in spec.children)
+    has_only_scalars = len(own_values) > 0 and all(_is_scalar(value) for value in own_values)
+    if splits and kind == "tuple" and is_flat and has_only_scalars:
+        return "a tuple of numbers"
+    remaining = iter(own_values)
+    for _, child in spec.children:
+        if description := find_unclear_rows(child, remaining, splits=splits):
+            return description
+    return None
+
+
 def is_value(node: object) -> bool:
-    """Return whether a node of a pytree is a Python scalar, or a list or tuple of plain data."""
-    if type(node) in (list, tuple):
+    """Return whether a node of a pytree is a Python scalar, or a sequence of rows."""
+    if type(node) is list:
         return _is_plain(node, depth=0)
+    if type(node) is tuple:
+        return all(isinstance(item, str) and _is_scalar(item) for item in node)
     return _is_scalar(node)
 
 
@@ -221,30 +252,9 @@ def _open_container(node: Any) -> _Node | None:
             [getattr(node, name) for name in names],
             _format_keys(names),
             "",
-            partial(_build_dataclass, kind, names, construct=_needs_constructor(node, names)),
+            lambda new: kind(**dict(zip(names, new, strict=True))),
         )
     return None
-
-
-def _needs_constructor(node: object, names: list[str]) -> bool:
-    """Return whether a dataclass is rebuilt by calling it.
-
-    A ``__post_init__`` that transforms the fields would do so a second time, so it is skipped
-    unless it also creates other attributes.
-    """
-    if not hasattr(node, "__post_init__"):
-        return True
-    return any(name not in names for name in getattr(node, "__dict__", ()))
-
-
-def _build_dataclass(kind: Any, names: list[str], children: list[Any], *, construct: bool) -> Any:
-    contents = dict(zip(names, children, strict=True))
-    if construct:
-        return kind(**contents)
-    instance = object.__new__(kind)
-    for name, child in contents.items():
-        object.__setattr__(instance, name, child)  # The class may be frozen.
-    return instance
 
 
 def _format_keys(keys: Iterable[object]) -> list[str]:

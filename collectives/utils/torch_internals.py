@@ -77,6 +77,11 @@ def inside_checkpoint() -> bool:
     return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
 
 
+def inside_reentrant_checkpoint() -> bool:
+    """Return whether a reentrant checkpoint recomputes. No public API names the running node."""
+    return type(torch._C._current_autograd_node()).__name__ == "CheckpointFunctionBackward"
+
+
 def saved_tensors_freed(node: Node | None) -> bool:
     """Return whether a backward pass has freed the saved tensors of an autograd node.
 

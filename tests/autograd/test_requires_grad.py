@@ -127,6 +127,19 @@ def test_constant_rank_of_a_gather_starts_a_new_chain_like_the_others() -> None:
     assert simulate(3, program) == [5] * 3
 
 
+def test_python_number_can_be_logged_between_two_backward_passes() -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones((), requires_grad=True)
+        received = exchange.shift(x)
+        received.backward(retain_graph=True)
+        exchange.all_reduce(received.item())
+        exchange.join(received if exchange.rank else 0 * x).backward()
+        return x.grad
+
+    assert simulate(2, program) == [2, 1]
+
+
 def contrastive_reference(loss_type: type[nn.Module], features: Sequence[Tensor]) -> Tensor:
     logits = torch.cat(list(features[::2])) @ torch.cat(list(features[1::2])).T
     if loss_type is SigLipLoss:
@@ -307,7 +320,9 @@ def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.Monke
 
 @on_two_and_three_ranks
 @pytest.mark.filterwarnings("ignore:None of the inputs")
-@pytest.mark.parametrize("difference", ["grad mode", "no checkpoint", "reentrant"])
+@pytest.mark.parametrize(
+    "difference", ["grad mode", "no checkpoint", "reentrant", "reentrant no_grad"]
+)
 def test_repeated_collective_never_meets_that_of_the_next_step(difference: str, size: int) -> None:
     """Only rank 0 recomputes, and the others have no backward exchange that would reveal it."""
     completed = []
@@ -317,15 +332,17 @@ def test_repeated_collective_never_meets_that_of_the_next_step(difference: str, 
         is_first = exchange.rank == 0
 
         def block(x: Tensor) -> Tensor:
-            with torch.no_grad() if difference == "grad mode" and not is_first else nullcontext():
-                return x + exchange.all_reduce(x.detach(), "mean")
+            disables = "no_grad" in difference or (difference == "grad mode" and not is_first)
+            with torch.no_grad() if disables else nullcontext():
+                mean = exchange.all_reduce(x.detach(), "mean")
+            return x + mean
 
         for step in range(2):
             x = torch.tensor(float(step), requires_grad=is_first)
             if difference == "no checkpoint" and not is_first:
                 y = block(x)
             else:
-                y = checkpoint(block, x, use_reentrant=difference == "reentrant")
+                y = checkpoint(block, x, use_reentrant="reentrant" in difference)
             completed.append(step)
             exchange.join(y + torch.zeros((), requires_grad=True)).backward()
 
@@ -509,12 +526,12 @@ def test_grad_can_be_repeated_with_other_grad_outputs() -> None:
     assert simulate(2, one_way_gradient, twice) == [22, 11]
 
 
-def test_retained_graph_stays_on_the_chain_after_another_exchange() -> None:
+def test_joined_output_of_grad_can_be_part_of_a_later_loss() -> None:
     def program(adapter: Adapter) -> Tensor | None:
         exchange = Exchange(Ring, adapter)
         x = torch.ones((), requires_grad=True)
         received = exchange.shift(2 * x)
-        loss = received if exchange.rank else 1 * x
+        loss = exchange.join(received if exchange.rank else 1 * x)
         exchange.grad(loss, x, retain_graph=True)
         exchange.join(loss + exchange.shift(3 * x)).backward()
         return x.grad

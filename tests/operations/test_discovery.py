@@ -150,28 +150,6 @@ def test_custom_container_needs_a_placeholder(size: int) -> None:
         simulate(size, program, None)
 
 
-@dataclasses.dataclass(frozen=True)
-class Image:
-    pixels: Tensor
-
-    def __post_init__(self) -> None:
-        self.pixels.div_(255)
-
-
-@dataclasses.dataclass
-class Measured:
-    x: Tensor
-
-    def __post_init__(self) -> None:
-        self.rows = len(self.x)
-
-
-def test_post_init_runs_again_only_to_create_other_attributes() -> None:
-    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
-    assert exchange.all_gather(Image(torch.tensor([255.0]))).pixels == 1
-    assert exchange.all_gather(Measured(torch.ones(3))).rows == 3
-
-
 def test_broadcast_without_discovery_names_it_as_the_remedy() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
@@ -248,6 +226,33 @@ def test_sequences_without_tensors_keep_their_rows(size: int) -> None:
         assert_same(exchange.all_gather(own), batch)
 
     simulate(size, program)
+
+
+def test_tuple_of_columns_is_a_container() -> None:
+    def program(adapter: Adapter) -> object:
+        exchange = Exchange(Ring, adapter)
+        columns = (["a", "b"], [0, 1], (None, None))
+        own = exchange.scatter(columns, 0)
+        assert exchange.all_gather(own) == columns
+        assert exchange.all_reduce(({"loss": 1.0}, [None, 2])) == ({"loss": 2.0}, [None, 4])
+        return own
+
+    assert simulate(2, program) == [(["a"], [0], (None, None)), (["b"], [1], (None, None))]
+
+
+@pytest.mark.parametrize(
+    ("tree", "operations"),
+    [
+        ([("q0", "q1"), ("d0", "d1")], ["gather", "scatter"]),
+        ({"rows": [OrderedDict(id=0), OrderedDict(id=1)]}, ["gather", "scatter"]),
+        ({"x": torch.ones(2), "ids": (0, 1)}, ["scatter"]),
+    ],
+)
+def test_unclear_rows_are_refused(tree: object, operations: list[str]) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    for operation in operations:
+        with pytest.raises(ArgumentError, match="cannot tell whether the items of"):
+            getattr(exchange, operation)(tree, 0)
 
 
 def test_scatter_refuses_a_list_that_has_no_item_per_row() -> None:
