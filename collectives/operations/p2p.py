@@ -296,8 +296,8 @@ def _check_pairs(self: Exchange, pairs: Pairs) -> tuple[tuple[int, int], ...]:
             raise rank_error(self, "permute", problem, remedy)
     for side, role in enumerate(("source", "destination")):
         ranks = sorted([pair[side] for pair in checked])
-        for rank, following in zip(ranks, ranks[1:], strict=False):  # noqa: RUF007 - for Dynamo
-            if rank == following:
+        for index, rank in enumerate(ranks[1:]):
+            if rank == ranks[index]:
                 problem = f"each {role} may appear in only one pair, but rank {rank} is repeated"
                 raise rank_error(self, "permute", problem, "remove a pair, or call permute twice")
     return checked

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, cast
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -11,7 +12,8 @@ if TYPE_CHECKING:
     from .mesh import Cartesian
 
 
-class Group(NamedTuple):
+@dataclass(frozen=True)  # In torch 2.9, Dynamo cannot trace the properties of a NamedTuple.
+class Group:
     """The ranks along some axes of a mesh, or all ranks of any topology, as one of them sees it.
 
     Args:

@@ -318,28 +318,26 @@ def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.Monke
         run()
 
 
-@on_two_and_three_ranks
 @pytest.mark.filterwarnings("ignore:None of the inputs")
 @pytest.mark.parametrize(
     "difference", ["grad mode", "no checkpoint", "reentrant", "reentrant no_grad"]
 )
-def test_repeated_collective_never_meets_that_of_the_next_step(difference: str, size: int) -> None:
+@pytest.mark.ranks(2, 3)
+def test_repeated_collective_never_meets_that_of_the_next_step(rank: int, difference: str) -> None:
     """Only rank 0 recomputes, and the others have no backward exchange that would reveal it."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    disables_grad = "no_grad" in difference or (difference == "grad mode" and rank > 0)
     completed = []
 
-    def program(adapter: Adapter) -> None:
-        exchange = Exchange(Ring, adapter)
-        is_first = exchange.rank == 0
+    def block(x: Tensor) -> Tensor:
+        with torch.no_grad() if disables_grad else nullcontext():
+            mean = exchange.all_reduce(x.detach(), "mean")
+        return x + mean
 
-        def block(x: Tensor) -> Tensor:
-            disables = "no_grad" in difference or (difference == "grad mode" and not is_first)
-            with torch.no_grad() if disables else nullcontext():
-                mean = exchange.all_reduce(x.detach(), "mean")
-            return x + mean
-
+    def train() -> None:
         for step in range(2):
-            x = torch.tensor(float(step), requires_grad=is_first)
-            if difference == "no checkpoint" and not is_first:
+            x = torch.tensor(float(step), requires_grad=rank == 0)
+            if difference == "no checkpoint" and rank > 0:
                 y = block(x)
             else:
                 y = checkpoint(block, x, use_reentrant="reentrant" in difference)
@@ -347,8 +345,8 @@ def test_repeated_collective_never_meets_that_of_the_next_step(difference: str, 
             exchange.join(y + torch.zeros((), requires_grad=True)).backward()
 
     with pytest.raises(ExchangeMismatch, match="only some ranks recompute a checkpoint"):
-        simulate(size, program)
-    assert set(completed) == {0}
+        train()
+    assert completed == [0]
 
 
 def test_hook_may_meet_a_call_after_the_backward_pass() -> None:

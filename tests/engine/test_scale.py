@@ -162,7 +162,7 @@ def test_rank_that_has_left_and_does_not_answer_is_named() -> None:
     job.block(0, 1)
     job.watchdogs[1].announce_exit("exited")
     job.run(8, frozen=1)
-    assert "for rank 1, which exited after 0 exchanges" in job.causes[0].text
+    assert "rank 1 exited after 0 exchanges, but rank 0 waits" in job.causes[0].text
 
 
 @pytest.mark.ranks(4)

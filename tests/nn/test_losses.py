@@ -388,7 +388,7 @@ def test_different_losses_or_dimensions_raise_a_mismatch(name: str, dim: int) ->
         x = torch.ones(2, dim) if exchange.rank else torch.ones(3, 4)
         LOSSES[name if exchange.rank else "infonce"](exchange)(x, x, 1.0)
 
-    with pytest.raises(ExchangeMismatch, match=r"ClipLoss\(symmetric=False\): dim=4"):
+    with pytest.raises(ExchangeMismatch, match=r"ClipLoss\(symmetric=False, dim=4"):
         simulate(2, program)
 
 

@@ -169,6 +169,14 @@ def test_compiled_operations_on_real_ranks() -> None:
         compiled(RawDDPAdapter(), name, "aot_eager")
 
 
+def with_own_input(operation: Operation) -> Operation:
+    """Give a placeholder a gradient, since compiled code may turn an absent one into zeros."""
+    return Operation(
+        lambda exchange, x: operation.call(exchange, x) + x.sum(),
+        lambda xs, rank: operation.reference(xs, rank) + xs[rank].sum(),
+    )
+
+
 @pytest.mark.parametrize("size", [2, 3, pytest.param(5, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("fullgraph", [True, False], ids=["one graph", "discovering"])
 def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
@@ -178,7 +186,8 @@ def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
         names = [f"{name}, discovering" for name in names[:3]]
     torch.compiler.reset()
     step = torch.compile(run_all, fullgraph=fullgraph, backend="aot_eager")
-    simulate(size, check_irregular, Ring(size), {name: OPERATIONS[name] for name in names}, step)
+    operations = {name: with_own_input(OPERATIONS[name]) for name in names}
+    simulate(size, check_irregular, Ring(size), operations, step)
 
 
 # ---- irregular graphs ----------------------------------------------------------------------------
@@ -190,7 +199,8 @@ def run_all(
     exchange: Exchange, operations: list[Operation], inputs: list[Tensor]
 ) -> tuple[Tensor, list[Tensor]]:
     """Run each operation on an input of its own, and return the joined loss and the results."""
-    results = [operation.call(exchange, x) for operation, x in zip(operations, inputs, strict=True)]
+    # In torch 2.9, Dynamo fails at a graph break inside zip(strict=True).
+    results = [operations[i].call(exchange, inputs[i]) for i in range(len(inputs))]
     return exchange.join(torch.stack([(weights(y) * y).sum() for y in results]).sum()), results
 
 
