@@ -187,7 +187,9 @@ def run_on_rank(adapter: Adapter, program: list[Step], ddp: bool = False) -> lis
             loss.backward()
             history.append(model.update())
         if step.logs_loss:
-            exchange.all_reduce(loss, "mean").item()
+            # See the limits: torch 2.9 cannot always tell that a graph has been freed.
+            logged = loss.detach() if torch.__version__ < "2.10" else loss
+            exchange.all_reduce(logged, "mean").item()
         if step.marked:
             exchange.mark_step(index)
     exchange.mark_step()
