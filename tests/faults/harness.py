@@ -274,6 +274,7 @@ class Run:
             self._events.append({"index": request["target"], "time": now, "kind": "fault"})
             if request["target"] not in self._exit_codes:
                 os.kill(self._pids[request["target"]], request["number"])
+            (self._directory / f"{request['target']} signaled").touch()
 
     def _find(self, kind: str, index: int | None = None) -> list[dict[str, Any]]:
         return [e for e in self._events if e["kind"] == kind and index in (None, e["index"])]

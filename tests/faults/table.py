@@ -368,7 +368,12 @@ LOSSES = (
 
 def signal_rank_1(number: int, then: Action) -> Action:
     """Signal rank 1 while it waits for this rank, run ``then``, and finally exchange."""
-    return chain(sleep(1.0), send_signal(1, number), then, step)
+    return chain(sleep(1.0), send_signal(1, number), until_rank_1_is_signaled, then, step)
+
+
+def until_rank_1_is_signaled(worker: Worker) -> None:
+    """On a busy machine, the supervisor could otherwise send the signal after the last step."""
+    worker.wait_for("1 signaled")
 
 
 def until_rank_1_raises(worker: Worker) -> None:
