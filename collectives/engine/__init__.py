@@ -3,8 +3,8 @@
 Each module imports only those above it:
 
 ``plan``          which tensors each rank sends and receives in an operation
-``description``   what the ranks must agree on, in readable form
 ``diagnosis``     says in the user's terms why two exchanges do not match
+``description``   what the ranks must agree on, in readable form
 ``envelope``      the message with which two ranks begin every exchange
 ``messages``      groups the tensors of a plan by peer, and small ones into buckets
 ``order``         the order of exchanges in the backward pass
