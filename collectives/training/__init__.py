@@ -1,0 +1,1 @@
+"""What a training loop needs besides the exchanges, without knowledge of any framework."""
