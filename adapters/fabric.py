@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from adapters.lightning_strategy import extend_fabric
 from collectives.errors import ArgumentError, ContextError
 from collectives.runtime.bind import (
     GroupChoice,
@@ -20,7 +21,7 @@ from collectives.runtime.bind import (
 if TYPE_CHECKING:
     import torch
 
-    from collectives import Context
+    from collectives import Context, LocalParts
 
 _HINT = (
     "Call fabric.launch() first, and set Fabric's devices= and strategy= to match the launched"
@@ -98,3 +99,15 @@ class FabricAdapter:
                 " no Fabric. Create a new FabricAdapter(fabric) in this process"
             )
         return bind_torch(self._choice, "process group", _HINT)
+
+    def adopt(self, parts: LocalParts) -> None:
+        """Make Fabric wrap, clip and save a model with rank-local parts.
+
+        :func:`~collectives.rank_local` calls this.
+        """
+        if self._fabric is None:
+            raise ContextError(
+                f"{parts.operation}: an unpickled adapter has no Fabric; create a new"
+                " FabricAdapter(fabric) in this process"
+            )
+        extend_fabric(self._fabric, parts)

@@ -14,14 +14,14 @@ import sys
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from collectives.errors import ArgumentError
+from collectives.errors import ArgumentError, ContextError
 from collectives.parallel import gather
 from collectives.parallel.data import find_replicas
 from collectives.runtime.bind import GroupChoice, bind_torch, has_attributes
@@ -32,7 +32,7 @@ from collectives.utils.torch_internals import pytree
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from collectives import Context, Exchange, Mesh
+    from collectives import Context, Exchange, LocalParts, Mesh
     from collectives.engine.plan import Axis
 
 _HINT = (
@@ -100,6 +100,13 @@ class HFTrainerAdapter:
         if axes:
             _check_supported(known)
             _replicate(known, axes)
+
+    def adopt(self, parts: LocalParts) -> NoReturn:
+        """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
+        raise ContextError(
+            f"{parts.operation}: the Trainer of transformers is not supported, because it clips and"
+            " saves the model as if all ranks were replicas; use Lightning, Fabric or plain DDP"
+        )
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.

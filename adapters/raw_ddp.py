@@ -29,6 +29,7 @@ from collectives.runtime.bind import (
     bind_torch,
     check_not_in_dataloader_worker,
     default_group,
+    is_lightning_module,
 )
 from collectives.runtime.device import pick_device
 from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-    from collectives import Context
+    from collectives import Context, LocalParts
 
 _HINT = "Call torch.distributed.init_process_group() first, or use `with RawDDPAdapter() as ...:`"
 
@@ -177,6 +178,15 @@ class RawDDPAdapter:
         self._last_group = None if context.group is None else weakref.ref(context.group)
         self._last_size = context.size
         return context
+
+    def adopt(self, parts: LocalParts) -> None:
+        """Prepare a model with rank-local parts. :func:`~collectives.rank_local` calls this."""
+        if is_lightning_module(parts.module):
+            raise ContextError(
+                f"{parts.operation}: a RawDDPAdapter cannot make Lightning clip and save the parts"
+                " of a LightningModule; use LightningAdapter(self), or FabricAdapter(fabric)"
+            )
+        parts.prepare()
 
     def _borrowed_groups(self) -> list[ProcessGroup]:
         """Return the group that this adapter stands for, if there is one."""

@@ -5,6 +5,7 @@ The package is layered, and each layer imports only from the layers below it::
     parallel                       context and domain parallelism for existing models
     testing  nn  compat  tools     simulator, layers and losses, drop-in APIs, command line
     integration                    the interface for adapters
+    training                       ranks that differ, checkpoints, evaluation
     exchange                       the user-facing Exchange class
     operations                     the methods of Exchange, one module per family
     autograd                       differentiable communication, eager and compiled
@@ -28,5 +29,9 @@ from .topology import Graph as Graph
 from .topology import Mesh as Mesh
 from .topology import Ring as Ring
 from .topology import Schedule as Schedule
+from .training.checkpoint import read_checkpoint as read_checkpoint
+from .training.parts import LocalParts as LocalParts
+from .training.parts import independent_replicas as independent_replicas
+from .training.parts import rank_local as rank_local
 
 __version__ = "0.1.0"

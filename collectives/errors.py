@@ -6,6 +6,7 @@
     ├── TopologyError (ValueError)
     ├── ContextError (RuntimeError)
     ├── ArgumentError (ValueError)
+    ├── CheckpointError (RuntimeError)
     └── ExchangeError (RuntimeError)
         ├── ExchangeMismatch
         ├── PeerLost
@@ -34,6 +35,10 @@ class ContextError(CollectivesError, RuntimeError):
 
 class ArgumentError(CollectivesError, ValueError):
     """A tensor, pytree, module or option is invalid for the operation."""
+
+
+class CheckpointError(CollectivesError, RuntimeError):
+    """A checkpoint with rank-local parts is incomplete, or does not fit the ranks of this run."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):

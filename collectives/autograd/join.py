@@ -24,6 +24,10 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
         return compiled.join(communicator, loss)
     if not torch.is_grad_enabled() or transforms_active():
         return loss
+    observer = communicator.loss_observer
+    if observer is not None:
+        communicator.loss_observer = None
+        observer(loss)
     token = communicator.order.join()
     if token is not None:
         loss = cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]

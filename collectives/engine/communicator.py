@@ -65,6 +65,7 @@ class Communicator:
         step: The numbers that were last passed to ``mark_step``.
         iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
         backward_of: During a hand-written backward, the sequence numbers after its forward.
+        loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
     """
@@ -79,6 +80,7 @@ class Communicator:
         self.iteration: int | None = None
         self.backward_of: dict[int, int] = {}
         self.forgotten = 0  # A Pending up to this number may be discarded.
+        self.loss_observer: Callable[[torch.Tensor], None] | None = None
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
         self._transport = transport

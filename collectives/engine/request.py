@@ -345,7 +345,8 @@ class Request:
         """Record what this rank is blocked on, for the watchdog."""
         label = self.label
         previous = self._exchange._sequence_numbers.get(peer, 0)
-        wait = Wait(label, since, peer, label.sequence_numbers[peer], payload, previous)
+        number = label.sequence_numbers[peer]
+        wait = Wait(label, since, peer, number, payload, previous, self._timeout)
         self._communicator.progress.wait = wait
 
     # ---- completion ------------------------------------------------------------------------------

@@ -57,7 +57,9 @@ _FAILURES = ("raised", "aborted", "was interrupted")
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
 _MAX_POLL_INTERVAL = 2.0
+# Seconds after which a wait is logged. They grow in proportion to a timeout above the usual one.
 _WARN_AFTER = (10.0, 60.0)
+_USUAL_TIMEOUT = 300.0
 _STORE_TIMEOUT = 1.5
 # How long the last messages of a rank that has left, and no longer answers, may take to arrive.
 _DELIVERY_TIMEOUT = 5.0
@@ -104,6 +106,7 @@ class Wait(NamedTuple):
         sequence_number: The sequence number of the exchange with that peer.
         payload: Whether it waits for the payload, as opposed to the envelope.
         previous: The sequence number of the same Exchange's previous use with that peer.
+        timeout: The timeout of the exchange in seconds.
     """
 
     label: Label
@@ -112,6 +115,12 @@ class Wait(NamedTuple):
     sequence_number: int = 0
     payload: bool = False
     previous: int = 0
+    timeout: float = _USUAL_TIMEOUT
+
+    def warnings_due(self, seconds: float) -> int:
+        """Return how many warnings a wait of this length deserves."""
+        patience = max(1.0, self.timeout / _USUAL_TIMEOUT)
+        return sum(seconds > patience * after for after in _WARN_AFTER)
 
 
 class Progress:
@@ -307,7 +316,7 @@ class Watchdog:
         if cause is not None:
             if self._progress.wait is wait:
                 self._on_failure(self._set_cause(cause))
-        elif wait is not None and self._warnings < sum(quiet > after for after in _WARN_AFTER):
+        elif wait is not None and self._warnings < wait.warnings_due(quiet):
             self._warnings += 1
             straggler = self._find_straggler(status)
             _log.warning(

@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 from torch import Tensor
+from torch import distributed as dist
 from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
 
 from ..autograd.arguments import checked
 from ..autograd.compile import find
@@ -254,7 +256,8 @@ def gossip_(
         TopologyError: If the weights of a rank do not sum to one, or if the topology is a Schedule
             and ``step`` is missing.
         ArgumentError: If a tensor cannot be averaged in place, for example because it is in memory
-            shared between ranks.
+            shared between ranks, or if DDP averages its gradient. Under a Trainer or Fabric, call
+            :func:`~collectives.independent_replicas` first.
         ExchangeError: If communication fails. The parameters are then unchanged.
 
     Example:
@@ -272,6 +275,7 @@ def gossip_(
     """
     with torch.no_grad():
         groups = _group_by_dtype(self, "gossip_", params)
+        _check_not_averaged(self, params, groups)
         plan, weights = _plan_step(self, "gossip_", step, _signature(params, groups))
         _check_mixing(self.topology)
         buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
@@ -366,6 +370,30 @@ def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
         raise rank_error(self, operation, problem, "pass a clone")
     if any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
         raise rank_error(self, operation, "cannot write into an expanded tensor", "pass a clone")
+
+
+def _check_not_averaged(self: Exchange, params: object, groups: Sequence[Sequence[Tensor]]) -> None:
+    """Raise if DDP keeps the parameters equal on all ranks, so that gossip would do nothing."""
+    candidates: list[object] = list(params.modules()) if isinstance(params, Module) else []
+    find_ddp = getattr(self._adapter, "ddp", None)
+    if find_ddp is not None:
+        candidates.append(find_ddp())
+    for ddp in candidates:
+        if not isinstance(ddp, DistributedDataParallel) or self.size == 1:
+            continue
+        if ddp.process_group.size() < dist.get_world_size():
+            continue  # The groups of DDP may gossip with each other.
+        addresses = {x.data_ptr() for group in groups for x in group if x.numel()}
+        for name, parameter in ddp.module.named_parameters():
+            if name not in ddp.parameters_to_ignore and parameter.data_ptr() in addresses:
+                raise rank_error(
+                    self,
+                    "gossip_",
+                    f"DDP averages the gradient of {name}, so the ranks are equal anyway",
+                    "call independent_replicas(self, self.exchange) in __init__ of a"
+                    " LightningModule, or on the model before fabric.setup. In a plain loop, do"
+                    " not wrap the model",
+                )
 
 
 def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:

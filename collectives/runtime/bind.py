@@ -154,6 +154,11 @@ def has_attributes(candidate: object, *names: str) -> bool:
     return all(inspect.getattr_static(candidate, name, _MISSING) is not _MISSING for name in names)
 
 
+def is_lightning_module(candidate: object) -> bool:
+    """Return whether an object is a LightningModule of either package."""
+    return has_attributes(candidate, "trainer", "fabric", "device")
+
+
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:
     """Return the validated context of a Trainer or Fabric. See :func:`bind`."""
     ranks = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank

@@ -56,12 +56,15 @@ class Context:
 class Adapter(Protocol):
     """Provides the :class:`Context` of a runtime when an Exchange is first used.
 
-    An adapter may also define two optional methods:
+    An adapter may also define these optional methods:
 
     - ``attach(exchange)`` is called whenever an Exchange binds to a process group. It should keep
       only a weak reference.
     - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
       training step. Ranks that are in different steps raise ``ExchangeMismatch``.
+    - ``adopt(parts)`` is called by :func:`~collectives.rank_local`. It arranges for
+      ``parts.prepare()`` to be called before DDP wraps the model, which otherwise happens at once.
+    - ``ddp()`` returns the ``DistributedDataParallel`` that the runtime has created, or ``None``.
     """
 
     def context(self) -> Context:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -13,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.autograd import forward_ad
 from torch.distributed._composable_state import _module_state_mapping
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
@@ -371,6 +373,55 @@ def new_gloo_backend(
     options = gloo._Options()
     options._devices, options._timeout = [device], timeout
     return gloo(store, rank, size, options)
+
+
+def active_ddp() -> DistributedDataParallel | None:
+    """Return the DDP module whose forward pass is running, which only Dynamo is meant to ask."""
+    ddp: DistributedDataParallel | None = DistributedDataParallel._get_active_ddp_module()
+    return ddp
+
+
+def ignored_by_ddp(module: torch.nn.Module) -> set[str]:
+    """Return the names of the tensors that DDP neither copies nor averages."""
+    return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+
+
+def set_ignored_by_ddp(module: torch.nn.Module, names: Collection[str]) -> None:
+    """Set what :func:`ignored_by_ddp` returns. DDP and Lightning have no public way to do so."""
+    vars(module)["_ddp_params_and_buffers_to_ignore"] = sorted(names)
+
+
+def uses_ddp_reducer(ddp: DistributedDataParallel) -> bool:
+    """Return whether DDP expects the hook of each parameter in every backward pass."""
+    return not (ddp.static_graph or ddp._use_python_reducer)
+
+
+def is_sharded_by_others(module: torch.nn.Module) -> bool:
+    """Return whether FSDP or DeepSpeed ZeRO manages a module. Neither has a public marker."""
+    if hasattr(module, "_get_fsdp_state"):
+        return True
+    markers = ("_is_flat_param", "_fsdp_flattened", "_hp_mapping", "ds_id")
+    parameters = module.parameters(recurse=False)
+    return any(hasattr(x, marker) for x in parameters for marker in markers)
+
+
+def state_dict_metadata(state_dict: Any) -> dict[str, Any]:
+    """Return what the root module has noted in a state dict, or an empty dict."""
+    metadata: dict[str, Any] = getattr(state_dict, "_metadata", {}).get("", {})
+    return metadata
+
+
+def with_metadata(state_dict: Mapping[str, Any], entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a shallow copy of a state dict with further notes of the root module."""
+    metadata = OrderedDict(getattr(state_dict, "_metadata", {}))
+    metadata[""] = {**metadata.get("", {}), **entries}
+    result = OrderedDict(state_dict)
+    vars(result)["_metadata"] = metadata
+    return result
+
+
+# GradScaler has no hook for its check. Both unscale_() and fused optimizers call this method.
+SCALER_UNSCALE_METHOD = "_unscale_grads_"
 
 
 def is_unobserved_parameter(x: Tensor) -> bool:

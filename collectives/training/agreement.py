@@ -1,0 +1,118 @@
+"""Lets all ranks compare small values on the host, and reach the same verdict."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ..engine.description import describe
+from ..engine.rendezvous import group_store
+from ..errors import ExchangeError, ExchangeTimeout
+from ..exchange import Exchange
+from ..operations.metadata import Subject, gather_bytes, gather_sizes
+from ..topology.group import whole_group
+from ..utils.reporting import rank_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
+
+    from ..errors import CollectivesError
+    from ..runtime.context import Adapter, Context
+
+T = TypeVar("T")
+
+# Between steps, a rank may write a checkpoint or start its data loader. torch waits this long too.
+PATIENCE = 1800.0
+
+
+class _WithoutSteps:
+    """An adapter without its optional methods."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self._adapter = adapter
+
+    def context(self) -> Context:
+        return self._adapter.context()
+
+
+def companion(exchange: Exchange) -> Exchange:
+    """Return an Exchange over the same ranks, for the library's own calls between steps.
+
+    It compares no step numbers, adds nothing to the statistics, and outlives ``close()``.
+    """
+    return Exchange(
+        exchange._topology_source,
+        _WithoutSteps(exchange._adapter),
+        timeout=max(exchange._timeout, PATIENCE),
+        verify=exchange._verify,
+    )
+
+
+def gather_json(exchange: Exchange, operation: str, value: object) -> list[Any]:
+    """Return the ``value`` of each rank. ``operation`` names the call in error messages."""
+    group = whole_group(exchange.topology, exchange.rank)
+    messages = gather_bytes(exchange, group, Subject(operation), json.dumps(value).encode())
+    return [json.loads(message) for message in messages]
+
+
+def gather_integers(exchange: Exchange, operation: str, *values: int) -> list[list[int]]:
+    """Return the non-negative integers of each rank, in half the time of :func:`gather_json`."""
+    group = whole_group(exchange.topology, exchange.rank)
+    return gather_sizes(exchange, group, Subject(operation), values)
+
+
+def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bool:
+    """Return whether all ranks pass the same JSON value. Only a checksum travels."""
+    checksum = zlib.crc32(json.dumps(value).encode())
+    return all(other == [checksum] for other in gather_integers(exchange, operation, checksum))
+
+
+def missing_somewhere(exchange: Exchange, operation: str, names: Sequence[str]) -> list[str]:
+    """Return the names that some ranks pass and others do not."""
+    if is_equal_everywhere(exchange, operation, sorted(names)):
+        return []
+    by_rank = [set(own) for own in gather_json(exchange, operation, list(names))]
+    return sorted(set.union(*by_rank) - set.intersection(*by_rank))
+
+
+def run_on_all_ranks(
+    exchange: Exchange, operation: str, function: Callable[[], T], kind: type[CollectivesError]
+) -> T:
+    """Call ``function`` and wait for the other ranks. If it raises on one, all of them raise."""
+    try:
+        result = function()
+    except Exception as error:
+        gather_json(exchange, operation, describe(error))
+        raise
+    for rank, problem in enumerate(gather_json(exchange, operation, None)):
+        if problem is not None:
+            raise rank_error(exchange, operation, f"rank {rank} raised {problem}", kind=kind)
+    return result
+
+
+def meet_despite_failure(exchange: Exchange, operation: str) -> None:
+    """Wait for all ranks, even if an exception has brought some of them here.
+
+    The others may be waiting in an exchange, which then fails. Once they have handled that error
+    and come here too, all ranks connect anew.
+    """
+    communicator = exchange._communicator
+    if communicator.failure is None:
+        try:
+            gather_integers(exchange, operation)
+        except ExchangeTimeout:
+            raise
+        except ExchangeError:
+            pass
+        else:
+            return
+    communicator.release(f"called {operation} after a failure")
+    gather_integers(exchange, operation)
+
+
+def counters(group: ProcessGroup) -> Store:
+    """Return a store in which ranks can count each other without waiting for those that do not."""
+    return group_store(group, "counters")

@@ -1,0 +1,374 @@
+"""Checkpoints of a model whose ranks differ: a directory in which each rank writes one file.
+
+No weight travels between ranks. Whatever a rank saves comes back to it, so this module knows no
+format of a framework, an optimizer or a callback. ``rank0.ckpt`` is an ordinary checkpoint with a
+header. In the other files, shared parameters and their optimizer state refer to that one.
+
+A save never destroys the previous one before it is complete. Each has a random stamp::
+
+    1. Every rank writes rank<r>.ckpt.<stamp>.
+    2. Rank 0 renames its file to rank0.ckpt, which commits the save.
+    3. The other ranks rename theirs.
+
+A reader takes the stamp from ``rank0.ckpt``, and finds each other file under either name.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+import secrets
+import warnings
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+from fsspec.core import url_to_fs
+from torch import Tensor
+
+from ..engine.description import format_ranks
+from ..errors import CheckpointError
+from .agreement import gather_json, run_on_all_ranks
+from .origin import split_state_dict
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from torch.optim import Optimizer
+
+    from ..exchange import Exchange
+
+    Checkpoint = dict[str, Any]
+    Path = str | os.PathLike[str]
+    Reader = Callable[[str], Checkpoint]
+    Writer = Callable[[Checkpoint, str], None]
+
+T = TypeVar("T")
+
+_FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
+_HEADER = "rank_local"
+_REFERENCE = "in rank0.ckpt: "
+
+
+def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
+    """Return the checkpoint of every rank of a model with rank-local parts, in one process.
+
+    Use this to merge the parts for inference, or to redistribute them to another number of ranks.
+    It needs no process group. The tensors are on the CPU, and those of local files are mapped into
+    memory instead of read. Shared parameters are the same objects in all checkpoints.
+
+    Args:
+        path: What ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
+            :meth:`LocalParts.save` has written. It may be an fsspec URL.
+        weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
+
+    Returns:
+        For each rank, the dictionary that it has saved. Lightning's has the weights under
+        ``"state_dict"``.
+
+    Raises:
+        CheckpointError: A part is missing, or belongs to another save.
+
+    Example:
+        >>> def program(adapter, path):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     model = torch.nn.Linear(1, 1)
+        ...     torch.nn.init.constant_(model.bias, exchange.rank)
+        ...     rank_local(model, exchange, "bias").save(path, {"model": model})
+        >>> import tempfile
+        >>> with tempfile.TemporaryDirectory() as path:
+        ...     _ = simulate(2, program, path)
+        ...     [checkpoint["model"]["bias"].item() for checkpoint in read_checkpoint(path)]
+        [0.0, 1.0]
+
+    Source: the file per rank of DeepSpeed's and Megatron's checkpoints.
+    """
+    read = partial(read_file, weights_only=weights_only, mmap=True)
+    if not is_directory(path):
+        return _split_file(path, read(str(path)))
+    first, header = _read_first(path, read)
+    others = [_read_other(path, rank, first, header, read) for rank in range(1, header["ranks"])]
+    return [first, *others]
+
+
+def read_file(path: str, *, weights_only: bool = True, mmap: bool = False) -> Checkpoint:
+    """Read one file with ``torch.load``."""
+    filesystem, plain_path = url_to_fs(path)
+    load = partial(torch.load, map_location="cpu", weights_only=weights_only)
+    checkpoint: Checkpoint
+    if mmap and "file" in filesystem.protocol:
+        checkpoint = load(plain_path, mmap=True)
+        return checkpoint
+    with filesystem.open(plain_path, "rb") as file:
+        checkpoint = load(file)
+    return checkpoint
+
+
+def write_file(checkpoint: Checkpoint, path: str) -> None:
+    """Write one file with ``torch.save``."""
+    filesystem, plain_path = url_to_fs(path)
+    with filesystem.open(plain_path, "wb") as file:
+        torch.save(checkpoint, file)
+
+
+def is_directory(path: Path) -> bool:
+    """Return whether a local path or a URL is a directory."""
+    filesystem, plain_path = url_to_fs(str(path))
+    return bool(filesystem.isdir(plain_path))
+
+
+# ---- saving --------------------------------------------------------------------------------------
+
+
+def with_optimizer_state(
+    parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer]
+) -> dict[str, Tensor]:
+    """Name parameters and their optimizer state. An optimizer's own indices differ by rank."""
+    tensors = dict(parameters)
+    optimizers = list(optimizers)
+    for name, parameter in parameters.items():
+        states = [x.state[parameter] for x in optimizers if parameter in x.state]
+        for index, state in enumerate(states):
+            for field, value in state.items():
+                if isinstance(value, Tensor):
+                    tensors[f"{name}/{index}/{field}"] = value
+    return tensors
+
+
+def save_parts(
+    exchange: Exchange,
+    path: Path,
+    checkpoint: Checkpoint,
+    *,
+    shared: Mapping[str, Tensor],
+    layout: str,
+    write: Writer,
+    common_keys: Sequence[str] = (),
+) -> None:
+    """Write this rank's file, and return once the save is complete. All ranks must call this.
+
+    Args:
+        exchange: An Exchange over all ranks.
+        path: The directory. That of rank 0 counts, since a name may contain a rank's own metric.
+        checkpoint: What this rank saves.
+        shared: The tensors of which only rank 0's are saved.
+        layout: Describes the ranks. Loading requires the same.
+        write: Writes one file.
+        common_keys: The entries of the checkpoint of which only rank 0's are saved.
+    """
+    operation = "save_checkpoint"
+    rank = exchange.rank
+    proposal = None
+    if rank == 0:
+        shared = _find_saved(checkpoint, shared)
+        proposal = str(path), secrets.token_hex(8), list(shared)
+    directory, stamp, shared_names = gather_json(exchange, operation, proposal)[0]
+    if rank == 0:
+        # torch.save writes a storage only once, so the shared tensors take no space here.
+        header = {"stamp": stamp, "ranks": exchange.size, "layout": layout, "shared": shared}
+    else:
+        header = {"stamp": stamp, "common_keys": list(common_keys)}
+        checkpoint = {key: x for key, x in checkpoint.items() if key not in common_keys}
+        checkpoint = _refer(checkpoint, {x: shared[x] for x in shared_names if x in shared})
+    files = _Directory(directory, stamp, rank)
+    together = partial(run_on_all_ranks, exchange, operation, kind=CheckpointError)
+    together(files.move_file_aside)
+    together(partial(files.write, write, {**checkpoint, _HEADER: header}))
+    together(files.commit)
+    together(files.rename)
+    together(partial(files.clean_up, exchange.size))
+
+
+class _Directory:
+    """One rank's steps of a save. All ranks finish a step before any of them starts the next."""
+
+    def __init__(self, url: str, stamp: str, rank: int) -> None:
+        self._url = url
+        self._filesystem, self._path = url_to_fs(url)
+        self._stamp = stamp
+        self._rank = rank
+        self._previous_file = f"{self._path}.previous"
+
+    def move_file_aside(self) -> None:
+        """Make room for the directory, if an ordinary checkpoint has its name."""
+        if self._rank == 0 and self._filesystem.isfile(self._path):
+            self._filesystem.mv(self._path, self._previous_file)
+
+    def write(self, write: Writer, checkpoint: Checkpoint) -> None:
+        self._filesystem.makedirs(self._path, exist_ok=True)
+        write(checkpoint, _file(self._url, self._rank, self._stamp))
+
+    def commit(self) -> None:
+        if self._rank == 0:
+            self._rename()
+
+    def rename(self) -> None:
+        if self._rank > 0:
+            self._rename()
+
+    def _rename(self) -> None:
+        pending = _file(self._path, self._rank, self._stamp)
+        self._filesystem.mv(pending, _file(self._path, self._rank))
+
+    def clean_up(self, size: int) -> None:
+        """Remove what earlier saves have left: interrupted ones, and those of more ranks."""
+        if self._rank > 0:
+            return
+        self._filesystem.invalidate_cache()
+        missing = set(range(size))
+        for file in self._filesystem.ls(self._path, detail=False):
+            match = _FILE_NAME.search(file)
+            if match is None:
+                continue
+            if match["stamp"] or int(match["rank"]) >= size:
+                self._filesystem.rm(file)
+            else:
+                missing.discard(int(match["rank"]))
+        if self._filesystem.isfile(self._previous_file):
+            self._filesystem.rm(self._previous_file)
+        if missing:
+            warnings.warn(
+                f"save_checkpoint: rank 0 does not see the files of {format_ranks(sorted(missing))}"
+                f" in {self._url}, which are on their own hosts; save to a file system that all"
+                " hosts share, or copy all files to every host before you resume",
+                stacklevel=1,
+            )
+
+
+def _file(directory: Path, rank: int, stamp: str = "") -> str:
+    suffix = f".{stamp}" if stamp else ""
+    return f"{directory}/rank{rank}.ckpt{suffix}"
+
+
+def _find_saved(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that occur in a checkpoint, which may hold only some of the weights."""
+    names = _names_by_memory(tensors)
+    found = {}
+
+    def visit(value: object) -> object:
+        name = names.get(_memory(value))
+        if name is not None:
+            found[name] = value
+        return value
+
+    _map(visit, checkpoint)
+    return cast("dict[str, Tensor]", found)
+
+
+def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
+    """Replace the given tensors by references to rank 0's file."""
+    names = _names_by_memory(tensors)
+
+    def replace(value: object) -> object:
+        name = names.get(_memory(value))
+        return value if name is None else _REFERENCE + name
+
+    return _map(replace, checkpoint)
+
+
+def _names_by_memory(tensors: Mapping[str, Tensor]) -> dict[object, str]:
+    names = {_memory(x): name for name, x in tensors.items()}
+    names.pop(None, None)
+    return names
+
+
+def _memory(x: object) -> object:
+    """Return what a tensor has in common with its entry in a state dict, or ``None``."""
+    is_plain = type(x) in (Tensor, torch.nn.Parameter)
+    if not is_plain or not isinstance(x, Tensor) or x.layout != torch.strided or x.numel() == 0:
+        return None
+    return x.device, x.data_ptr(), x.dtype, x.shape, x.stride()
+
+
+def _map(function: Callable[[object], object], tree: T) -> T:
+    """Map the leaves of dicts and lists. Unlike tree_map, this keeps a state dict's metadata."""
+    if type(tree) is list:
+        return cast("T", [_map(function, value) for value in tree])
+    if type(tree) not in (dict, OrderedDict):
+        return cast("T", function(tree))
+    mapped: Any = copy.copy(tree)
+    for key, value in mapped.items():
+        mapped[key] = _map(function, value)
+    return cast("T", mapped)
+
+
+# ---- loading -------------------------------------------------------------------------------------
+
+
+def load_part(exchange: Exchange, path: Path, *, layout: str, read: Reader) -> Checkpoint:
+    """Return this rank's checkpoint from a directory. If any rank cannot, all of them raise."""
+
+    def load() -> Checkpoint:
+        first, header = _read_first(path, read)
+        if header["layout"] != layout:
+            raise CheckpointError(
+                f"{path} was saved by {header['layout']}, but this run has {layout}; use the same"
+                " ranks, or redistribute the parts that read_checkpoint(path) returns"
+            )
+        if exchange.rank == 0:
+            return first
+        return _read_other(path, exchange.rank, first, header, read)
+
+    return run_on_all_ranks(exchange, "load_checkpoint", load, CheckpointError)
+
+
+def check_is_whole(path: Path, checkpoint: Mapping[str, Any]) -> None:
+    """Raise if a checkpoint is one of the files of a directory."""
+    if _HEADER in checkpoint:
+        raise CheckpointError(f"{path} holds only one rank's part; pass its directory instead")
+
+
+def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
+    if not _exists(_file(path, 0)):
+        raise CheckpointError(
+            f"{path} has no rank0.ckpt, so its save was interrupted, or it is on a file system"
+            " that the hosts do not share; use an earlier checkpoint, or copy the file here"
+        )
+    first = read(_file(path, 0))
+    return first, first.pop(_HEADER)
+
+
+def _read_other(
+    path: Path, rank: int, first: Checkpoint, first_header: Mapping[str, Any], read: Reader
+) -> Checkpoint:
+    stamp = first_header["stamp"]
+    file = _file(path, rank, stamp)
+    if not _exists(file):
+        file = _file(path, rank)
+    if not _exists(file):
+        raise CheckpointError(
+            f"{path} has no rank{rank}.ckpt, although {first_header['ranks']} ranks saved it; copy"
+            " the whole directory, or use an earlier checkpoint"
+        )
+    checkpoint = read(file)
+    header = checkpoint.pop(_HEADER)
+    if header["stamp"] != stamp:
+        raise CheckpointError(
+            f"rank{rank}.ckpt and rank0.ckpt in {path} are from different saves; copy the whole"
+            " directory, or use an earlier checkpoint"
+        )
+
+    def resolve(value: object) -> object:
+        if isinstance(value, str) and value.startswith(_REFERENCE):
+            return first_header["shared"][value.removeprefix(_REFERENCE)]
+        return value
+
+    common = {key: first[key] for key in header["common_keys"]}
+    return _map(resolve, checkpoint) | common
+
+
+def _exists(file: str) -> bool:
+    filesystem, plain_path = url_to_fs(file)
+    return bool(filesystem.exists(plain_path))
+
+
+def _split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
+    """Return the parts in a single file, which has several if it was saved after ``ddp_spawn``."""
+    check_is_whole(path, checkpoint)
+    for key, value in checkpoint.items():
+        state_dicts = split_state_dict(value)
+        if state_dicts:
+            return [{**checkpoint, key: state_dict} for state_dict in state_dicts]
+    return [checkpoint]

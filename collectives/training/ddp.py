@@ -1,0 +1,210 @@
+"""Keeps ``DistributedDataParallel`` from hanging, or refusing a model, when ranks differ."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+
+from ..errors import ContextError, ExchangeMismatch
+from ..utils.reporting import RankAndSize, rank_error
+from ..utils.torch_internals import ignored_by_ddp, uses_ddp_reducer
+from .agreement import counters, gather_json, missing_somewhere
+from .gradients import before_accumulation, copy_from_first
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch.nn.parallel import DistributedDataParallel
+    from torch.utils.hooks import RemovableHandle
+
+    from ..exchange import Exchange
+    from ..utils.reporting import Ranked
+
+
+def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and buffers that DDP would keep equal on all ranks."""
+    ignored = ignored_by_ddp(module)
+    named = [*module.named_parameters(), *module.named_buffers()]
+    return {name: x for name, x in named if name not in ignored}
+
+
+def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters among :func:`shared_tensors`."""
+    return {name: x for name, x in shared_tensors(module).items() if isinstance(x, nn.Parameter)}
+
+
+def needs_ddp(module: nn.Module) -> bool:
+    """Return whether DDP has a gradient to average. Otherwise, it refuses the module."""
+    return any(x.requires_grad for x in shared_parameters(module).values())
+
+
+def check_same_tensors(module: nn.Module, exchange: Exchange) -> None:
+    """Raise on all ranks unless they have the same shared tensors.
+
+    DDP compares only the shapes, so it would take one rank's stage for a copy of another's.
+    """
+    described = []
+    for name, x in shared_tensors(module).items():
+        shape = "" if nn.parameter.is_lazy(x) else list(x.shape)
+        described.append(f"{name}{shape}")
+    differing = missing_somewhere(exchange, "compare_models", described)
+    if differing:
+        raise rank_error(
+            exchange,
+            "DDP",
+            f"only some ranks have {abbreviate(differing)}, which would be copied from rank 0 and"
+            " averaged",
+            "name every part that differs between ranks, as in"
+            ' rank_local(self, self.exchange, "expert")',
+            kind=ExchangeMismatch,
+        )
+
+
+def replace_ddp(module: nn.Module, exchange: Exchange) -> list[RemovableHandle]:
+    """Do what DDP would for a module whose shared parameters are all frozen, if it has any.
+
+    Returns:
+        Hooks that raise if one of these parameters is trained after all.
+    """
+    copy_from_first(exchange, shared_tensors(module))
+    if exchange.size == 1:
+        return []
+    where = RankAndSize(exchange.rank, exchange.size)
+    handles = []
+    for name, parameter in shared_parameters(module).items():
+        handles += before_accumulation([parameter], partial(_refuse_gradient, where, name))
+    return handles
+
+
+def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None:
+    raise rank_error(
+        where,
+        "backward",
+        f"{name} was frozen when training started, so DDP does not average its gradient",
+        "unfreeze it between two runs, or leave it unfrozen and start with a learning rate of 0",
+        kind=ContextError,
+    )
+
+
+class ReductionGuard:
+    """Watches which gradients reach DDP, because the other ranks wait for those of this one.
+
+    DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches none of
+    them, this class starts it instead. If it reaches only some, DDP can never finish without
+    ``find_unused_parameters``, so this class raises. All ranks must construct it together.
+
+    Attributes:
+        has_seen_gradient: Whether a backward pass has given one of DDP's parameters a gradient.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
+        self.has_seen_gradient = False
+        self._ddp = ddp
+        self._where = RankAndSize(exchange.rank, exchange.size)
+        shared = shared_parameters(ddp.module)
+        self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
+        self._reached: set[str] = set()
+        self._run = gather_json(exchange, "start_training", secrets.token_hex(8))[0]
+        self._reductions = 0
+        self._previous_key: str | None = None
+        self._handles = []
+        for name, parameter in self._parameters.items():
+            accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
+            self._handles.append(accumulator.register_hook(partial(self._record, name)))
+
+    def _record(self, name: str, _outputs: object, gradients: tuple[Tensor | None]) -> None:
+        self._reached.add(name)
+        if gradients[0] is not None:
+            self.has_seen_gradient = True
+
+    def start_backward(self) -> None:
+        """Forget the previous backward pass."""
+        self._reached.clear()
+
+    def finish_backward(self, *, on_all_ranks: bool) -> None:
+        """Complete DDP's reduction, or raise if that is impossible.
+
+        Args:
+            on_all_ranks: Whether the other ranks are known to have run a backward pass too.
+        """
+        ddp = self._ddp
+        if not ddp.require_backward_grad_sync or not uses_ddp_reducer(ddp):
+            return
+        if not self._reached and not on_all_ranks:
+            return
+        self._reductions += 1
+        if not self._reached:
+            self._reduce_without_gradients()
+        elif len(self._reached) < len(self._parameters) and not ddp.find_unused_parameters:
+            unused = [name for name in self._parameters if name not in self._reached]
+            raise rank_error(
+                self._where,
+                "backward",
+                f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for"
+                " their gradients",
+                'pass strategy="ddp_find_unused_parameters_true" to the Trainer',
+                kind=ContextError,
+            )
+
+    def _reduce_without_gradients(self) -> None:
+        parameters = [x for x in self._parameters.values() if x.requires_grad]
+        if not parameters:
+            return
+        if self._ddp.find_unused_parameters or any(x.grad is not None for x in parameters):
+            self._run_hooks(parameters)
+            return
+        # DDP is about to turn None into zeros, which makes Adam move the weights. That is wrong if
+        # no rank has a gradient, as when all skip a batch. The others cannot be asked, since they
+        # may be waiting in the all-reduce, so the ranks without gradients count each other.
+        group = self._ddp.process_group
+        store = counters(group)
+        key = f"{self._run}/{self._reductions}"
+        store.add(key, 1)
+        self._run_hooks(parameters)
+        device = parameters[0].device
+        if device.type != "cpu":  # The count is final only once the all-reduce has ended.
+            torch.accelerator.current_stream(device).synchronize()
+        if store.add(key, 0) == group.size():
+            for parameter in parameters:
+                parameter.grad = None
+        if self._previous_key is not None:
+            store.delete_key(self._previous_key)
+        self._previous_key = key
+
+    def _run_hooks(self, parameters: Sequence[Tensor]) -> None:
+        with torch.enable_grad():
+            output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+        self._ddp.reducer.prepare_for_backward([output])
+        output.backward()
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for handle in self._handles:
+            handle.remove()
+
+
+class _NoGradient(torch.autograd.Function):
+    """Depends on parameters, but gives them no gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, *parameters: Tensor) -> Tensor:
+        ctx.count = len(parameters)
+        return torch.zeros((), device=parameters[0].device)
+
+    @staticmethod
+    def backward(ctx: Any, _gradient: Tensor) -> tuple[None, ...]:
+        count: int = ctx.count
+        return (None,) * count
+
+
+def abbreviate(names: Sequence[str]) -> str:
+    """Return the first few names, for an error message."""
+    shown = ", ".join(names[:4])
+    if len(names) > 4:
+        return f"{shown} and {len(names) - 4} more"
+    return shown

@@ -1,0 +1,49 @@
+"""Replaces a method of one object that another library has created, such as a strategy.
+
+Unlike a closure, an override follows its object through ``copy.deepcopy`` and ``pickle``.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class _Override:
+    def __init__(
+        self, target: object, name: str, function: Callable[..., Any], previous: Any
+    ) -> None:
+        self.target = target
+        self.name = name
+        self.function = function
+        self.previous = previous  # What the object itself, and not its class, had under this name.
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        original = self.previous
+        if original is None:
+            original = partial(getattr(type(self.target), self.name), self.target)
+        return self.function(self.target, original, *args, **kwargs)
+
+
+def override(target: object, name: str, function: Callable[..., Any]) -> None:
+    """Make ``target.name(*args)`` call ``function(target, original_method, *args)``.
+
+    This replaces an earlier override of the same method.
+    """
+    restore(target, name)
+    vars(target)[name] = _Override(target, name, function, vars(target).get(name))
+
+
+def restore(target: object, name: str) -> None:
+    """Undo :func:`override`, if it has been applied."""
+    attributes = vars(target)
+    current = attributes.get(name)
+    if not isinstance(current, _Override):
+        return
+    if current.previous is None:
+        del attributes[name]
+    else:
+        attributes[name] = current.previous
