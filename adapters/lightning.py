@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from torch.nn.parallel import DistributedDataParallel
 
+from adapters.lightning_figures import Figures
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import Tracker
 from collectives.runtime.bind import (
@@ -72,8 +73,9 @@ class LightningAdapter:
     - frees the graphs of a skipped batch when the next batch starts;
     - lets exchanges detect ranks that are in different batches or data loaders;
     - reports an exception to the other ranks, whose exchanges then raise ``PeerLost``;
-    - logs the increase of rank 0's :meth:`~collectives.Exchange.stats` as ``exchange/bytes``,
-      ``exchange/wait_ms`` and so on, every ``log_every_n_steps`` steps.
+    - logs rank 0's ``exchange/wait_fraction``, ``exchange/bytes_per_step`` and
+      ``exchange/calls_per_step`` every ``log_every_n_steps`` steps;
+    - prints a table of the operations after ``fit``, if the Trainer has a profiler.
 
     When the module is deep-copied or pickled, the new adapter refers to the new module. A module
     without a Trainer uses the default process group.
@@ -214,11 +216,9 @@ class _ExchangeHooks:
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._base_type = package.Callback
-        self._logged_stats: dict[str, float] = {}
         # The number of evaluation batches so far, and the position of the last one.
         self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
         self._swapped_leaf: tuple[Tensor, Tensor] | None = None
-        self._step_at_batch_start = trainer.global_step
         # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
         excluded = (
             package.profilers.PassThroughProfiler,
@@ -228,6 +228,7 @@ class _ExchangeHooks:
         )
         profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
         self.tracker = Tracker(profiler)
+        self._figures = Figures(trainer, self.tracker)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
@@ -252,9 +253,9 @@ class _ExchangeHooks:
             dataloader_idx, batch_idx = dataloader_idx + 1, batch_idx - length
         return dataloader_idx, batch_idx
 
-    def on_train_batch_start(self, trainer: Any, *_: object) -> None:
+    def on_train_batch_start(self, *_: object) -> None:
         self.tracker.end_step()
-        self._step_at_batch_start = trainer.global_step
+        self._figures.start_batch()
 
     def on_validation_batch_start(
         self, trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
@@ -294,21 +295,16 @@ class _ExchangeHooks:
             swap_tensors(*self._swapped_leaf)
             self._swapped_leaf = None
 
-    def on_train_batch_end(self, trainer: Any, *_: object) -> None:
-        """Log the traffic since the last report, every ``log_every_n_steps`` optimizer steps.
+    def on_train_batch_end(self, *_: object) -> None:
+        self._figures.end_batch()
 
-        This calls the loggers directly, because ``log_dict`` costs milliseconds on every batch.
-        """
-        interval, step = trainer.log_every_n_steps, trainer.global_step
-        if interval == 0 or self._step_at_batch_start // interval == step // interval:
-            return
-        previous, self._logged_stats = self._logged_stats, self.tracker.stats()
-        metrics = {
-            f"exchange/{name}": value - previous.get(name, 0)
-            for name, value in self._logged_stats.items()
-        }
-        for logger in trainer.loggers:
-            logger.log_metrics(dict(metrics), step=step - 1)  # Logger steps are zero-based.
+    def on_validation_start(self, *_: object) -> None:
+        self._figures.pause()
+
+    on_train_epoch_end = on_validation_start
+
+    def on_fit_end(self, *_: object) -> None:
+        self._figures.print_table(world=None)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, _checkpoint: Any) -> None:
         """Report an exception early if a preceding callback saves a checkpoint because of it.

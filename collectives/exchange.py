@@ -26,7 +26,7 @@ from .utils.compiler import assume_constant_result, disable_compile
 from .utils.settings import check_settings, check_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
     from types import TracebackType
 
     from torch import Tensor
@@ -346,7 +346,12 @@ class Exchange(Generic[TopologyT_co]):
             ``shift/bytes``. Local copies and control messages are not counted.
         """
         self._communicator  # noqa: B018 - binds
-        return summarize_statistics(self._statistics)
+        total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
+        for operation, counted in list(self._statistics.items()):
+            for name, value in counted.as_dict().items():
+                total[name] += value
+                total[f"{operation}/{name}"] = value
+        return dict(total)
 
     # ---- shutdown --------------------------------------------------------------------------------
 
@@ -436,16 +441,6 @@ class Exchange(Generic[TopologyT_co]):
         name = f", name={self._description.name!r}" if self._description.name else ""
         topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
         return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
-
-
-def summarize_statistics(statistics: Mapping[str, Statistics]) -> dict[str, float]:
-    """Return the counters of each operation and their totals, as in :meth:`Exchange.stats`."""
-    total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
-    for operation, counted in list(statistics.items()):
-        for name, value in counted.as_dict().items():
-            total[name] += value
-            total[f"{operation}/{name}"] = value
-    return dict(total)
 
 
 def _report(communicator: Communicator | None, error: BaseException) -> None:

@@ -7,8 +7,6 @@ the process group uses the functions.
 
 from __future__ import annotations
 
-import weakref
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
@@ -17,17 +15,16 @@ from .autograd.join import join
 from .engine.registry import registry
 from .engine.rendezvous import Rendezvous
 from .errors import ContextError, ExchangeClosed
-from .exchange import summarize_statistics
 from .runtime.bind import default_group
+from .training.report import Meter, report
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
     from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
-    from .engine.call import Statistics
     from .engine.communicator import Communicator
     from .exchange import Exchange
 
@@ -60,9 +57,7 @@ class Tracker:
     ) -> None:
         self._profiler = profiler
         self._communicators: list[Communicator] = []
-        self._statistics: dict[weakref.ref[Exchange], Mapping[str, Statistics]] = {}
-        # The traffic of freed Exchange objects, minus the traffic from before each was tracked.
-        self._offset: defaultdict[str, float] = defaultdict(int)
+        self._meter = Meter()
 
     def track(self, exchange: Exchange) -> None:
         """Start tracking ``exchange``, unless it is closed or has no process group.
@@ -76,11 +71,7 @@ class Tracker:
         if communicator not in self._communicators:
             self._communicators.append(communicator)
             communicator.profiler = self._profiler
-        reference = weakref.ref(exchange)
-        if reference not in self._statistics:
-            self._statistics[reference] = exchange._statistics
-            for name, value in exchange.stats().items():
-                self._offset[name] -= value
+        self._meter.add(exchange)
 
     def join(self, loss: Tensor) -> Tensor:
         """Apply :meth:`~collectives.Exchange.join` for every process group.
@@ -97,18 +88,50 @@ class Tracker:
         self._communicators = self._usable_communicators()
         for communicator in self._communicators:
             communicator.order.end_step()
-        for reference in list(self._statistics):
-            if reference() is None:
-                for name, value in summarize_statistics(self._statistics.pop(reference)).items():
-                    self._offset[name] += value
+        self._meter.drop_freed()
+
+    def pause(self) -> None:
+        """Leave the time and the traffic until :meth:`resume` out of the statistics and the report.
+
+        Use this around validation. Repeated calls of either method do nothing, and are cheap.
+        """
+        self._meter.pause()
+
+    def resume(self) -> None:
+        """Count time and traffic again, as a new tracker does."""
+        self._meter.resume()
 
     def stats(self) -> dict[str, float]:
-        """Return the sum of :meth:`~collectives.Exchange.stats` since each object was tracked."""
-        total = self._offset.copy()
-        for statistics in self._statistics.values():
-            for name, value in summarize_statistics(statistics).items():
-                total[name] += value
-        return dict(total)
+        """Return this rank's totals over all objects, each since it was tracked.
+
+        Returns:
+            The keys ``exchanges``, ``bytes`` and ``wait_ms`` of
+            :meth:`~collectives.Exchange.stats`, and ``elapsed_ms``, which is the time since the
+            tracker was created. Pauses are left out of all four.
+        """
+        usages = self._meter.usage().values()
+        return {
+            "exchanges": sum(usage.calls for usage in usages),
+            "bytes": sum(usage.nbytes for usage in usages),
+            "wait_ms": 1000 * sum(usage.waited for usage in usages),
+            "elapsed_ms": 1000 * self._meter.seconds(),
+        }
+
+    def report(self, world: Exchange | None = None) -> str:
+        """Return a table of each operation's calls, bytes and waiting, and of who was waited for.
+
+        Args:
+            world: An Exchange over the ranks that the table should cover. All of them must call
+                this, and all get the table. Without it, nothing is communicated, and the table
+                covers only this rank and names no other.
+
+        Returns:
+            The table, or an empty string if there were no exchanges.
+
+        Raises:
+            ExchangeError: Communication failed.
+        """
+        return report(self._meter, world)
 
     def report_exception(self, exception: BaseException) -> None:
         """Tell the other ranks that ``exception`` has ended this rank's loop, and stop tracking.
@@ -130,8 +153,7 @@ class Tracker:
         for communicator in self._usable_communicators():
             communicator.profiler = None
         self._communicators.clear()
-        self._statistics.clear()
-        self._offset.clear()
+        self._meter = Meter()
 
     def _usable_communicators(self) -> list[Communicator]:
         return [communicator for communicator in self._communicators if communicator.usable()]

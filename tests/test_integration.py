@@ -23,11 +23,11 @@ def test_tracker_counts_traffic_but_keeps_nothing_of_a_freed_exchange() -> None:
         exchange.shift(torch.ones(1))
         reference = weakref.ref(exchange)
         del exchange
-        assert tracker.stats()["shift/exchanges"] == step
+        assert tracker.stats()["exchanges"] == step
         tracker.end_step()
-        assert tracker.stats()["shift/exchanges"] == step
+        assert tracker.stats()["exchanges"] == step
         assert reference() is None
-        assert (len(tracker._statistics), len(tracker._communicators)) == (0, 1)
+        assert (len(tracker._meter._sources), len(tracker._communicators)) == (0, 1)
 
 
 @pytest.mark.ranks(3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections import defaultdict
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
@@ -23,7 +24,6 @@ from .messages import (
 )
 
 if TYPE_CHECKING:
-    from collections import defaultdict
     from collections.abc import Callable, Sequence
 
     import torch
@@ -38,32 +38,54 @@ _MAX_SEND_FIRST_BYTES = 2**23
 
 
 class Statistics:
-    """Traffic counters for one operation of an Exchange, including its backward pass."""
+    """Traffic counters for one operation of an Exchange, including its backward pass.
+
+    Attributes:
+        waited: The seconds for which the host was blocked.
+        waited_by_peer: The part of that time in which it waited for a peer to reach the same call,
+            by global rank.
+    """
 
     def __init__(self) -> None:
-        self._exchanges = self._messages_sent = self._bytes_sent = self._bytes_received = 0
-        self._seconds = self._waited = 0.0
+        self.exchanges = 0
+        self.messages_sent = 0
+        self.bytes_sent = 0
+        self.bytes_received = 0
+        self.seconds = 0.0
+        self.waited = 0.0
+        self.waited_by_peer: defaultdict[int, float] = defaultdict(float)
 
     def add(self, call: Call, seconds: float, waited: float) -> None:
         """Count an exchange that took ``seconds`` and blocked the host for ``waited`` seconds."""
-        self._exchanges += 1
+        self.exchanges += 1
         if call.peers:
-            self._messages_sent += call.messages_sent
-            self._bytes_sent += call.bytes_sent
-            self._bytes_received += call.bytes_received
-            self._seconds += seconds
-            self._waited += waited
+            self.messages_sent += call.messages_sent
+            self.bytes_sent += call.bytes_sent
+            self.bytes_received += call.bytes_received
+            self.seconds += seconds
+            self.waited += waited
+
+    def merge(self, other: Statistics, *, sign: int = 1) -> None:
+        """Add the counters of ``other`` or, with ``sign=-1``, subtract them."""
+        self.exchanges += sign * other.exchanges
+        self.messages_sent += sign * other.messages_sent
+        self.bytes_sent += sign * other.bytes_sent
+        self.bytes_received += sign * other.bytes_received
+        self.seconds += sign * other.seconds
+        self.waited += sign * other.waited
+        for peer, seconds in list(other.waited_by_peer.items()):
+            self.waited_by_peer[peer] += sign * seconds
 
     def as_dict(self) -> dict[str, float]:
         """Return the counters as metrics for a logger."""
         return {
-            "exchanges": self._exchanges,
-            "messages_sent": self._messages_sent,
-            "bytes_sent": self._bytes_sent,
-            "bytes_received": self._bytes_received,
-            "bytes": self._bytes_sent + self._bytes_received,
-            "seconds": self._seconds,
-            "wait_ms": 1000 * self._waited,
+            "exchanges": self.exchanges,
+            "messages_sent": self.messages_sent,
+            "bytes_sent": self.bytes_sent,
+            "bytes_received": self.bytes_received,
+            "bytes": self.bytes_sent + self.bytes_received,
+            "seconds": self.seconds,
+            "wait_ms": 1000 * self.waited,
         }
 
 

@@ -61,6 +61,7 @@ class Communicator:
         device: The device of this rank.
 
     Attributes:
+        global_ranks: For each rank of the group, its rank in the default process group.
         failure: The first reason why the communicator is no longer open.
         step: The numbers that were last passed to ``mark_step``.
         iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
@@ -83,6 +84,9 @@ class Communicator:
         self.thread: threading.Thread | None = None
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
+        self.global_ranks = list(range(self.size))
+        if self._host is not None:
+            self.global_ranks = dist.get_process_group_ranks(self._host.group)
         self.has_device_backend = (
             self._host is not None
             and device.type != "cpu"

@@ -305,10 +305,14 @@ class Request:
     def _receive_envelopes(self) -> dict[int, int]:
         """Verify the envelopes of all peers, and return the bits of those that have set any."""
         received = {}
+        waited_by_peer = self._call.statistics.waited_by_peer
+        global_ranks = self._communicator.global_ranks
         for peer in self._communicator.control.waiting_order(self._unverified):
             self._begin_wait(peer, self._started)
+            since = time.monotonic()
             if bits := self._receive_envelope(peer, self._started + self._timeout):
                 received[peer] = bits
+            waited_by_peer[global_ranks[peer]] += time.monotonic() - since
         progress = self._communicator.progress
         progress.wait = None
         progress.payloads.update(self.label.sequence_numbers)

@@ -176,8 +176,8 @@ def test_loggers_receive_increments_in_each_stage_and_after_tuning(
         trainer.fit(net, batches())
         if rank == 0:
             with (tmp_path / f"0/version_{version}/metrics.csv").open() as file:
-                rows = [(row["step"], row["exchange/exchanges"]) for row in csv.DictReader(file)]
-            assert rows == [(str(step), "4") for step in (1, 3, 5, 7)]  # Two steps, with backward.
+                rows = {row["step"]: row["exchange/calls_per_step"] for row in csv.DictReader(file)}
+            assert rows == dict.fromkeys(["1", "3", "5", "7"], "2.0")  # Forward and backward.
 
 
 @pytest.mark.ranks(1, 2)
@@ -442,8 +442,8 @@ def test_new_exchange_in_every_step_is_joined_logged_and_freed(
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
     if rank == 0:
         with (tmp_path / "0/version_0/metrics.csv").open() as file:
-            counts = [row["exchange/exchanges"] for row in csv.DictReader(file)]
-        assert counts == ["8", "8"]  # Four steps, with backward.
+            counts = [row["exchange/calls_per_step"] for row in csv.DictReader(file)]
+        assert counts == ["2.0", "2.0"]  # Forward and backward.
 
 
 @pytest.mark.ranks(2)

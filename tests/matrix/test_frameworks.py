@@ -243,7 +243,7 @@ def test_single_device_under_a_multi_process_launcher_raises(
 
 @runtimes("logger")
 @pytest.mark.ranks(2)
-def test_loggers_receive_per_operation_statistics(runtime: str, rank: int, tmp_path: Path) -> None:
+def test_loggers_receive_statistics(runtime: str, rank: int, tmp_path: Path) -> None:
     logger, rows = CSVLogger(tmp_path, name="", version=0), list[Mapping[str, Any]]()
 
     def stats(net: Net) -> None:
@@ -263,6 +263,12 @@ def test_loggers_receive_per_operation_statistics(runtime: str, rank: int, tmp_p
         with (tmp_path / "version_0/metrics.csv").open() as file:
             rows = list(csv.DictReader(file))
     assert len(rows) == (0 if runtime == "lightning" and rank else 3)
+    if runtime == "lightning":
+        for row in rows:
+            assert float(row["exchange/calls_per_step"]) == 4  # Two operations, with backward.
+            assert float(row["exchange/bytes_per_step"]) > 0
+            assert float(row["exchange/wait_fraction"]) >= 0
+        return
     for row in rows:
         parts = [float(row[f"exchange/{name}/bytes"]) for name in ("shift", "exchange")]
         assert 0 < sum(parts) == float(row["exchange/bytes"])

@@ -1,0 +1,184 @@
+"""Tests for the series that a Trainer logs about its exchanges, and for its table."""
+
+from __future__ import annotations
+
+import time
+from contextlib import redirect_stdout
+from io import StringIO
+from typing import Any
+
+import pytest
+import torch
+from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.loggers.logger import DummyLogger
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from adapters.lightning import LightningAdapter
+from adapters.lightning_figures import Figures
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.integration import Tracker
+from tests.support.lightnings import make_trainer
+from tests.support.recipe import Recipe
+
+SERIES = {"exchange/wait_fraction", "exchange/bytes_per_step", "exchange/calls_per_step"}
+
+
+class ListLogger(DummyLogger):
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows: dict[int | None, dict[str, float]] = {}
+
+    def log_metrics(self, metrics: dict[str, float], step: int | None = None) -> None:
+        self.rows[step] = metrics
+
+    def series(self, name: str) -> dict[int | None, float]:
+        return {step: row[f"exchange/{name}"] for step, row in self.rows.items()}
+
+
+class Net(LightningModule):
+    """Shifts one float64 in each training step, and reduces many in each validation step."""
+
+    def __init__(self, *, slow_rank: int | None = None) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(1))
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
+        self.slow_rank = slow_rank
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        if self.global_rank == self.slow_rank:
+            time.sleep(0.3)
+        return self.exchange.shift(self.weight * batch).sum()
+
+    def validation_step(self, *_: object) -> None:
+        self.exchange.all_reduce(torch.ones(1000))
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def fit(net: Net, **options: Any) -> str:
+    """Train on epochs of 8 batches, and return what was printed."""
+    batches: Any = torch.ones(8, 1)
+    loader = DataLoader(batches, batch_size=None)
+    with redirect_stdout(StringIO()) as output:
+        make_trainer(Recipe(), **options).fit(net, loader, loader)
+    return output.getvalue()
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("sanity_steps", [0, 2])
+def test_three_series_count_only_training(accumulate: int, sanity_steps: int) -> None:
+    """Without a sanity check, the first exchange happens in the middle of a batch."""
+    logger = ListLogger()
+    printed = fit(
+        Net(),
+        logger=logger,
+        log_every_n_steps=2,
+        max_epochs=2,
+        accumulate_grad_batches=accumulate,
+        num_sanity_val_steps=sanity_steps,
+        limit_val_batches=2,
+        val_check_interval=3,
+    )
+    steps = range(1, 16 // accumulate, 2)
+    assert logger.series("calls_per_step") == dict.fromkeys(steps, 2 * accumulate)
+    assert logger.series("bytes_per_step") == dict.fromkeys(steps, 32 * accumulate)
+    assert all(set(row) == SERIES for row in logger.rows.values())
+    assert printed == ""
+
+
+@pytest.mark.ranks(2)
+def test_wait_fraction_leaves_out_the_time_of_validation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a clock that only the hooks advance, a quarter of each step passes inside an exchange."""
+    now = [0.0]
+
+    class Clocked(Net):
+        def training_step(self, batch: Tensor) -> Tensor:
+            loss = super().training_step(batch)
+            self.exchange._statistics["shift"].waited += 1
+            now[0] += 4
+            return loss
+
+        def on_validation_epoch_end(self) -> None:
+            now[0] += 100
+
+        on_train_epoch_end = on_validation_epoch_end
+
+    class Clock:
+        monotonic = staticmethod(lambda: now[0])
+
+    monkeypatch.setattr("collectives.training.report.time", Clock)
+    monkeypatch.setattr("collectives.engine.call.Statistics.add", count_only_calls)
+    logger = ListLogger()
+    options = {"max_epochs": 2, "limit_val_batches": 1, "val_check_interval": 3}
+    fit(Clocked(), logger=logger, log_every_n_steps=4, **options)
+    assert logger.series("wait_fraction") == dict.fromkeys([3, 7, 11, 15], 0.25)
+
+
+def count_only_calls(statistics: Any, *_: object) -> None:
+    statistics.exchanges += 1
+
+
+@pytest.mark.ranks(2)
+def test_exchange_after_the_batch_is_counted_even_if_validation_follows() -> None:
+    class Gossiping(Net):
+        def on_train_batch_end(self, *_: object) -> None:
+            self.exchange.shift(torch.ones(1))
+
+    logger = ListLogger()
+    fit(Gossiping(), logger=logger, log_every_n_steps=4, limit_val_batches=1, val_check_interval=1)
+    assert logger.series("calls_per_step")[7] == 3
+
+
+@pytest.mark.ranks(2)
+def test_nothing_is_reported_if_training_does_not_exchange() -> None:
+    class Local(Net):
+        def training_step(self, batch: Tensor) -> Tensor:
+            return (self.weight * batch).sum()
+
+    logger = ListLogger()
+    options = {"num_sanity_val_steps": 1, "limit_val_batches": 1, "profiler": "simple"}
+    assert fit(Local(), logger=logger, log_every_n_steps=1, **options) == ""
+    assert logger.rows == {}
+
+
+@pytest.mark.ranks(1, 2)
+def test_profiler_prints_one_table_on_rank_0(rank: int) -> None:
+    printed = fit(Net(), profiler="simple", max_epochs=2, limit_val_batches=1)
+    if rank == 0:
+        (row,) = [line for line in printed.splitlines() if line.startswith("shift")]
+        assert row.split()[1] == "32"
+        assert "all_reduce" not in printed
+    else:
+        assert printed == ""
+
+
+class TableOfAllRanks(Callback):
+    """Drives a Figures object of its own, and gives it an Exchange over all ranks."""
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        tracker = Tracker()
+        tracker.track(module.exchange)
+        self.figures = Figures(trainer, tracker)
+
+    def on_train_batch_start(self, *_: object) -> None:
+        self.figures.start_batch()
+
+    def on_train_end(self, *_: object) -> None:
+        with redirect_stdout(StringIO()) as output:
+            self.figures.print_table(Exchange(Ring, RawDDPAdapter(), timeout=60))
+        self.printed = output.getvalue()
+
+
+@pytest.mark.ranks(5, timeout=150)
+def test_table_names_the_slow_rank_if_only_rank_0_has_a_profiler(rank: int) -> None:
+    callback = TableOfAllRanks()
+    fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None, callbacks=[callback])
+    if rank == 0:
+        (row,) = [line for line in callback.printed.splitlines() if line.startswith("shift")]
+        assert row.endswith("rank 3"), callback.printed
+    else:
+        assert callback.printed == ""
