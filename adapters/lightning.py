@@ -5,15 +5,19 @@ It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports ne
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
 from torch.nn.parallel import DistributedDataParallel
 
-from adapters.lightning_figures import Figures
+from adapters.lightning_callback import (
+    configure_callbacks,
+    current_hook,
+    find_trainer,
+    install_callback,
+)
+from adapters.lightning_strategy import extend_trainer
 from collectives.errors import ArgumentError, ContextError
-from collectives.integration import Tracker
 from collectives.runtime.bind import (
     GroupChoice,
     GroupOrFunction,
@@ -21,16 +25,15 @@ from collectives.runtime.bind import (
     bind_torch,
     default_group,
     has_attributes,
+    is_lightning_module,
 )
-from collectives.utils.torch_internals import is_view, preserve_version_counter, swap_tensors
+from collectives.training.parts import find_parts
+from collectives.utils.overrides import override
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
     import torch
-    from torch import Tensor
 
-    from collectives import Context, Exchange
+    from collectives import Context, Exchange, LocalParts
 
 _TRAINER_HINT = (
     "Use the exchange in setup() or later, and set the Trainer's devices= and strategy= to match"
@@ -66,7 +69,7 @@ class LightningAdapter:
     the first exchange, which must happen in ``setup()`` or later. On a single device without a
     process group, every exchange is a local copy.
 
-    While a Trainer is running, the adapter appends one callback to it, which:
+    It wraps the module's ``configure_callbacks``, to add one callback to every run. That callback:
 
     - applies :meth:`~collectives.Exchange.join` to the loss before every backward pass, including
       ``self.manual_backward(loss)``;
@@ -76,6 +79,14 @@ class LightningAdapter:
     - logs rank 0's ``exchange/wait_fraction``, ``exchange/bytes_per_step`` and
       ``exchange/calls_per_step`` every ``log_every_n_steps`` steps;
     - prints a table of the operations after ``fit``, if the Trainer has a profiler.
+
+    If all ranks create the adapter in ``__init__`` or ``setup``, it also safeguards ``fit``:
+
+    - Ranks that have different numbers of batches, or different parameters, raise.
+    - A rank whose loss reaches no parameter still takes part in DDP's all-reduce.
+    - A module without trainable parameters is not wrapped in DDP.
+    - In manual optimization, ``global_step`` is that of the rank that has stepped most.
+    - There is a warning if no rank gets a gradient.
 
     When the module is deep-copied or pickled, the new adapter refers to the new module. A module
     without a Trainer uses the default process group.
@@ -105,7 +116,7 @@ class LightningAdapter:
     ) -> None:
         self._module: Any = None
         self._trainer: Any = None
-        if has_attributes(module_or_trainer, "trainer", "fabric", "device"):
+        if is_lightning_module(module_or_trainer):
             self._module = module_or_trainer
         elif has_attributes(module_or_trainer, "strategy", "global_rank", "current_epoch"):
             self._trainer = module_or_trainer
@@ -117,12 +128,18 @@ class LightningAdapter:
             )
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
         self._exchanges: WeakSet[Exchange] = WeakSet()
+        if self._module is not None:
+            override(self._module, "configure_callbacks", configure_callbacks)
+        trainer = self._running_trainer()
+        if trainer is not None:
+            install_callback(trainer)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LightningAdapter:
         """Share the Trainer, and refer to the module's copy if the module is being copied too."""
         copy = LightningAdapter.__new__(LightningAdapter)
         copy.__setstate__(self.__getstate__())
-        copy._module, copy._trainer = memo.get(id(self._module), self._module), self._trainer
+        copy._module = memo.get(id(self._module), self._module)
+        copy._trainer = self._trainer
         return copy
 
     def __getstate__(self) -> dict[str, Any]:
@@ -158,170 +175,66 @@ class LightningAdapter:
     def attach(self, exchange: Exchange) -> None:
         """Register an exchange with the Trainer. The exchange calls this when it binds."""
         self._exchanges.add(exchange)
-        trainer = self._find_trainer()
-        if trainer is not None and trainer.state.status == "running":
-            _install_callback(trainer).tracker.track(exchange)
+        trainer = self._running_trainer()
+        if trainer is None:
+            return
+        parts = find_parts(self._module)
+        if parts is not None and trainer.lightning_module is not self._module:
+            raise ContextError(
+                f"{parts.operation}: the marked module is not the one that the Trainer runs, so DDP"
+                " takes its parts for replicas; mark the outer LightningModule instead"
+            )
+        install_callback(trainer).tracker.track(exchange)
 
     def step(self) -> tuple[int, ...]:
         """Return the Trainer's progress, which ranks compare in every exchange.
 
         Returns:
-            ``(current_epoch, global_step, batch_idx)`` of the training loop, followed by
-            ``(dataloader_idx, batch_idx)`` inside a validation, test or prediction step. The tuple
-            is empty if no Trainer is running.
+            ``(current_epoch, batch_idx)`` of the training loop, followed by ``(dataloader_idx,
+            batch_idx)`` inside a validation, test or prediction step. The tuple is empty if no
+            Trainer is running.
         """
-        trainer = self._find_trainer()
-        if trainer is None or trainer.state.status != "running":
+        trainer = self._running_trainer()
+        if trainer is None:
             return ()
-        # The callback is missing in a new stage, and after the Tuner has replaced all callbacks.
-        callback = _install_callback(trainer)
+        callback = install_callback(trainer)  # The Tuner replaces all callbacks for a while.
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
-        progress = (trainer.current_epoch, trainer.global_step, trainer.fit_loop.batch_idx)
+        progress = (trainer.current_epoch, trainer.fit_loop.batch_idx)
         return progress + callback.evaluation_batch(trainer)
 
+    def adopt(self, parts: LocalParts) -> None:
+        """Make the Trainer wrap, clip and save a module with rank-local parts.
+
+        :func:`~collectives.rank_local` calls this.
+        """
+        if parts.module is not self._module:
+            raise ArgumentError(
+                f"{parts.operation}: expected the LightningModule that the adapter was given, got"
+                f" {type(parts.module).__name__}; pass self to both, and name a nested part by its"
+                ' path, such as "model.expert"'
+            )
+        trainer = self._running_trainer()
+        if trainer is None:
+            return  # The next run finds the parts.
+        if current_hook(trainer) not in ("setup", "configure_model"):
+            raise ContextError(
+                f"{parts.operation}: the Trainer has already overwritten the weights with those of"
+                f" rank 0; call {parts.operation} in __init__ or setup"
+            )
+        extend_trainer(trainer, parts)
+        install_callback(trainer).setup(trainer)
+
+    def ddp(self) -> DistributedDataParallel | None:
+        """Return the DDP wrapper of the running Trainer, if it has one."""
+        trainer = self._running_trainer()
+        model = None if trainer is None else trainer.strategy.model
+        return model if isinstance(model, DistributedDataParallel) else None
+
     def _find_trainer(self) -> Any:
-        if self._module is None:
-            return self._trainer
-        try:
-            return self._module.trainer if self._module.fabric is None else None
-        except RuntimeError:  # The module is not attached to a Trainer.
-            return None
+        return self._trainer if self._module is None else find_trainer(self._module)
 
-
-def _install_callback(trainer: Any) -> _ExchangeHooks:
-    """Return the Trainer's exchange callback, appending one if it has none."""
-    for callback in reversed(trainer.callbacks):
-        if isinstance(callback, _ExchangeHooks):
-            return callback
-    package = sys.modules.get("pytorch_lightning")
-    if package is None or not isinstance(trainer, package.Trainer):
-        package = sys.modules["lightning.pytorch"]
-    callback_type = type("ExchangeCallback", (_ExchangeHooks, package.Callback), {})
-    installed: _ExchangeHooks = callback_type(trainer, package)
-    # Create a new list, because the Trainer may be iterating over the current one.
-    trainer.callbacks = [*trainer.callbacks, installed]
-    return installed
-
-
-def _evaluation_loop(trainer: Any) -> Any:
-    """Return the validation, test or prediction loop of the Trainer's current stage."""
-    if trainer.state.fn == "fit":
-        return trainer.fit_loop.epoch_loop.val_loop
-    return getattr(trainer, f"{trainer.state.fn.value}_loop")
-
-
-class _ExchangeHooks:
-    """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
-
-    def __init__(self, trainer: Any, package: ModuleType) -> None:
-        self._base_type = package.Callback
-        # The number of evaluation batches so far, and the position of the last one.
-        self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
-        self._swapped_leaf: tuple[Tensor, Tensor] | None = None
-        # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
-        excluded = (
-            package.profilers.PassThroughProfiler,
-            package.profilers.PyTorchProfiler,
-            package.profilers.AdvancedProfiler,
-            package.profilers.XLAProfiler,
-        )
-        profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
-        self.tracker = Tracker(profiler)
-        self._figures = Figures(trainer, self.tracker)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Become a no-op callback in a pickled Trainer."""
-        return self._base_type, ()
-
-    def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
-        """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
-
-        Ranks with different numbers of batches may thus still exchange at the end of the epoch.
-        """
-        loop = _evaluation_loop(trainer)
-        progress = loop.batch_progress
-        if progress.current.ready == progress.current.completed:
-            return ()
-        if self._evaluation_batch[0] == progress.total.ready:
-            return self._evaluation_batch[1]
-        # This callback was installed after the batch had started. The loop counts across loaders.
-        dataloader_idx, batch_idx = 0, progress.current.ready - 1
-        for length in loop.max_batches[:-1]:
-            if batch_idx < length:
-                break
-            dataloader_idx, batch_idx = dataloader_idx + 1, batch_idx - length
-        return dataloader_idx, batch_idx
-
-    def on_train_batch_start(self, *_: object) -> None:
-        self.tracker.end_step()
-        self._figures.start_batch()
-
-    def on_validation_batch_start(
-        self, trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
-    ) -> None:
-        self.tracker.end_step()
-        count = _evaluation_loop(trainer).batch_progress.total.ready
-        self._evaluation_batch = count, (dataloader_idx, batch_idx)
-
-    on_test_batch_start = on_predict_batch_start = on_validation_batch_start
-
-    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
-        """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
-        joined = self.tracker.join(loss)
-        if joined is loss:
-            return
-        is_leaf = loss.is_leaf and loss.requires_grad
-        # Autograd forbids in-place operations on leaves and on many views. Swapping is not possible
-        # after retain_grad().
-        if is_leaf or (is_view(loss) and not loss.retains_grad):
-            swap_tensors(loss, joined)
-            self._swapped_leaf = (loss, joined) if is_leaf else None
-        else:
-            with preserve_version_counter(loss):
-                loss.copy_(joined)
-        model = trainer.strategy.model
-        if (
-            isinstance(model, DistributedDataParallel)
-            and model.find_unused_parameters
-            and model.require_backward_grad_sync
-        ):
-            # Joining extended the graph, so DDP must repeat its search for unused parameters.
-            model.reducer.prepare_for_backward([loss])
-
-    def on_after_backward(self, *_: object) -> None:
-        """Restore a loss that was a leaf, because it may be a parameter or be used again."""
-        if self._swapped_leaf is not None:
-            swap_tensors(*self._swapped_leaf)
-            self._swapped_leaf = None
-
-    def on_train_batch_end(self, *_: object) -> None:
-        self._figures.end_batch()
-
-    def on_validation_start(self, *_: object) -> None:
-        self._figures.pause()
-
-    on_train_epoch_end = on_validation_start
-
-    def on_fit_end(self, *_: object) -> None:
-        self._figures.print_table(world=None)
-
-    def on_save_checkpoint(self, trainer: Any, module: Any, _checkpoint: Any) -> None:
-        """Report an exception early if a preceding callback saves a checkpoint because of it.
-
-        Saving ends in a barrier, which the other ranks cannot reach while they wait in an exchange.
-        """
-        exception = sys.exc_info()[1]
-        if trainer.interrupted and isinstance(exception, Exception):
-            self.on_exception(trainer, module, exception)
-
-    def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
-        """Report the exception to the other ranks, which would otherwise wait for this one."""
-        self.tracker.report_exception(exception)
-        self.teardown(trainer)
-
-    def teardown(self, trainer: Any, *_: object, **__: object) -> None:
-        """Remove the callback. The first exchange of the next stage installs a new one."""
-        self.on_after_backward()  # The backward pass may have raised.
-        self.tracker.close()
-        trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
+    def _running_trainer(self) -> Any:
+        trainer = self._find_trainer()
+        is_running = trainer is not None and trainer.state.status == "running"
+        return trainer if is_running else None

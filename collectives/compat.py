@@ -10,6 +10,8 @@ not hang when a rank's loss ignores a received tensor::
     ...
     join(loss).backward()
 
+Under a Lightning Trainer with DDP, the loss is joined automatically.
+
 As in the originals, ranks are **global** ranks and ``group`` defaults to the default process group.
 A single process without a process group can exchange with itself as rank 0.
 """
@@ -29,9 +31,10 @@ from .autograd.communicate import communicate
 from .engine.plan import Plan, Transfer
 from .errors import ArgumentError
 from .exchange import Exchange
-from .runtime.bind import GroupAdapter, GroupOrFunction, default_group
+from .runtime.bind import GroupAdapter, GroupOrFunction, default_group, is_lightning_module
 from .topology import Graph
 from .utils.reporting import at_rank, rank_error
+from .utils.torch_internals import active_ddp
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -65,6 +68,7 @@ def neighbour_exchange_with_grad(
 ) -> Tensor:
     """Differentiable version of :func:`neighbour_exchange`. Pass the loss to :func:`join`."""
     exchange = _exchange_for(_weak(group or default_group()), tensor.device)
+    _join_under_trainer(exchange)
     to, source = (_group_rank(exchange, group, rank) for rank in (to_rank, from_rank))
     plan = Plan("neighbour_exchange", (Transfer(to),), (Transfer(source),))
     return communicate(exchange, plan, [tensor])[0]
@@ -105,6 +109,7 @@ def neighbour_exchange_bidir_with_grad(
 ) -> tuple[Tensor, Tensor]:
     """Differentiable version of :func:`neighbour_exchange_bidir`. Pass the loss to :func:`join`."""
     exchange = _exchange_for(_weak(group or default_group()), tensor_to_left.device)
+    _join_under_trainer(exchange)
     left, right = (_group_rank(exchange, group, rank) for rank in (left_rank, right_rank))
     sends = (Transfer(left, 0), Transfer(right, 1))
     plan = Plan("neighbour_exchange_bidir", sends, (Transfer(right, 0), Transfer(left, 1)))
@@ -139,6 +144,21 @@ class _RaiseInBackward(torch.autograd.Function):
 
 
 # ---- helpers -------------------------------------------------------------------------------------
+
+
+def _join_under_trainer(exchange: Exchange) -> None:
+    """Have the loss joined if DDP is running the ``training_step`` of a LightningModule."""
+    if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
+        return
+    ddp = active_ddp()
+    if ddp is None or not is_lightning_module(ddp.module):
+        return
+    # This module stands in for the user's code, which would choose this adapter.
+    from adapters.lightning_callback import find_trainer, install_callback
+
+    trainer = find_trainer(ddp.module)
+    if trainer is not None and trainer.state.status == "running":
+        install_callback(trainer).tracker.track(exchange)
 
 
 def _warn_if_detaching(

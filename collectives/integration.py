@@ -59,10 +59,14 @@ class Tracker:
         self._communicators: list[Communicator] = []
         self._meter = Meter()
 
-    def track(self, exchange: Exchange) -> None:
+    def track(self, exchange: Exchange, *, counted: bool = True) -> None:
         """Start tracking ``exchange``, unless it is closed or has no process group.
 
         Repeated calls are cheap. Call this again whenever the Exchange binds to a process group.
+
+        Args:
+            exchange: The Exchange.
+            counted: Whether its traffic appears in :meth:`stats` and :meth:`report`.
         """
         try:
             communicator = exchange._communicator
@@ -71,7 +75,8 @@ class Tracker:
         if communicator not in self._communicators:
             self._communicators.append(communicator)
             communicator.profiler = self._profiler
-        self._meter.add(exchange)
+        if counted:
+            self._meter.add(exchange)
 
     def join(self, loss: Tensor) -> Tensor:
         """Apply :meth:`~collectives.Exchange.join` for every process group.
@@ -152,6 +157,7 @@ class Tracker:
         self.end_step()
         for communicator in self._usable_communicators():
             communicator.profiler = None
+            communicator.loss_observer = None
         self._communicators.clear()
         self._meter = Meter()
 

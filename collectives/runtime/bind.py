@@ -156,7 +156,7 @@ def has_attributes(candidate: object, *names: str) -> bool:
 
 def is_lightning_module(candidate: object) -> bool:
     """Return whether an object is a LightningModule of either package."""
-    return has_attributes(candidate, "trainer", "fabric", "device")
+    return any(base.__name__ == "LightningModule" for base in type(candidate).__mro__)
 
 
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:

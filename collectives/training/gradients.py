@@ -30,9 +30,7 @@ if TYPE_CHECKING:
 _BUCKET_BYTES = 25 << 20  # The default of DDP.
 
 
-def before_accumulation(
-    leaves: Iterable[Tensor], hook: AccumulationHook
-) -> list[RemovableHandle]:
+def before_accumulation(leaves: Iterable[Tensor], hook: AccumulationHook) -> list[RemovableHandle]:
     """Let ``hook`` replace each gradient just before it is added to the ``grad`` of a leaf.
 
     A hook on the tensor would also change the result of ``torch.autograd.grad``. One on its

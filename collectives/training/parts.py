@@ -31,7 +31,13 @@ from ..utils.torch_internals import (
 )
 from . import checkpoint as checkpoints
 from . import gradients
-from .agreement import companion, gather_integers, gather_json, is_equal_everywhere, meet_despite_failure
+from .agreement import (
+    companion,
+    gather_integers,
+    gather_json,
+    is_equal_everywhere,
+    meet_despite_failure,
+)
 from .ddp import abbreviate, check_same_tensors, needs_ddp, replace_ddp, shared_parameters
 from .origin import Origin, split_state_dict
 
@@ -285,7 +291,9 @@ class LocalParts:
         copies = len(run.copies.ranks)
         norm = gradients.total_norm(self.exchange, local, shared, copies, float(norm_type))
         if error_if_nonfinite and not norm.isfinite():
-            raise RuntimeError(f"The total norm of the gradients is non-finite {at_rank(run.where)}")
+            raise RuntimeError(
+                f"The total norm of the gradients is non-finite {at_rank(run.where)}"
+            )
         nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
         return norm
 
@@ -316,7 +324,9 @@ class LocalParts:
         optimizers = [x for x in state.values() if isinstance(x, torch.optim.Optimizer)]
         self.write_checkpoint(path, checkpoint, optimizers, checkpoints.write_file)
 
-    def load(self, path: Path, state: Mapping[str, Any], *, weights_only: bool = True) -> Checkpoint:
+    def load(
+        self, path: Path, state: Mapping[str, Any], *, weights_only: bool = True
+    ) -> Checkpoint:
         """Restore this rank's part of what :meth:`save` has written. All ranks must call this.
 
         Args:
@@ -338,14 +348,6 @@ class LocalParts:
         return checkpoint
 
     # ---- for adapters: the start of a run --------------------------------------------------------
-
-    @property
-    def is_prepared(self) -> bool:
-        """Whether :meth:`prepare` has been called on this very object.
-
-        :meta private:
-        """
-        return self._run is not None
 
     def take_over_from(self, earlier: LocalParts) -> None:
         """Replace an equal mark of the same module.
@@ -627,9 +629,19 @@ class LocalParts:
         checkpoint: Checkpoint,
         optimizers: Iterable[Optimizer],
         write: Writer,
+        *,
         common_keys: Sequence[str] = (),
+        step: int = 0,
     ) -> None:
-        """Save this rank's checkpoint. Of ``common_keys``, only rank 0's entries are kept.
+        """Save this rank's checkpoint.
+
+        Args:
+            path: The directory.
+            checkpoint: What this rank saves.
+            optimizers: The optimizers whose state is in the checkpoint.
+            write: Writes one file.
+            common_keys: The entries of which only rank 0's are kept.
+            step: The number of optimizer steps that this rank has taken, if it is known.
 
         :meta private:
         """
@@ -649,7 +661,15 @@ class LocalParts:
             write=write,
             common_keys=common_keys,
         )
-        self.warn_if_drifted()
+        steps = [other for (other,) in gather_integers(self._companion, "save_checkpoint", step)]
+        if len(set(steps)) == 1:
+            self.warn_if_drifted()
+        elif self._companion.rank == 0:
+            warnings.warn(
+                f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
+                f" optimizer steps, so the parts in {path} are not all from the same step",
+                stacklevel=1,
+            )
 
     def read_checkpoint(self, path: Path, read: Reader, *, for_model: bool = True) -> Checkpoint:
         """Return this rank's checkpoint. As in a save, the path of rank 0 counts.

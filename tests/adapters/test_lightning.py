@@ -44,25 +44,7 @@ from collectives.errors import (
 )
 from collectives.nn import HaloConv1d
 from tests.support import accelerator
-from tests.support.lightnings import GroupRanks
-
-FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
-
-
-def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
-    """Return a Trainer or Fabric of the given package that runs on the ranks of the test."""
-    path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
-    base: Any = importlib.import_module(path).ClusterEnvironment
-    size = dist.get_world_size()
-    plugin = type("GroupEnvironment", (GroupRanks, base), {})()
-    options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
-    options["accelerator"] = "cpu"
-    if kind == "Fabric":
-        return importlib.import_module(FABRICS[namespace]).Fabric(**options)
-    quiet = ("enable_checkpointing", "enable_progress_bar", "enable_model_summary", "logger")
-    defaults = {"max_epochs": 2, "num_sanity_val_steps": 0, "use_distributed_sampler": False}
-    trainer = importlib.import_module(namespace).Trainer
-    return trainer(**{**defaults, **dict.fromkeys(quiet, False), **options})
+from tests.support.lightnings import FABRICS, make_runtime
 
 
 def batches() -> DataLoader[tuple[Tensor, ...]]:
@@ -196,7 +178,7 @@ def test_checkpoints_and_copies_contain_no_callback(
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     assert torch.load(tmp_path / "last.ckpt", weights_only=True)["callbacks"] == {}
     assert trainer.callbacks == []
-    assert b"_ExchangeHooks" not in copies[1]
+    assert b"ExchangeHooks" not in copies[1]
     for module in (net, copies[0], pickle.loads(copies[1])):
         assert set(module.state_dict()) == {f"nets.{name}" for name in Nets().state_dict()}
         arrived = module.exchange.shift(torch.tensor([rank]))
@@ -297,14 +279,14 @@ def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
 
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("namespace", FABRICS)
-def test_callback_is_appended_and_belongs_to_the_trainers_package(namespace: str) -> None:
+def test_callback_is_prepended_and_belongs_to_the_trainers_package(namespace: str) -> None:
     package, during_fit = importlib.import_module(namespace), list[object]()
     net = make_net(namespace, on_train_end=lambda self: during_fit.extend(self.trainer.callbacks))
     own = package.Callback()
     trainer = make_runtime("Trainer", namespace, callbacks=[own], max_steps=1)
     trainer.fit(net, batches())
-    first, added = during_fit
-    assert first is own
+    added, second = during_fit
+    assert second is own
     assert isinstance(added, package.Callback)
     assert not hasattr(added, "losses")
     net.exchange.shift(torch.ones(1))

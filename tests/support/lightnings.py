@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial
@@ -49,6 +50,27 @@ class GroupRanks:
 
 class GroupEnvironment(GroupRanks, _Base):  # type: ignore[misc]
     """The cluster environment for the ``lightning`` package."""
+
+
+FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
+
+
+def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
+    """Return a Trainer or Fabric of the given package that runs on the ranks of the test."""
+    path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
+    base: Any = importlib.import_module(path).ClusterEnvironment
+    size = dist.get_world_size()
+    plugin = type("GroupEnvironment", (GroupRanks, base), {})()
+    options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
+    if "precision_plugin" in options:
+        options["plugins"].append(options.pop("precision_plugin"))
+    options.setdefault("accelerator", "cpu")
+    if kind == "Fabric":
+        return importlib.import_module(FABRICS[namespace]).Fabric(**options)
+    quiet = ("enable_checkpointing", "enable_progress_bar", "enable_model_summary", "logger")
+    defaults = {"max_epochs": 2, "num_sanity_val_steps": 0, "use_distributed_sampler": False}
+    trainer = importlib.import_module(namespace).Trainer
+    return trainer(**{**defaults, **dict.fromkeys(quiet, False), **options})
 
 
 def device_options(

@@ -1,0 +1,171 @@
+"""Raises on all ranks if they have different numbers of training batches.
+
+The Trainer would hang in a collective of its own, where no exchange could notice. If all loaders
+have the same, exact length, that costs one small exchange per epoch. Otherwise, the ranks compare
+their position before every batch. They raise only when they are about to part, because a run with
+uneven loaders is correct if it stops early enough.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import IterableDataset
+
+from adapters.lightning_strategy import is_instance
+from collectives.errors import ExchangeMismatch
+from collectives.training.agreement import gather_integers
+from collectives.utils.reporting import rank_error
+from collectives.utils.torch_internals import pytree
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from collectives import Exchange
+
+_OPERATION = "count_batches"
+_UNKNOWN = 0  # Stands for a number of batches that is unknown or infinite.
+_REMEDY = (
+    "return even_steps(loader, self.exchange) from train_dataloader(), or set limit_train_batches"
+    " to the smallest number"
+)
+
+
+class _Position(IntEnum):
+    BEFORE_A_BATCH = 0
+    BEFORE_THE_LAST_BATCH = 1
+    AFTER_THE_EPOCH = 2
+
+
+class EvenBatches:
+    """Compares the progress of all ranks of a Trainer through their training batches.
+
+    Args:
+        trainer: The Trainer.
+        world: An Exchange over all of its ranks, each of which must make the same calls.
+    """
+
+    def __init__(self, trainer: Any, world: Exchange) -> None:
+        self._trainer = trainer
+        self._world = world
+        self._lengths: list[int] = []  # Each rank's, once they have been compared in this epoch.
+        self._compares_batches = False
+        self._has_started_batch = False
+        self._may_part = False
+
+    def start_batch(self, index: int) -> None:
+        """Raise if only some ranks have this batch, or would step their optimizers after it."""
+        self._has_started_batch = True
+        self._compare_lengths()
+        if not self._compares_batches:
+            return
+        trainer = self._trainer
+        position = _Position.BEFORE_A_BATCH
+        if trainer.is_last_batch:
+            position = _Position.BEFORE_THE_LAST_BATCH
+        positions = self._compare_positions(position)
+        accumulates = (index + 1) % trainer.accumulate_grad_batches != 0
+        if accumulates or _Position.AFTER_THE_EPOCH in positions:
+            self._raise_unless_equal(positions)
+
+    def end_batch(self, index: int) -> None:
+        """Take part in this batch's comparison, even if Lightning skipped it for being ``None``."""
+        if not self._has_started_batch:
+            self.start_batch(index)
+        self._has_started_batch = False
+
+    def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
+        """Run the validation that may follow a batch, and raise if the ranks part around it."""
+        if not self._may_part:
+            validate(fetcher)
+            return
+        validates = loop._should_check_val_fx(fetcher)  # private Lightning API
+        self._raise_unless_equal(self._gather(validates))
+        validate(fetcher)
+        self._raise_unless_equal(self._gather(loop.done))
+
+    def end_epoch(self) -> None:
+        """Raise if another rank goes on. A stream can end without notice, even before its len()."""
+        self._compare_lengths()
+        if self._compares_batches:
+            self._raise_unless_equal(self._compare_positions(_Position.AFTER_THE_EPOCH))
+        self._lengths = []
+        self._has_started_batch = False
+        self._may_part = False
+
+    def _compare_lengths(self) -> None:
+        """Compare once per epoch. A run that resumes in mid-epoch has no on_train_epoch_start."""
+        if self._lengths:
+            return
+        trainer = self._trainer
+        is_exact = all(map(_has_exact_length, pytree.tree_leaves(trainer.train_dataloader)))
+        self._lengths = self._gather(
+            _finite(trainer.num_training_batches) if is_exact else _UNKNOWN
+        )
+        is_known = _UNKNOWN not in self._lengths
+        is_uneven = len(set(self._lengths)) > 1
+        self._compares_batches = is_uneven or not is_known
+        shortest = min(self._lengths)
+        if is_known and is_uneven and trainer.is_global_zero and not _may_stop(trainer, shortest):
+            warnings.warn(
+                f"fit: {self._describe_lengths()}, so it will fail after {shortest}; {_REMEDY}",
+                stacklevel=1,
+            )
+
+    def _compare_positions(self, own: _Position) -> list[int]:
+        # A fractional val_check_interval makes the ranks validate after different batches.
+        interval = _finite(self._trainer.val_check_batch)
+        rows = gather_integers(self._world, _OPERATION, own, interval)
+        self._may_part = any(row != rows[0] for row in rows)
+        return [position for position, _ in rows]
+
+    def _gather(self, value: int) -> list[int]:
+        return [other for (other,) in gather_integers(self._world, _OPERATION, value)]
+
+    def _raise_unless_equal(self, progress: Sequence[int]) -> None:
+        if len(set(progress)) == 1:
+            return
+        if _UNKNOWN in self._lengths:
+            shorter = progress.index(max(progress))
+            longer = progress.index(min(progress))
+            problem = f"rank {shorter} has fewer training batches than rank {longer}"
+        else:
+            problem = self._describe_lengths()
+        problem = f"{problem}, so the Trainer would hang"
+        raise rank_error(self._world, "fit", problem, _REMEDY, kind=ExchangeMismatch)
+
+    def _describe_lengths(self) -> str:
+        fewest = min(self._lengths)
+        most = max(self._lengths)
+        return (
+            f"rank {self._lengths.index(fewest)} has {fewest} training batches, but rank"
+            f" {self._lengths.index(most)} has {most}"
+        )
+
+
+def _finite(count: float | None) -> int:
+    return _UNKNOWN if count is None or math.isinf(count) else int(count)
+
+
+def _has_exact_length(loader: object) -> bool:
+    is_stream = isinstance(getattr(loader, "dataset", loader), IterableDataset)
+    resumes = hasattr(loader, "load_state_dict")
+    return hasattr(loader, "__len__") and not is_stream and not resumes
+
+
+def _may_stop(trainer: Any, batches: int) -> bool:
+    """Return whether the Trainer's settings may end the run within this many batches."""
+    if any(is_instance(callback, "Timer") for callback in trainer.callbacks):
+        return True
+    validates_early = 0 < _finite(trainer.val_check_batch) < batches
+    if trainer.early_stopping_callbacks and validates_early:
+        return True
+    if trainer.max_steps < 0:
+        return False
+    if not trainer.lightning_module.automatic_optimization:
+        return True  # A batch can have any number of optimizer steps.
+    remaining: int = trainer.max_steps - trainer.global_step
+    return bool(remaining * trainer.accumulate_grad_batches <= batches)

@@ -1,0 +1,286 @@
+"""The callback through which :class:`~adapters.lightning.LightningAdapter` follows a Trainer."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from adapters import lightning_safeguards
+from adapters.lightning_figures import Figures
+from adapters.lightning_safeguards import Safeguards, has_trainable
+from adapters.lightning_strategy import extend_trainer, is_plain_ddp
+from collectives.integration import Tracker
+from collectives.training.parts import find_parts
+from collectives.utils.overrides import override, restore
+from collectives.utils.torch_internals import is_view, preserve_version_counter, swap_tensors
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import ModuleType
+
+    from torch import Tensor
+
+
+def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
+    """Stand in for the module's method of this name, which is the first hook of every run."""
+    trainer = find_trainer(module)
+    if trainer is not None and trainer.state.status == "running":
+        _remove_callback(trainer)  # An exchange in teardown() may have left one behind.
+        install_callback(trainer)
+        parts = find_parts(module)
+        if parts is not None:
+            extend_trainer(trainer, parts)
+    return configure()
+
+
+def find_trainer(module: Any) -> Any:
+    """Return the Trainer of a LightningModule, or ``None`` if it has none or runs under Fabric."""
+    try:
+        return module.trainer if module.fabric is None else None
+    except (RuntimeError, AttributeError):  # It is not attached, or not yet initialized.
+        return None
+
+
+def current_hook(trainer: Any) -> str | None:
+    """Return the name of the hook that the Trainer is running, such as ``"setup"``."""
+    name: str | None = trainer.lightning_module._current_fx_name  # private Lightning API
+    return name
+
+
+def install_callback(trainer: Any) -> ExchangeHooks:
+    """Return the callback of a running Trainer, and add one if it has none."""
+    found = _find_callback(trainer)
+    if found is not None:
+        return found
+    package = sys.modules.get("pytorch_lightning")
+    if package is None or not isinstance(trainer, package.Trainer):
+        package = sys.modules["lightning.pytorch"]
+    callback_type = type("ExchangeCallback", (ExchangeHooks, package.Callback), {})
+    callback: ExchangeHooks = callback_type(trainer, package)
+    # It must report an exception before another callback saves a checkpoint, which ends in a
+    # barrier. The list is a new one, because the Trainer may be iterating over the current one.
+    trainer.callbacks = [callback, *trainer.callbacks]
+    if current_hook(trainer) == "setup":
+        callback.setup(trainer)
+    return callback
+
+
+def _find_callback(trainer: Any) -> ExchangeHooks | None:
+    for callback in trainer.callbacks:
+        if isinstance(callback, ExchangeHooks):
+            return callback
+    return None
+
+
+def _remove_callback(trainer: Any) -> None:
+    callback = _find_callback(trainer)
+    if callback is not None:
+        callback.teardown(trainer)
+
+
+def _configure_ddp(strategy: Any, wrap: Callable[[], None]) -> None:
+    install_callback(strategy.lightning_module.trainer).safeguards.configure_ddp(wrap)
+
+
+def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
+    callback = _find_callback(loop.trainer)
+    if callback is None or callback.safeguards.batches is None:
+        validate(data_fetcher)
+    else:
+        callback.safeguards.batches.advance(loop, validate, data_fetcher)
+
+
+def _evaluation_loop(trainer: Any) -> Any:
+    """Return the validation, test or prediction loop of the Trainer's current stage."""
+    if trainer.state.fn == "fit":
+        return trainer.fit_loop.epoch_loop.val_loop
+    return getattr(trainer, f"{trainer.state.fn.value}_loop")
+
+
+class ExchangeHooks:
+    """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
+
+    def __init__(self, trainer: Any, package: ModuleType) -> None:
+        self._base_type = package.Callback
+        # The number of evaluation batches so far, and the position of the last one.
+        self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
+        self._swapped_leaf: tuple[Tensor, Tensor] | None = None
+        # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
+        excluded = (
+            package.profilers.PassThroughProfiler,
+            package.profilers.PyTorchProfiler,
+            package.profilers.AdvancedProfiler,
+            package.profilers.XLAProfiler,
+        )
+        profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
+        self.tracker = Tracker(profiler)
+        self.safeguards = Safeguards(trainer)
+        self._figures = Figures(trainer, self.tracker)
+        self._overridden: list[tuple[object, str]] = []
+        self._has_joined = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become a no-op callback in a pickled Trainer."""
+        return self._base_type, ()
+
+    def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
+        """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
+
+        Ranks with different numbers of batches may thus still exchange at the end of the epoch.
+        """
+        loop = _evaluation_loop(trainer)
+        progress = loop.batch_progress
+        if progress.current.ready == progress.current.completed:
+            return ()
+        if self._evaluation_batch[0] == progress.total.ready:
+            return self._evaluation_batch[1]
+        # This callback was installed after the batch had started. The loop counts across loaders.
+        dataloader_idx = 0
+        batch_idx = progress.current.ready - 1
+        for length in loop.max_batches[:-1]:
+            if batch_idx < length:
+                break
+            dataloader_idx += 1
+            batch_idx -= length
+        return dataloader_idx, batch_idx
+
+    # ---- the start of a run ----------------------------------------------------------------------
+
+    def setup(self, trainer: Any, *_: object, **__: object) -> None:
+        """Take part in the safeguards. The process group exists by now, but DDP does not."""
+        world = self.safeguards.make_world()
+        if world is not None:
+            self.tracker.track(world, counted=False)  # The other ranks may wait for this one in it.
+        if trainer.state.fn != "fit":
+            return
+        self.safeguards.answer_roll_call()
+        self._override(trainer.fit_loop.epoch_loop, "on_advance_end", _on_advance_end)
+        strategy = trainer.strategy
+        if is_plain_ddp(strategy):
+            self._override(strategy, "configure_ddp", _configure_ddp)
+            self._override(strategy, "setup_optimizers", lightning_safeguards.setup_optimizers)
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        """Start the safeguards, if the strategy has not yet done so for DDP."""
+        self.safeguards.start()
+        is_automatic = module.automatic_optimization
+        if is_automatic and is_plain_ddp(trainer.strategy) and not has_trainable(module):
+            self._override(trainer.strategy, "training_step", lightning_safeguards.training_step)
+
+    def on_train_start(self, *_: object) -> None:
+        """End the roll call, whose count all ranks have read by now."""
+        self.safeguards.end_roll_call()
+
+    def _override(self, target: object, name: str, function: Callable[..., Any]) -> None:
+        override(target, name, function)
+        self._overridden.append((target, name))
+
+    # ---- batches ---------------------------------------------------------------------------------
+
+    def on_train_batch_start(
+        self, _trainer: Any, _module: Any, _batch: Any, batch_idx: int
+    ) -> None:
+        """Free the graphs of a skipped batch, and check that the other ranks have one too."""
+        self.tracker.end_step()
+        if self.safeguards.batches is not None:
+            self.safeguards.batches.start_batch(batch_idx)
+        self._figures.start_batch()
+
+    def on_train_batch_end(
+        self, _trainer: Any, _module: Any, _outputs: Any, _batch: Any, batch_idx: int
+    ) -> None:
+        """Check the batch, and log the traffic."""
+        self.safeguards.end_batch(batch_idx)
+        self._figures.end_batch()
+
+    def on_train_epoch_end(self, *_: object) -> None:
+        """Check that the epoch has ended on the other ranks too."""
+        self._figures.pause()
+        if self.safeguards.batches is not None:
+            self.safeguards.batches.end_epoch()
+
+    def on_validation_start(self, *_: object) -> None:
+        """Leave validation out of the figures."""
+        self._figures.pause()
+
+    def on_validation_batch_start(
+        self, trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> None:
+        """Free the graphs of the previous batch, and note the position of this one."""
+        self.tracker.end_step()
+        count = _evaluation_loop(trainer).batch_progress.total.ready
+        self._evaluation_batch = count, (dataloader_idx, batch_idx)
+
+    on_test_batch_start = on_predict_batch_start = on_validation_batch_start
+
+    # ---- backward --------------------------------------------------------------------------------
+
+    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
+        """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
+        self.safeguards.start_backward()
+        joined = self.tracker.join(loss)
+        self._has_joined = joined is not loss
+        if not self._has_joined:
+            return
+        is_leaf = loss.is_leaf and loss.requires_grad
+        # Autograd forbids in-place operations on leaves and on many views. Swapping is not possible
+        # after retain_grad().
+        if is_leaf or (is_view(loss) and not loss.retains_grad):
+            swap_tensors(loss, joined)
+            self._swapped_leaf = (loss, joined) if is_leaf else None
+        else:
+            with preserve_version_counter(loss):
+                loss.copy_(joined)
+        model = trainer.strategy.model
+        if (
+            isinstance(model, DistributedDataParallel)
+            and model.find_unused_parameters
+            and model.require_backward_grad_sync
+        ):
+            # Joining extended the graph, so DDP must repeat its search for unused parameters.
+            model.reducer.prepare_for_backward([loss])
+
+    def on_after_backward(self, _trainer: Any, module: Any) -> None:
+        """Complete the gradients: first DDP's, for which other ranks may wait, then the parts'."""
+        self._restore_leaf()
+        # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
+        on_all_ranks = module.automatic_optimization or self._has_joined
+        self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
+        parts = find_parts(module)
+        if parts is not None:
+            parts.finish_backward()
+
+    def _restore_leaf(self) -> None:
+        """Restore a loss that was a leaf, because it may be a parameter or be used again."""
+        if self._swapped_leaf is not None:
+            swap_tensors(*self._swapped_leaf)
+            self._swapped_leaf = None
+
+    # ---- the end of a run ------------------------------------------------------------------------
+
+    def on_train_end(self, _trainer: Any, module: Any) -> None:
+        """Warn if nothing was trained, or if the shared parameters have drifted apart."""
+        self.safeguards.end_training()
+        parts = find_parts(module)
+        if parts is not None:
+            parts.warn_if_drifted()
+
+    def on_fit_end(self, *_: object) -> None:
+        """Print the table of the operations."""
+        self._figures.print_table(self.safeguards.world)
+
+    def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
+        """Report the exception to the other ranks, which would otherwise wait for this one."""
+        self.tracker.report_exception(exception)
+        self.teardown(trainer)
+
+    def teardown(self, trainer: Any, *_: object, **__: object) -> None:
+        """Remove the callback and its overrides. The next run installs a new one."""
+        self._restore_leaf()  # The backward pass may have raised.
+        self.safeguards.close()
+        self.tracker.close()
+        for target, name in self._overridden:
+            restore(target, name)
+        trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]

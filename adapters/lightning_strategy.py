@@ -1,0 +1,235 @@
+"""Makes the DDP strategy of a Trainer or Fabric wrap, clip and save a model whose ranks differ.
+
+A callback could not do this: it cannot skip DDP's wrapper, gets no checkpoint path, and runs before
+Lightning clips. So this module overrides methods of the strategy that the user has chosen. For a
+module that is not marked, each of them calls the original.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from collectives.errors import ContextError
+from collectives.training.ddp import needs_ddp
+from collectives.training.gradients import share_overflows
+from collectives.training.parts import find_parts
+from collectives.utils.overrides import override, restore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch import Tensor, nn
+
+    from collectives import LocalParts
+
+    Method = Callable[..., Any]
+
+# After an exception, the ranks may have got different distances into a batch.
+_PROGRESS_KEYS = ("epoch", "global_step", "loops")
+
+
+def is_instance(candidate: object, *class_names: str) -> bool:
+    """Return whether an object is of one of Lightning's classes, in either package."""
+    return any(base.__name__ in class_names for base in type(candidate).__mro__)
+
+
+def is_plain_ddp(strategy: object) -> bool:
+    """Return whether a strategy wraps the model in ``DistributedDataParallel``."""
+    is_derived = is_instance(strategy, "DeepSpeedStrategy", "XLAStrategy")
+    return is_instance(strategy, "DDPStrategy") and not is_derived
+
+
+def _check_supported(strategy: object, parts: LocalParts) -> None:
+    if not is_plain_ddp(strategy) and not is_instance(strategy, "SingleDeviceStrategy"):
+        raise ContextError(
+            f"{parts.operation}: {type(strategy).__name__} is not supported, because it takes the"
+            ' parts for replicas; pass strategy="ddp"'
+        )
+
+
+def _writer(strategy: Any, storage_options: object) -> Method:
+    """Return the strategy's function that writes a file, and returns once that is complete."""
+    plugin = strategy.checkpoint_io
+    if is_instance(plugin, "AsyncCheckpointIO"):
+        plugin = plugin.checkpoint_io
+    return partial(plugin.save_checkpoint, storage_options=storage_options)
+
+
+# ---- Trainer -------------------------------------------------------------------------------------
+
+
+def extend_trainer(trainer: Any, parts: LocalParts) -> None:
+    """Extend a Trainer's strategy. This must precede the strategy's ``setup``."""
+    strategy = trainer.strategy
+    _check_supported(strategy, parts)
+    override(strategy, "model_to_device", _model_to_device)
+    override(strategy, "save_checkpoint", _save_checkpoint)
+    override(strategy, "load_checkpoint", _load_checkpoint)
+    override(strategy, "teardown", _teardown)
+    override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
+
+
+def _model_to_device(strategy: Any, model_to_device: Method) -> None:
+    """Prepare the parts. In every stage, Lightning copies the weights of rank 0 right afterward."""
+    model_to_device()
+    parts = find_parts(strategy.lightning_module)
+    if parts is not None:
+        parts.prepare(explicit_backward=True)
+    scaler = getattr(strategy.precision_plugin, "scaler", None)
+    if scaler is not None:
+        share_overflows(scaler, None if parts is None else parts.exchange)
+
+
+def _clip_grad_by_norm(
+    strategy: Any, precision: Any, clip: Method, optimizer: object, clip_val: float
+) -> None:
+    parts = find_parts(strategy.lightning_module)
+    if parts is None:
+        clip(optimizer, clip_val)
+    else:
+        parts.clip_grad_norm_(precision.main_params(optimizer), clip_val)
+
+
+def _save_checkpoint(
+    strategy: Any,
+    save: Method,
+    checkpoint: dict[str, Any],
+    filepath: str,
+    storage_options: object = None,
+) -> None:
+    module = strategy.lightning_module
+    parts = find_parts(module)
+    if parts is None or strategy.world_size == 1:
+        save(checkpoint, filepath, storage_options=storage_options)
+        return
+    if "state_dict" in checkpoint:
+        checkpoint = {**checkpoint, "state_dict": parts.label(checkpoint["state_dict"])}
+    trainer = module.trainer
+    common_keys = [key for key in _PROGRESS_KEYS if trainer.interrupted and key in checkpoint]
+    parts.write_checkpoint(
+        filepath,
+        checkpoint,
+        strategy.optimizers,
+        _writer(strategy, storage_options),
+        common_keys=common_keys,
+        step=trainer.global_step,
+    )
+
+
+def _load_checkpoint(strategy: Any, load: Method, checkpoint_path: str, **options: Any) -> Any:
+    parts = find_parts(strategy.lightning_module)
+    if parts is None:
+        return load(checkpoint_path, **options)
+    return parts.read_checkpoint(checkpoint_path, partial(load, **options))
+
+
+def _teardown(strategy: Any, teardown: Method) -> None:
+    module = strategy.lightning_module
+    parts = find_parts(module)
+    # Of the processes that it has spawned, Lightning keeps only the state dict of rank 0.
+    is_spawned = is_instance(strategy.launcher, "_MultiProcessingLauncher")
+    if parts is not None and is_spawned:
+        trainer = module.trainer
+        if trainer.state.fn == "fit" and not trainer.interrupted:
+            parts.carry_all_parts()
+    teardown()
+
+
+# ---- Fabric --------------------------------------------------------------------------------------
+
+
+def extend_fabric(fabric: Any, parts: LocalParts) -> None:
+    """Extend Fabric's strategy, which finds the parts again in ``fabric.setup``."""
+    strategy = fabric.strategy
+    _check_supported(strategy, parts)
+    override(fabric, "no_backward_sync", _no_backward_sync)
+    override(strategy, "setup_module", _setup_module)
+    # A submodule or a state dict does not lead to its parts, so these default to the latest.
+    override(strategy, "clip_gradients_norm", partial(_clip_gradients_norm, parts))
+    override(strategy, "save_checkpoint", partial(_save_state, parts))
+    override(strategy, "load_checkpoint", partial(_load_state, parts))
+
+
+def _setup_module(strategy: Any, setup_module: Method, module: nn.Module) -> Any:
+    parts = find_parts(module)
+    if parts is None:
+        return setup_module(module)
+    parts.prepare()
+    scaler = getattr(strategy.precision, "scaler", None)
+    if scaler is not None:
+        parts.sync_scaler(scaler)
+    return setup_module(module) if needs_ddp(module) else module
+
+
+def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **kwargs: Any) -> Any:
+    parts = find_parts(module)
+    if parts is not None and not needs_ddp(parts.module):
+        return nullcontext()  # Fabric would miss the wrapper.
+    return no_sync(module, *args, **kwargs)
+
+
+def _clip_gradients_norm(
+    latest: LocalParts,
+    strategy: Any,
+    clip: Method,
+    module: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    max_norm: float,
+    norm_type: float = 2.0,
+    **options: Any,
+) -> Any:
+    parameters: list[Tensor] = list(strategy.precision.main_params(optimizer))
+    parts = find_parts(module)
+    if parts is None and set(parameters) & set(latest.module.parameters()):
+        parts = latest
+    if parts is None:
+        return clip(module, optimizer, max_norm, norm_type, **options)
+    strategy.precision.unscale_gradients(optimizer)
+    return parts.clip_grad_norm_(parameters, max_norm, norm_type, **options)
+
+
+def _parts_in(state: object) -> LocalParts | None:
+    values = state.values() if isinstance(state, dict) else ()
+    return next(filter(None, map(find_parts, values)), None)
+
+
+def _save_state(
+    latest: LocalParts,
+    strategy: Any,
+    save: Method,
+    path: str,
+    state: dict[str, Any],
+    storage_options: object = None,
+    filter: object = None,  # noqa: A002 - Fabric passes it by this name.
+) -> None:
+    if strategy.world_size == 1:
+        save(path, state, storage_options, filter)
+        return
+    convert = strategy._convert_stateful_objects_in_state  # private Lightning API
+    checkpoint = convert(state, filter or {})
+    optimizers = [x for x in state.values() if isinstance(x, torch.optim.Optimizer)]
+    parts = _parts_in(state) or latest
+    parts.write_checkpoint(path, checkpoint, optimizers, _writer(strategy, storage_options))
+
+
+def _load_state(
+    latest: LocalParts, strategy: Any, load: Method, path: str, state: object = None, **options: Any
+) -> Any:
+    parts = _parts_in(state)
+
+    def read_part(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
+        read = partial(read_file, **file_options)
+        return (parts or latest).read_checkpoint(path, read, for_model=parts is not None)
+
+    if state is not None and not isinstance(state, dict):
+        return load(path, state, **options)  # This is fabric.load_raw, for a file of weights.
+    # Fabric reads and applies a checkpoint in one method, of which only the reading changes.
+    override(strategy.checkpoint_io, "load_checkpoint", read_part)
+    try:
+        return load(path, state, **options)
+    finally:
+        restore(strategy.checkpoint_io, "load_checkpoint")

@@ -1,0 +1,423 @@
+"""Tests for ``rank_local`` and ``independent_replicas`` under a Trainer with the stock strategy."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from lightning.pytorch import callbacks, strategies
+from lightning.pytorch.plugins import MixedPrecision
+from lightning.pytorch.tuner.tuning import Tuner
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from adapters.lightning import LightningAdapter
+from adapters.lightning_strategy import is_plain_ddp
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, LocalParts, Ring, independent_replicas, rank_local, read_checkpoint
+from collectives.errors import ArgumentError, CheckpointError, ContextError, ExchangeMismatch
+from tests.support import accelerator
+from tests.support.parts import (
+    ACCUMULATE,
+    CLIP,
+    EXPERTS,
+    JOBS,
+    Experts,
+    MeshExperts,
+    Module,
+    Reference,
+    Spawned,
+    SpawnedExperts,
+    Stages,
+    StandaloneModule,
+    adam,
+    assert_same,
+    batches,
+    clipped_reference,
+    jobs_for,
+    linear,
+    loader,
+    make_trainer,
+    own_warnings,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
+
+CLIPPED = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
+
+
+def check_life_cycle(
+    job: Experts, rank: int, size: int, folder: Path, kind: Any = Module, **options: Any
+) -> None:
+    """Fit with clipping and accumulation, evaluate, fit again, and resume from the first fit."""
+    options |= CLIPPED
+    module = kind(job)
+    expected = clipped_reference(job, size).fit()
+    trainer = make_trainer(**options)
+    trainer.fit(module, loader(rank), loader(rank))
+    assert_same(module.state_dict(), expected.state(rank))
+    path = folder / f"{type(job).__name__}.ckpt"
+    trainer.save_checkpoint(path)
+    for stage in (trainer.validate, trainer.test, trainer.predict):
+        stage(module, loader(rank))
+        assert_same(module.seen, expected.test_loss())
+
+    make_trainer(**options).fit(module, loader(rank))
+    expected.optimizer = adam(expected.models.parameters())
+    assert_same(module.state_dict(), expected.fit().state(rank))
+
+    resumed = kind(job)
+    trainer = make_trainer(max_epochs=2, **options)
+    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
+    expected = clipped_reference(job, size).fit(2)
+    assert_same(resumed.state_dict(), expected.state(rank))
+    trainer.test(resumed, loader(rank))
+    assert_same(resumed.seen, expected.test_loss())
+
+
+@pytest.mark.ranks(1, 2, 3, 4, timeout=200)
+def test_life_cycle_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+    for job in jobs_for(world_size):
+        check_life_cycle(job, rank, world_size, tmp_path)
+
+
+@pytest.mark.ranks(2, timeout=200)
+def test_life_cycle_in_the_standalone_package(rank: int, tmp_path: Path) -> None:
+    for job in (EXPERTS, JOBS["stages"]):
+        check_life_cycle(job, rank, 2, tmp_path, StandaloneModule, namespace="pytorch_lightning")
+
+
+@accelerator.ranks(2, 4)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_life_cycle_on_accelerators(rank: int, world_size: int, tmp_path: Path) -> None:
+    for job in jobs_for(world_size):
+        check_life_cycle(job, rank, world_size, tmp_path, accelerator="gpu")
+
+
+@pytest.mark.ranks(2, 4, timeout=100)
+def test_gradients_have_the_right_scale_without_clipping(rank: int, world_size: int) -> None:
+    for job in jobs_for(world_size):
+        module = Module(job)
+        make_trainer().fit(module, loader(rank))
+        assert_same(module.state_dict(), Reference(job, world_size).fit().state(rank))
+
+
+class Pairs(MeshExperts):
+    """Two independent replicas, each trained by two data-parallel ranks without any exchange."""
+
+    def mark(self, model: nn.Module, exchange: Exchange) -> LocalParts:
+        return independent_replicas(model, exchange, axis="expert", init_sync=False)
+
+    def loss(self, model: Any, x: Tensor, _exchange: object = None) -> Tensor:
+        output: Tensor = model.expert(model.trunk(x))
+        return output.square().mean()
+
+
+@pytest.mark.ranks(4, timeout=100)
+def test_replicas_of_two_ranks_each(rank: int) -> None:
+    job = Pairs()
+    module = Module(job)
+    make_trainer(**CLIPPED).fit(module, loader(rank))
+    expected = nn.Module()
+    job.build(expected, rank % 2, 4)
+    optimizer = adam(expected.parameters())
+    rows = [torch.cat(pair) for pair in zip(batches(rank % 2), batches(rank % 2 + 2), strict=True)]
+    for x in torch.cat(rows).chunk(2):
+        optimizer.zero_grad()
+        job.loss(expected, x).backward()
+        nn.utils.clip_grad_norm_(expected.parameters(), CLIP)
+        optimizer.step()
+    assert_same(module.state_dict(), expected.state_dict())
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> None:
+    job = JOBS["classes"]
+    path = tmp_path / "ema.ckpt"
+    saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
+    trainer = make_trainer(callbacks=[callbacks.EMAWeightAveraging(decay=0.5), saver])
+    trainer.fit(Module(job, part=(rank, 2)), loader(rank))
+    module = Module(job, part=(rank, 2))
+    trainer = make_trainer(max_epochs=2, callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
+    trainer.fit(module, loader(rank), ckpt_path=path)
+    expected = Reference(job, 2)
+    average: Any = torch.optim.swa_utils.AveragedModel(
+        expected.models, avg_fn=lambda old, new, _: (old + new) / 2
+    )
+    expected.fit(2, after_step=lambda: average.update_parameters(expected.models))
+    assert_same(module.state_dict(), average.module[rank].state_dict())
+    # The callback rebuilds the state dict, which must still say whose part it is.
+    first = Module.load_from_checkpoint(path / "rank0.ckpt", job=job, part=(0, 2))
+    with pytest.raises(Exception, match="the weights are part 0 of 2"):
+        make_trainer().test(first, loader(rank))
+
+
+class Overflowing(Module):
+    """In the first step, one local gradient of rank 0 is infinite."""
+
+    fused = False
+
+    def on_after_backward(self) -> None:
+        if self.global_step == 0 and self.global_rank == 0:
+            gradient = next(self.parameters()).grad
+            assert gradient is not None
+            gradient.fill_(torch.inf)
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters(), fused=self.fused)
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+def test_overflow_skips_the_step_on_all_ranks(rank: int, world_size: int, tmp_path: Path) -> None:
+    """Autocast leaves float64 alone, so the comparison can be exact."""
+    for job, fused in ((EXPERTS, False), (EXPERTS, True), (JOBS["stages"], False)):
+        module = Overflowing(job)
+        module.fused = fused
+        scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+        plugin = MixedPrecision("16-mixed", "cpu", scaler)
+        trainer = make_trainer(precision_plugin=plugin)
+        trainer.fit(module, loader(rank))
+        expected = Reference(job, world_size)
+        job.mean_loss(expected.models, expected.steps.pop(0))  # This still updates batch norm.
+        assert_same(module.state_dict(), expected.fit().state(rank))
+        assert scaler.get_scale() == 2.0
+        trainer.save_checkpoint(tmp_path / "half.ckpt")
+        assert read_checkpoint(tmp_path / "half.ckpt")[rank]["MixedPrecision"]["scale"] == 2.0
+
+
+class Manual(Module):
+    def training_step(self, x: Tensor) -> None:
+        optimizer: Any = self.optimizers()
+        optimizer.zero_grad()
+        self.manual_backward(super().training_step(x))
+        self.clip_gradients(optimizer, CLIP, "norm")
+        optimizer.step()
+
+
+@pytest.mark.ranks(2, 4, timeout=100)
+def test_manual_optimization(rank: int, world_size: int) -> None:
+    for job in jobs_for(world_size):
+        module = Manual(job)
+        module.automatic_optimization = False
+        make_trainer(strategy="ddp_find_unused_parameters_true").fit(module, loader(rank))
+        assert_same(module.state_dict(), Reference(job, world_size, clip=CLIP).fit().state(rank))
+
+
+@pytest.mark.ranks(2, timeout=200)
+def test_copies_and_compiled_modules_train_like_the_original(rank: int) -> None:
+    module = Module(EXPERTS)
+    make_trainer().fit(module, loader(rank))
+    expected = Reference(EXPERTS, 2).fit()
+    expected.optimizer = adam(expected.models.parameters())
+    expected.fit()
+    for twin in (copy.deepcopy(module), pickle.loads(pickle.dumps(module))):
+        make_trainer().fit(twin, loader(rank))
+        assert_same(twin.state_dict(), expected.state(rank))
+    make_trainer().fit(torch.compile(module, backend="eager"), loader(rank))
+    assert_same(module.state_dict(), expected.state(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_trainer_can_tune_and_then_run_a_module_that_is_not_marked(
+    rank: int, tmp_path: Path
+) -> None:
+    trainer = make_trainer(default_root_dir=tmp_path)
+    module = Module(EXPERTS)
+    Tuner(trainer).lr_find(module, loader(rank), num_training=3, update_attr=False)
+    assert_same(module.state_dict(), Reference(EXPERTS, 2).state(rank))
+    trainer.fit(module, loader(rank))
+    assert_same(module.state_dict(), Reference(EXPERTS, 2).fit().state(rank))
+    trainer.test(Module(EXPERTS, marked=False), loader(rank))
+    trainer.save_checkpoint(tmp_path / "plain.ckpt")
+    assert [path.name for path in tmp_path.iterdir() if path.is_file()] == ["plain.ckpt"]
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("hook", ["setup", "configure_model"])
+def test_exchange_and_mark_may_be_created_in_each_stage(hook: str, rank: int) -> None:
+    def create(self: Any, **_: object) -> None:
+        Module.configure_model(self)
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
+        rank_local(self, self.exchange, "expert")
+
+    def initialize(self: Any) -> None:
+        pl.LightningModule.__init__(self)
+        self.job = EXPERTS
+
+    module = type("Late", (Module,), {"__init__": initialize, hook: create})()
+    trainer = make_trainer(**CLIPPED)
+    trainer.fit(module, loader(rank))
+    trainer.test(module, loader(rank))
+    assert_same(module.state_dict(), clipped_reference(EXPERTS, 2).fit().state(rank))
+
+
+class Thawing(Module):
+    thawed = "expert"
+
+    def on_train_start(self) -> None:
+        self.get_submodule(self.thawed).requires_grad_()
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_parameters_that_are_unfrozen_later(rank: int) -> None:
+    module = Thawing(EXPERTS, part=(rank, 2))
+    module.get_submodule("expert").requires_grad_(False)
+    make_trainer().fit(module, loader(rank))
+    assert_same(module.state_dict(), Reference(EXPERTS, 2).fit().state(rank))
+
+    module = Thawing(EXPERTS, part=(rank, 2))
+    module.thawed = "trunk"
+    module.get_submodule("trunk").requires_grad_(False)
+    with pytest.raises(Exception, match=r"trunk\.\w+ was frozen when training started"):
+        make_trainer().fit(module, loader(rank))
+    make_trainer().fit(module, loader(rank))  # It has been unfrozen between the two runs.
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
+    class Clipping(Module):
+        def on_before_optimizer_step(self, _optimizer: object) -> None:
+            nn.utils.clip_grad_norm_(self.parameters(), CLIP)
+
+    with own_warnings() as messages:
+        make_trainer(max_epochs=3).fit(Clipping(EXPERTS), loader(rank))
+    # One comes early, and one at the end.
+    assert len(messages) == (2 if rank == 0 else 0)
+    assert all("shared parameters differ between ranks" in message for message in messages)
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+@pytest.mark.parametrize("placeholder", ["constant", "times zero"])
+def test_pipeline_whose_loss_is_on_one_rank_warns(
+    placeholder: str, rank: int, world_size: int
+) -> None:
+    class LastLoss(Stages):
+        def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
+            loss = self.last_loss(model, x, exchange)
+            if rank == world_size - 1:
+                return loss
+            return x.new_ones(()) if placeholder == "constant" else 0 * loss
+
+    with own_warnings() as messages:
+        make_trainer().fit(Module(LastLoss()), loader(rank))
+    assert len(messages) == (rank < world_size - 1)
+    assert all("exchange.broadcast(loss, that_rank)" in message for message in messages)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
+    def start(init_sync: bool | None, ckpt_path: Path | None = None) -> tuple[Any, Tensor]:
+        module = Module(JOBS["gossip"], marked=False, part=(rank, 2))
+        independent_replicas(module, module.exchange, init_sync=init_sync)
+        trainer = make_trainer()
+        trainer.validate(module, loader(rank), ckpt_path=ckpt_path)
+        return trainer, module.get_parameter("net.0.bias")
+
+    torch.manual_seed(2**40 + rank)  # An unseeded process has such a seed.
+    with own_warnings() as messages:
+        trainer, bias = start(None)
+    assert_same(bias, linear(rank).bias)
+    assert len(messages) == (rank == 0)
+    assert all("pass init_sync=True" in message for message in messages)
+    trainer.save_checkpoint(tmp_path / "start.ckpt")
+    assert_same(start(False)[1], linear(rank).bias)
+    assert_same(start(True)[1], linear(0).bias)
+    assert_same(start(True, tmp_path / "start.ckpt")[1], linear(rank).bias)
+    torch.manual_seed(rank)
+    assert_same(start(None)[1], linear(rank).bias)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_gossip_without_the_mark_raises(rank: int) -> None:
+    with pytest.raises(Exception, match=r"DDP averages .* call independent_replicas"):
+        make_trainer().fit(Module(JOBS["gossip"], marked=False), loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_refusals(rank: int) -> None:
+    def fit(module: Any, **options: Any) -> None:
+        make_trainer(**options).fit(module, loader(rank))
+
+    class Late(Module):
+        def on_fit_start(self) -> None:
+            rank_local(self, self.exchange, "expert")
+
+    with pytest.raises(ContextError, match="call rank_local in __init__ or setup"):
+        fit(Late(EXPERTS, marked=False))
+    module = Module(EXPERTS, marked=False)
+    rank_local(module, module.exchange, "exprt")
+    with pytest.raises(ArgumentError, match=r"under \['exprt'\].*\['expert', 'trunk'\]"):
+        fit(module)
+    with pytest.raises(ArgumentError, match="pass all names in one call"):
+        rank_local(module, module.exchange, "expert")
+    module = Module(EXPERTS, part=(rank, 2))
+    module.add_module(f"forgotten{rank}", linear(0))
+    with pytest.raises(ExchangeMismatch, match=r"only some ranks have forgotten0\.bias\[3\]"):
+        fit(module)
+    with pytest.raises(ArgumentError, match=r'by its path, such as "model\.expert"'):
+        rank_local(module.get_submodule("trunk"), module.exchange, "bias")
+    with pytest.raises(ContextError, match=r"use LightningAdapter\(self\)"):
+        rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert")
+    with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
+        fit(Module(EXPERTS), sync_batchnorm=True)
+    strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+    with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
+        fit(Module(EXPERTS), strategy=strategy)
+
+
+@pytest.mark.parametrize("kind", ["FSDPStrategy", "DeepSpeedStrategy", "XLAStrategy"])
+def test_strategies_that_need_other_hardware_are_not_taken_for_ddp(kind: str) -> None:
+    assert not is_plain_ddp(object.__new__(getattr(strategies, kind)))
+
+
+def check_main_process(strategy: str, job: Experts, part: Any, folder: Path) -> None:
+    def make(devices: int = 2) -> pl.Trainer:
+        return pl.Trainer(
+            accelerator="cpu",
+            devices=devices,
+            strategy=strategy,
+            precision="64-true",
+            max_epochs=1,
+            default_root_dir=folder,
+            logger=False,
+            use_distributed_sampler=False,
+            enable_progress_bar=False,
+        )
+
+    module = Spawned(job, part=part)
+    trainer = make()
+    trainer.fit(module)
+    path = folder / f"{type(job).__name__}.ckpt"
+    trainer.save_checkpoint(path)
+    results = [trainer.test(module)]
+    if strategy == "ddp_fork":
+        results.append(trainer.test(Spawned(job, part=part), ckpt_path="best"))
+        results.append(make().test(Spawned(job, part=part), ckpt_path=path))
+        with pytest.raises(Exception, match="the weights are part 0 of 2"):
+            make(3).test(module)
+    expected = Reference(job, 2).fit()  # A fork cannot follow a backward pass.
+    for (result,) in results:
+        assert result["loss"] == pytest.approx(expected.test_loss().item(), abs=1e-12)
+    for rank, checkpoint in enumerate(read_checkpoint(path)):
+        assert_same(checkpoint["state_dict"], expected.state(rank))
+
+
+@pytest.mark.ranks(1, backend=None, timeout=280)
+@pytest.mark.parametrize("job", ["experts", "stages"])
+def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: Path) -> None:
+    """The stages are created in the ranks, so the main process has no attribute for them."""
+    if job == "experts":
+        check_main_process("ddp_fork", SpawnedExperts(), (0, 2), tmp_path)
+    else:
+        check_main_process("ddp_fork", JOBS["stages"], None, tmp_path)
+
+
+@pytest.mark.matrix
+@pytest.mark.ranks(1, backend=None, timeout=280)
+def test_spawned_ranks_return_all_parts_to_the_main_process(tmp_path: Path) -> None:
+    check_main_process("ddp_spawn", SpawnedExperts(), (0, 2), tmp_path)
