@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters import lightning_safeguards
 from adapters.lightning_figures import Figures
 from adapters.lightning_safeguards import Safeguards, has_trainable
-from adapters.lightning_strategy import extend_trainer, is_plain_ddp
+from adapters.lightning_strategy import extend_trainer, is_instance, is_plain_ddp
 from collectives.integration import Tracker
 from collectives.training.parts import find_parts
 from collectives.utils.overrides import override, restore
@@ -60,8 +60,11 @@ def install_callback(trainer: Any) -> ExchangeHooks:
     callback_type = type("ExchangeCallback", (ExchangeHooks, package.Callback), {})
     callback: ExchangeHooks = callback_type(trainer, package)
     # It must report an exception before another callback saves a checkpoint, which ends in a
-    # barrier. The list is a new one, because the Trainer may be iterating over the current one.
-    trainer.callbacks = [callback, *trainer.callbacks]
+    # barrier. Only the learning rate finder insists on being first.
+    callbacks = list(trainer.callbacks)  # The Trainer may be iterating over its list.
+    is_tuning = bool(callbacks) and is_instance(callbacks[0], "_LRCallback")
+    callbacks.insert(1 if is_tuning else 0, callback)
+    trainer.callbacks = callbacks
     if current_hook(trainer) == "setup":
         callback.setup(trainer)
     return callback
