@@ -28,5 +28,6 @@ from .topology import Graph as Graph
 from .topology import Mesh as Mesh
 from .topology import Ring as Ring
 from .topology import Schedule as Schedule
+from .training.samples import gather_samples as gather_samples
 
 __version__ = "0.1.0"

@@ -21,7 +21,9 @@ PUBLIC_NAMES = {
     "adapters.hf_trainer": "HFTrainerAdapter",
     "adapters.lightning": "LightningAdapter",
     "adapters.raw_ddp": "RawDDPAdapter",
-    "collectives": "Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps",
+    "collectives": """
+        Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps gather_samples
+    """,
     "collectives.compat": """
         join neighbour_exchange neighbour_exchange_bidir
         neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad

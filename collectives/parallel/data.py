@@ -19,6 +19,7 @@ from ..engine.plan import find_axis, find_group
 from ..errors import ExchangeMismatch
 from ..operations.metadata import Subject, gather_sizes
 from ..topology.group import group_along
+from ..training.sampling import ReplicatedSampler
 from ..utils.reporting import rank_error
 from ..utils.values import format_arguments
 
@@ -102,7 +103,7 @@ def distributed_sampler(
             " exchange.topology.coords(exchange.rank)",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
-    return DistributedSampler(
+    return ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),
         rank=replicas.position,

@@ -56,12 +56,14 @@ class Context:
 class Adapter(Protocol):
     """Provides the :class:`Context` of a runtime when an Exchange is first used.
 
-    An adapter may also define two optional methods:
+    An adapter may also define three optional methods:
 
     - ``attach(exchange)`` is called whenever an Exchange binds to a process group. It should keep
       only a weak reference.
     - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
       training step. Ranks that are in different steps raise ``ExchangeMismatch``.
+    - ``count_batches(loader)`` returns how many batches the runtime takes from an evaluation
+      loader, or ``None`` if it does not know. ``gather_samples`` then expects that many outputs.
     """
 
     def context(self) -> Context:

@@ -1,0 +1,545 @@
+"""Tests for ``gather_samples``."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import pickle
+import random
+from collections.abc import Callable, Iterator
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import lightning
+import pytest
+import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    Subset,
+)
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring, even_steps, gather_samples
+from collectives.errors import ArgumentError
+from collectives.operations.metadata import MAX_MESSAGE_BYTES
+from collectives.parallel import distributed_sampler, gather, shard
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.lightnings import GroupEnvironment, GroupRanks
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
+
+Loader = DataLoader[Any]
+
+
+class Pair(NamedTuple):
+    first: Any
+    second: Any
+
+
+def samples(count: int) -> Any:
+    return [{"x": torch.tensor([i, -i]), "file": f"é\n{i}.png"} for i in range(count)]
+
+
+def split(exchange: Exchange, count: int = 7, *, shuffle: bool = False, **options: Any) -> Loader:
+    dataset = samples(count)
+    sampler: Any = DistributedSampler(dataset, exchange.size, exchange.rank, shuffle=shuffle)
+    return DataLoader(dataset, sampler=sampler, **{"batch_size": 2, **options})
+
+
+def evaluate(loader: Any, exchange: Exchange) -> Any:
+    return gather_samples(list(loader), loader, exchange)
+
+
+def expect(result: Any, indices: Any) -> None:
+    assert result["x"].tolist() == [[i, -i] for i in indices]
+    assert result["file"] == [f"é\n{i}.png" for i in indices]
+
+
+def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
+    """Run the decorated function at once, on a simulated ring."""
+
+    def run(program: Callable[[Exchange], None]) -> None:
+        simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
+
+    return run
+
+
+def refused(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
+    """Check that this rank raises, and that the ranks can go on afterward."""
+    with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
+        gather_samples(outputs, loader, exchange)
+    assert exchange.all_reduce(1) == exchange.size
+
+
+# ---- results -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+@pytest.mark.parametrize("count", [1, 7, 30])
+@pytest.mark.parametrize("batch_size", [None, 1, 4])
+def test_rows_are_in_dataset_order(size: int, count: int, batch_size: int | None) -> None:
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        expect(evaluate(split(exchange, count, batch_size=batch_size), exchange), range(count))
+        shuffled: Any = split(exchange, count, shuffle=True, batch_size=batch_size)
+        for epoch in range(2):
+            shuffled.sampler.set_epoch(epoch)
+            expect(evaluate(shuffled, exchange), range(count))
+
+
+@pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
+def test_kinds_of_outputs(mode: Any) -> None:
+    def step(x: Tensor, reverse: bool = False) -> dict[Any, Any]:
+        output = {
+            "pair": Pair(x.double().requires_grad_() * 2, (x > 2, None)),
+            "numbers": tuple(x.tolist()),
+            "ragged": [list(range(i)) for i in x.tolist()],
+            0: [x.bfloat16(), tuple(map(str, x.tolist()))],
+            "array": x.flip(0).numpy()[::-1],
+        }
+        return dict(reversed(output.items())) if reverse else output
+
+    @on_ranks(3)
+    def _(exchange: Exchange) -> None:
+        data: Any = range(7)
+        sampler: Any = DistributedSampler(data, 3, exchange.rank)
+        loader = DataLoader(data, batch_size=2, sampler=sampler)
+        with mode():
+            outputs = [step(x, reverse=exchange.rank == 1) for x in loader]
+            result = gather_samples(outputs, loader, exchange)
+        expected = step(torch.arange(7))
+        assert type(result["pair"]) is Pair
+        assert not result["pair"].first.requires_grad
+        torch.testing.assert_close(result["pair"], expected["pair"], rtol=0, atol=0)
+        torch.testing.assert_close(result[0][0], expected[0][0], rtol=0, atol=0)
+        assert result[0][1] == list("0123456")
+        assert result["numbers"] == list(range(7))
+        assert result["ragged"] == expected["ragged"]
+        assert isinstance(result["array"], np.ndarray)
+        assert result["array"].tolist() == list(range(7))
+
+
+def test_without_a_batch_size() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        data: Any = torch.arange(5)
+        sampler: Any = DistributedSampler(data, 2, exchange.rank)
+        loader = DataLoader(data, batch_size=None, sampler=sampler)
+        outputs = [(str(int(x)), int(x)) for x in loader]
+        assert gather_samples(outputs, loader, exchange) == (list("01234"), data.tolist())
+        batches = BatchSampler(sampler, batch_size=2, drop_last=False)
+        loader = DataLoader(data, batch_size=None, sampler=batches)
+        assert evaluate(loader, exchange).tolist() == data.tolist()
+
+
+def test_a_million_file_names() -> None:
+    count = 1_000_001
+    names: Any = [f"a/long/path/to/the/images/{i:09}.png" for i in range(count)]
+    assert len(names[0]) * count // 2 > MAX_MESSAGE_BYTES
+
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        sampler: Any = DistributedSampler(names, 2, exchange.rank, shuffle=False)
+        is_right = evaluate(DataLoader(names, batch_size=4096, sampler=sampler), exchange) == names
+        assert is_right
+
+
+@pytest.mark.parametrize(
+    ("when", "parts", "evaluated"),
+    [
+        (None, [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
+        ("last", [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
+        ("first", [[6], [4, 0, 1, 5], [3, 2]], [0, 2, 3, 4, 6]),
+    ],
+)
+def test_uneven_loaders(when: Literal["last"] | None, parts: Any, evaluated: Any) -> None:
+    @on_ranks(3)
+    def _(exchange: Exchange) -> None:
+        loader = DataLoader(samples(7), batch_size=2, sampler=parts[exchange.rank])
+        if when is not None:
+            loader = even_steps(loader, exchange, when=when)
+        expect(evaluate(loader, exchange), evaluated)
+
+
+def test_samples_that_were_not_evaluated_have_no_row() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        expect(evaluate(split(exchange, 10, drop_last=True), exchange), range(8))
+        loader = split(exchange, 10)
+        first, _, last = loader
+        expect(gather_samples([first], loader, exchange), range(4))
+        expect(gather_samples([first, None, last], loader, exchange), [0, 1, 2, 3, 8, 9])
+
+
+def test_a_shared_subset_keeps_its_own_order() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        dataset = Subset(samples(7), [5, 1, 3])
+        loader = DataLoader(dataset, sampler=DistributedSampler(dataset, 2, exchange.rank))
+        expect(evaluate(loader, exchange), [5, 1, 3])
+
+
+@pytest.mark.parametrize("shape", [(1, 2), (2, 2)])
+def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Mesh(shape, axes=("dp", "cp")), adapter)
+        dataset = samples(7)
+        sampler = distributed_sampler(dataset, exchange, replicate="cp")
+        loader = DataLoader(dataset, batch_size=2, sampler=sampler)
+        outputs = [{**batch, "x": shard(batch["x"], exchange, 1, axis="cp")} for batch in loader]
+        refused(r"\['x'\] is a ShardedTensor.*parallel.gather", outputs, loader, exchange)
+        expect(gather_samples([gather(x) for x in outputs], loader, exchange), range(7))
+
+    simulate(shape[0] * shape[1], program)
+
+
+# ---- errors, which all ranks raise ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("message", "change"),
+    [
+        ("4 outputs for 2 batches", lambda outputs: outputs * 2),
+        ("1 rows, but its batch has 2", lambda outputs: outputs[1:]),
+        ("expected a list of outputs, got Tensor", torch.cat),
+        ("one value for the whole batch", lambda outputs: [x.sum() for x in outputs]),
+        ("one value for the whole batch", lambda outputs: [(x, 0.5) for x in outputs]),
+        ("one value for the whole batch", lambda outputs: ["ab", "c"]),
+        (r"shape \(1,\), but .*\(2,\) in the first", lambda x: [x[0], x[1][:, :1]]),
+        (r"shape \(1,\), but .*\(2,\) on rank 0", lambda outputs: [x[:, :1] for x in outputs]),
+        ("float32 .*, but int64 .* on rank 0", lambda outputs: [x.float() for x in outputs]),
+        ("is missing, but int64", lambda outputs: [{"x": x} for x in outputs]),
+        ("is of type object", lambda outputs: [object()]),
+        ("is of type ndarray", lambda outputs: [np.array(["a", "b"])]),
+        ("rows or columns", lambda outputs: [[("a", "b"), ("c", "d")]]),
+        ("expected a dense tensor", lambda outputs: [x.to_sparse() for x in outputs]),
+    ],
+)
+def test_wrong_outputs_on_one_rank(message: str, change: Callable[[Any], Any]) -> None:
+    @on_ranks(3)
+    def _(exchange: Exchange) -> None:
+        loader = split(exchange)
+        outputs = [batch["x"] for batch in loader]
+        if exchange.rank == 1:
+            outputs = change(outputs)
+        refused(f"on rank 1, .*{message}", outputs, loader, exchange)
+
+
+def test_ranks_without_outputs() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        loader = DataLoader(samples(1), sampler=[[0], []][exchange.rank])
+        refused("no rank has an output", [], loader, exchange)
+        outputs = [Pair(batch["x"], batch["file"]) for batch in loader]
+        refused("rank 1 has no output.*plain dicts", outputs, loader, exchange)
+
+
+class Stream(IterableDataset[int]):
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(3))
+
+
+@pytest.mark.parametrize(
+    ("message", "loader"),
+    [
+        ("IterableDataset", DataLoader(Stream())),
+        ("expected one DataLoader, got list", [DataLoader(samples(2))] * 2),
+        ("in_order=False", DataLoader(samples(2), num_workers=1, in_order=False)),
+        ("replay the sampler: TypeError", DataLoader(samples(2), sampler=["a key"])),
+    ],
+)
+def test_wrong_loader_on_one_rank(message: str, loader: Any) -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        own = loader if exchange.rank == 1 else split(exchange)
+        refused(f"on rank 1, .*{message}", [], own, exchange)
+
+
+def test_ranks_with_data_of_their_own_lose_no_samples() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        dataset = samples(8)
+        indices = range(4 * exchange.rank, 4 * exchange.rank + 4)
+        own: Any = [dataset[i] for i in indices]
+        subset = Subset(dataset, indices)
+        cases: list[tuple[str, Loader]] = [
+            ("ranks 0 and 1 both loaded index 0", DataLoader(own)),
+            ("4 samples, but rank 1 has 3 samples", DataLoader(own[exchange.rank :])),
+            ("the datasets differ: rank 0 has Subset", DataLoader(subset)),
+            (
+                "the datasets differ: rank 0 has Subset",
+                DataLoader(subset, sampler=DistributedSampler(subset, 2, exchange.rank)),
+            ),
+            (r"once, got \[0, 0\]", DataLoader(own, sampler=DistributedSampler(own, 1, 0))),
+        ]
+        for message, loader in cases:
+            refused(f"{message}.*exchange.all_gather", list(loader), loader, exchange)
+        # These are the two remedies.
+        expect(evaluate(DataLoader(dataset, sampler=indices), exchange), range(8))
+        expect(exchange.all_gather(next(iter(DataLoader(own, batch_size=4)))), range(8))
+
+
+def test_samplers_that_do_not_divide_the_dataset() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        loader: Any = split(exchange, shuffle=True)
+        outputs = list(loader)
+        loader.sampler.set_epoch(exchange.rank)
+        refused("the samplers differ.*epoch=0.*epoch=1", outputs, loader, exchange)
+        loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 4, exchange.rank))
+        refused(r"num_replicas=4.* once, got \[0, 1\]", list(loader), loader, exchange)
+
+
+# ---- replaying the sampler -----------------------------------------------------------------------
+
+
+class Counting:
+    """A sampler that counts its finished passes, and derives its order from their number."""
+
+    def __init__(self, order: Callable[[int], Any]) -> None:
+        self.order = order
+        self.passes = 0
+
+    def __iter__(self) -> Iterator[int]:
+        yield from self.order(self.passes)
+        self.passes += 1
+
+
+def random_states(generator: torch.Generator) -> list[object]:
+    torch_states = [torch.get_rng_state().tolist(), generator.get_state().tolist()]
+    return [random.getstate(), pickle.dumps(np.random.get_state()), *torch_states]
+
+
+@pytest.mark.parametrize("count", [2, 20])
+@pytest.mark.parametrize("kind", ["torch", "generator", "numpy", "python", "counter"])
+def test_a_changing_order_is_refused_and_no_state_changes(kind: str, count: int) -> None:
+    generator = torch.Generator()
+    samplers: dict[str, Any] = {
+        "torch": RandomSampler(range(count)),
+        "generator": RandomSampler(range(count), generator=generator),
+        "numpy": Counting(lambda _: np.random.permutation(count)),
+        "python": Counting(lambda _: random.sample(range(count), count)),
+        "counter": Counting(lambda passes: np.roll(range(count), passes)),
+    }
+    loader = DataLoader(samples(count), sampler=samplers[kind])
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))
+    for _ in range(10):  # Two samples often come in the same order twice.
+        outputs = [batch for batch in loader]  # noqa: C416 - list() would call len().
+        before = random_states(generator)
+        refused("order changes with every pass", outputs, loader, exchange)
+        assert random_states(generator) == before
+
+
+def test_stateful_and_endless_samplers() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))
+    sampler = Counting(lambda _: [2, 0, 1])
+    loader = DataLoader(samples(3), sampler=sampler)
+    expect(gather_samples(list(itertools.islice(loader, 9)), loader, exchange), range(3))
+    assert sampler.passes == 1
+    loader = DataLoader(samples(3), sampler=Counting(lambda _: itertools.cycle([2, 0, 1])))
+    expect(gather_samples(list(itertools.islice(loader, 5)), loader, exchange), range(3))
+
+
+# ---- runtimes ------------------------------------------------------------------------------------
+
+
+class CountingAdapter(LightningAdapter):
+    """Adds the method that tells ``gather_samples`` about a Trainer's batch limits."""
+
+    def __init__(self, module: Any) -> None:
+        super().__init__(module)
+        self.module = module
+
+    def count_batches(self, loader: object) -> int | None:
+        """Return how many batches the Trainer takes from an evaluation loader, if it is its own."""
+        trainer = self.module.trainer
+        if trainer.state.fn == "predict":
+            loaders = trainer.predict_dataloaders
+            counts = trainer.num_predict_batches
+        elif trainer.state.fn == "test":
+            loaders = trainer.test_dataloaders
+            counts = trainer.num_test_batches
+        elif trainer.sanity_checking:
+            loaders = trainer.val_dataloaders
+            counts = trainer.num_sanity_val_batches
+        else:
+            loaders = trainer.val_dataloaders
+            counts = trainer.num_val_batches
+        if isinstance(loaders, dict):
+            loaders = list(loaders.values())
+        elif not isinstance(loaders, (list, tuple)):
+            loaders = [loaders]
+        for own, count in zip(loaders, counts, strict=False):
+            if own is loader and isinstance(count, int):
+                return count
+        return None
+
+
+def make_module(namespace: str, *, clears: bool = True, adapter: Any = LightningAdapter) -> Any:
+    base: Any = importlib.import_module(namespace).LightningModule
+
+    class Module(base):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = torch.nn.Linear(2, 1)
+            self.exchange = Exchange(Ring, adapter(self), timeout=60)
+            self.outputs: list[Any] = []
+            self.results: list[Any] = []
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.0)
+
+        def training_step(self, batch: Any) -> Any:
+            return self.layer(batch["x"].float()).sum()
+
+        def validation_step(self, batch: Any) -> None:
+            self.outputs.append(batch)
+
+        def test_step(self, batch: Any) -> None:
+            self.outputs.append(batch)
+
+        def predict_step(self, batch: Any, _index: int, dataloader_idx: int = 0) -> Any:  # noqa: ARG002
+            return batch
+
+        def on_validation_epoch_end(self) -> None:
+            self.finish(self.trainer.val_dataloaders)
+
+        def on_test_epoch_end(self) -> None:
+            self.finish(self.trainer.test_dataloaders)
+
+        def finish(self, loader: Any) -> None:
+            self.results.append(gather_samples(self.outputs, loader, self.exchange))
+            if clears:
+                self.outputs.clear()
+
+    return Module()
+
+
+def make_trainer(namespace: str, **options: Any) -> Any:
+    base: Any = importlib.import_module(f"{namespace}.plugins.environments").ClusterEnvironment
+    return importlib.import_module(namespace).Trainer(
+        accelerator="cpu",
+        devices=dist.get_world_size(),
+        strategy="ddp",
+        plugins=[type("Environment", (GroupRanks, base), {})()],
+        max_epochs=2,
+        limit_train_batches=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **options,
+    )
+
+
+@pytest.mark.ranks(4)
+@pytest.mark.parametrize("namespace", ["lightning.pytorch", "pytorch_lightning"])
+def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None:
+    module = make_module(namespace)
+    loader = DataLoader(samples(3250), batch_size=32)
+    trainer = make_trainer(namespace)
+    trainer.fit(module, loader, loader)
+    trainer.test(module, loader, verbose=False)
+    sanity_check, *passes = module.results
+    expect(sanity_check, range(2 * 32 * 4))
+    assert len(passes) == 3
+    for result in passes:
+        expect(result, range(3250))
+
+    outputs = trainer.predict(module, loader)
+    seen = trainer.predict_dataloaders.batch_sampler.seen_batch_indices
+    expect(gather_samples(outputs, trainer.predict_dataloaders, module.exchange), range(3250))
+    assert trainer.predict_dataloaders.batch_sampler.seen_batch_indices is seen
+    refused("rows, but its batch has", outputs, loader, module.exchange)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("adapter", [LightningAdapter, CountingAdapter])
+def test_batch_limits_and_samplers_under_a_trainer(rank: int, adapter: Any) -> None:
+    namespace = "lightning.pytorch"
+    module = make_module(namespace, adapter=adapter)
+    exchange = module.exchange
+    dataset = samples(7)
+    plain = DataLoader(dataset, batch_size=2)
+    make_trainer(namespace, limit_val_batches=1).fit(module, plain, plain)
+    expect(module.results.pop(), range(4))
+
+    shuffled = DataLoader(dataset, batch_size=2, shuffle=True)
+    backward = DataLoader(dataset, batch_size=2, sampler=range(6, -1, -1))
+    unbatched = DataLoader(dataset, batch_size=None)
+    replicated = DataLoader(dataset, sampler=distributed_sampler(dataset, exchange))
+    for loader in (shuffled, backward, unbatched, replicated):
+        make_trainer(namespace).fit(module, plain, loader)
+        expect(module.results.pop(), range(7))
+
+    uneven = DataLoader(dataset, sampler=[[6], range(6)][rank])
+    for loader in (uneven, even_steps(uneven, exchange, when="last")):
+        trainer = make_trainer(namespace, use_distributed_sampler=False)
+        trainer.fit(module, plain, loader)
+        expect(module.results.pop(), range(7))
+        trainer.test(module, loader, verbose=False)
+        expect(module.results.pop(), range(7))
+    trainer.test(module, even_steps(uneven, exchange), verbose=False)
+    expect(module.results.pop(), [0, 6])
+    idle = DataLoader(dataset, sampler=[[], range(7)][rank])
+    trainer.test(module, even_steps(idle, exchange, when="last"), verbose=False)
+    expect(module.results.pop(), range(7))
+
+    trainer = make_trainer(namespace)
+    outputs = trainer.predict(module, [plain, backward])
+    refused("expected one DataLoader", outputs, trainer.predict_dataloaders, exchange)
+    for own, loader in zip(outputs, trainer.predict_dataloaders, strict=True):
+        expect(gather_samples(own, loader, exchange), range(7))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("adapter", "limit", "message"),
+    [(LightningAdapter, 1.0, "12 outputs for 10"), (CountingAdapter, 3, "5 outputs for 3")],
+)
+def test_outputs_of_the_sanity_check_are_refused(adapter: Any, limit: float, message: str) -> None:
+    module = make_module("lightning.pytorch", clears=False, adapter=adapter)
+    loader = DataLoader(samples(20))
+    with pytest.raises(ArgumentError, match=f"{message} batches.*sanity check"):
+        make_trainer("lightning.pytorch", limit_val_batches=limit).fit(module, loader, loader)
+
+
+@pytest.mark.ranks(2)
+def test_a_trainer_notices_missing_outputs() -> None:
+    module = make_module("lightning.pytorch", adapter=CountingAdapter)
+    trainer = make_trainer("lightning.pytorch")
+    outputs = trainer.predict(module, DataLoader(samples(8)))
+    refused("3 outputs for 4 batches", outputs[1:], trainer.predict_dataloaders, module.exchange)
+
+
+@pytest.mark.ranks(3)
+def test_fabric() -> None:
+    fabric = lightning.Fabric("cpu", strategy="ddp", devices=3, plugins=[GroupEnvironment()])
+    fabric.launch()
+    exchange = Exchange(Ring, FabricAdapter(fabric), timeout=60)
+    loader = fabric.setup_dataloaders(DataLoader(samples(7), batch_size=2, shuffle=True))
+    for wrapped in (loader, loader, even_steps(loader, exchange)):  # Each pass is reshuffled.
+        expect(evaluate(wrapped, exchange), range(7))
+
+
+@accelerator.ranks(3)
+def test_accelerator_tensors(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    uneven = DataLoader(samples(7), batch_size=2, sampler=[[], [4, 0, 1, 5, 6], [3, 2]][rank])
+    for loader in (split(exchange, shuffle=True), uneven):
+        with torch.inference_mode():
+            outputs = [{**b, "x": b["x"].to(exchange.device), "host": b["x"]} for b in loader]
+            result = gather_samples(outputs, loader, exchange)
+        assert result["x"].device == accelerator.device()
+        assert result["host"].is_cpu
+        expect(result, range(7))
