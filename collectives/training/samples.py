@@ -137,6 +137,7 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
     Source: Accelerate's ``gather_for_metrics``, which also removes the padding, batch by batch.
     """
     group = whole_group(exchange.topology, exchange.rank)
+    own = _Rows(indices=[], columns={}, skeleton=None)
     cause = None
     try:
         report, own = _prepare(outputs, loader, exchange)

@@ -81,18 +81,18 @@ def replay(sampler: Any, dataset: Any, limit: int, device: torch.device) -> list
     copies: dict[int, Any] = {id(dataset): dataset}
     sampler = copy.deepcopy(sampler, copies)
     generators = [x for x in copies.values() if isinstance(x, torch.Generator)]
-    runs = []
+    orders = []
+    states = []  # A few samples may be drawn in the same order twice, but a generator advances.
     with _preserve_random_state(device):
         for _ in range(2):
-            steps = [_to_indices(keys) for keys in itertools.islice(sampler, limit)]
-            # A few samples may be drawn in the same order twice, but the generator still advances.
-            runs.append((steps, _random_state(generators)))
-    if runs[0] != runs[1]:
+            orders.append([_to_indices(keys) for keys in itertools.islice(sampler, limit)])
+            states.append(_random_state(generators))
+    if orders[0] != orders[1] or states[0] != states[1]:
         raise SampleError(
             "the sampler's order changes with every pass, so that of the outputs is unknown",
             "turn off shuffling, or shuffle with a DistributedSampler",
         )
-    return steps
+    return orders[0]
 
 
 def _to_indices(keys: Any) -> int | list[int]:

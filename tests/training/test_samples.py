@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any, Literal, NamedTuple
 
-import numpy as np
 import lightning
+import numpy as np
 import pytest
 import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
@@ -196,7 +196,7 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         dataset = samples(7)
         sampler = distributed_sampler(dataset, exchange, replicate="cp")
         loader = DataLoader(dataset, batch_size=2, sampler=sampler)
-        outputs = [{**batch, "x": shard(batch["x"], exchange, 1, axis="cp")} for batch in loader]
+        outputs = [{**batch, "x": shard(batch["x"], exchange, {1: "cp"})} for batch in loader]
         refused(r"\['x'\] is a ShardedTensor.*parallel.gather", outputs, loader, exchange)
         expect(gather_samples([gather(x) for x in outputs], loader, exchange), range(7))
 
@@ -356,13 +356,11 @@ def test_stateful_and_endless_samplers() -> None:
 class CountingAdapter(LightningAdapter):
     """Adds the method that tells ``gather_samples`` about a Trainer's batch limits."""
 
-    def __init__(self, module: Any) -> None:
-        super().__init__(module)
-        self.module = module
-
     def count_batches(self, loader: object) -> int | None:
         """Return how many batches the Trainer takes from an evaluation loader, if it is its own."""
-        trainer = self.module.trainer
+        trainer = self._find_trainer()
+        if trainer is None:
+            return None
         if trainer.state.fn == "predict":
             loaders = trainer.predict_dataloaders
             counts = trainer.num_predict_batches
@@ -489,6 +487,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int, adapter: Any) -> N
         expect(module.results.pop(), range(7))
         trainer.test(module, loader, verbose=False)
         expect(module.results.pop(), range(7))
+    trainer = make_trainer(namespace, use_distributed_sampler=False)
     trainer.test(module, even_steps(uneven, exchange), verbose=False)
     expect(module.results.pop(), [0, 6])
     idle = DataLoader(dataset, sampler=[[], range(7)][rank])
@@ -524,7 +523,9 @@ def test_a_trainer_notices_missing_outputs() -> None:
 
 @pytest.mark.ranks(3)
 def test_fabric() -> None:
-    fabric = lightning.Fabric("cpu", strategy="ddp", devices=3, plugins=[GroupEnvironment()])
+    fabric = lightning.Fabric(
+        accelerator="cpu", strategy="ddp", devices=3, plugins=[GroupEnvironment()]
+    )
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric), timeout=60)
     loader = fabric.setup_dataloaders(DataLoader(samples(7), batch_size=2, shuffle=True))
