@@ -33,5 +33,6 @@ from .training.checkpoint import read_checkpoint as read_checkpoint
 from .training.parts import LocalParts as LocalParts
 from .training.parts import independent_replicas as independent_replicas
 from .training.parts import rank_local as rank_local
+from .training.samples import gather_samples as gather_samples
 
 __version__ = "0.1.0"

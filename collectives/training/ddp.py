@@ -142,6 +142,8 @@ class ReductionGuard:
             self._reduce_without_gradients()
         elif len(self._reached) < len(self._parameters) and not ddp.find_unused_parameters:
             unused = [name for name in self._parameters if name not in self._reached]
+            # The ranks that have used them would otherwise never learn of this error.
+            self._run_hooks([self._parameters[name] for name in unused])
             raise rank_error(
                 self._where,
                 "backward",
@@ -179,8 +181,10 @@ class ReductionGuard:
     def _run_hooks(self, parameters: Sequence[Tensor]) -> None:
         with torch.enable_grad():
             output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
-        self._ddp.reducer.prepare_for_backward([output])
-        output.backward()
+        if self._ddp.find_unused_parameters:
+            self._ddp.reducer.prepare_for_backward([output])  # It had found them all unused.
+        if output.requires_grad:
+            output.backward()
 
     def close(self) -> None:
         """Remove the hooks."""
