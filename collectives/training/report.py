@@ -226,7 +226,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     rows = {operation: list(usage) for operation, usage in own.items()}
     gathered = world.all_gather([rows])
     ranks = {
-        rank: {operation: Usage(*row) for operation, row in rows_of_rank.items()}
+        rank: {operation: Usage._make(row) for operation, row in rows_of_rank.items()}
         for rank, rows_of_rank in zip(world._communicator.global_ranks, gathered, strict=True)
     }
     return format_table(ranks, title="Exchanges, averaged over the ranks that call each operation")
