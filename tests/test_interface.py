@@ -22,14 +22,15 @@ PUBLIC_NAMES = {
     "adapters.lightning": "LightningAdapter",
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": """
-        Adapter Context Exchange Graph Mesh Pending Received Ring Schedule even_steps gather_samples
+        Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule even_steps
+        gather_samples independent_replicas rank_local read_checkpoint
     """,
     "collectives.compat": """
         join neighbour_exchange neighbour_exchange_bidir
         neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
     """,
     "collectives.errors": """
-        ArgumentError CollectivesError ContextError ExchangeClosed ExchangeError
+        ArgumentError CheckpointError CollectivesError ContextError ExchangeClosed ExchangeError
         ExchangeMismatch ExchangeTimeout GatherWarning PeerLost PendingDropped TopologyError
     """,
     "collectives.integration": "Tracker destroy_default_group leave_all_groups leave_groups"

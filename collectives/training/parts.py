@@ -26,6 +26,7 @@ from ..utils.torch_internals import (
     backward_pass_id,
     ignored_by_ddp,
     is_sharded_by_others,
+    running_node,
     set_ignored_by_ddp,
     with_metadata,
 )
@@ -37,6 +38,7 @@ from .agreement import (
     gather_json,
     is_equal_everywhere,
     meet_despite_failure,
+    run_on_all_ranks,
 )
 from .ddp import abbreviate, check_same_tensors, needs_ddp, replace_ddp, shared_parameters
 from .origin import Origin, split_state_dict
@@ -374,7 +376,8 @@ class LocalParts:
         self._check_group()
         self._check_modules()
         run = self._start_run()
-        self._restore_carried(run.origin)
+        restore = partial(self._restore_carried, run.origin)
+        run_on_all_ranks(self._companion, self.operation, restore, CheckpointError)
         self._check_names(run)
         self._hide_from_ddp(run)
         check_same_tensors(self.module, self._companion)
@@ -588,7 +591,21 @@ class LocalParts:
         run = self._current_run()
         if run.queued_pass != backward_pass_id():
             run.queued_pass = backward_pass_id()
-            after_backward(self.finish_backward)
+            after_backward(self._finish_outermost)
+
+    def _finish_outermost(self) -> None:
+        """Finish now or, after the nested pass of a reentrant checkpoint, after the outer pass."""
+        outer = running_node()
+        following = [] if outer is None else [x for x, _ in outer.next_functions if x is not None]
+        if not following:
+            self.finish_backward()
+            return
+
+        def queue(_gradients: object) -> None:
+            handle.remove()
+            self._queue_finish()
+
+        handle = following[0].register_prehook(queue)
 
     def finish_backward(self) -> None:
         """Do for the ranks that hold the same part what DDP does for the shared tensors.

@@ -62,6 +62,12 @@ def after_backward(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
+def running_node() -> Node | None:
+    """Return the node that this thread runs. After a nested backward pass, that is the outer one."""
+    node: Node | None = torch._C._current_autograd_node()
+    return node
+
+
 def will_run_backward(node: Node | None) -> bool:
     """Return whether the running backward pass executes a node.
 

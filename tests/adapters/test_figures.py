@@ -9,16 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch import LightningModule
 from lightning.pytorch.loggers.logger import DummyLogger
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from adapters.lightning import LightningAdapter
-from adapters.lightning_figures import Figures
-from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.integration import Tracker
 from tests.support.lightnings import make_trainer
 from tests.support.recipe import Recipe
 
@@ -156,29 +153,10 @@ def test_profiler_prints_one_table_on_rank_0(rank: int) -> None:
         assert printed == ""
 
 
-class TableOfAllRanks(Callback):
-    """Drives a Figures object of its own, and gives it an Exchange over all ranks."""
-
-    def on_train_start(self, trainer: Any, module: Any) -> None:
-        tracker = Tracker()
-        tracker.track(module.exchange)
-        self.figures = Figures(trainer, tracker)
-
-    def on_train_batch_start(self, *_: object) -> None:
-        self.figures.start_batch()
-
-    def on_train_end(self, *_: object) -> None:
-        with redirect_stdout(StringIO()) as output:
-            self.figures.print_table(Exchange(Ring, RawDDPAdapter(), timeout=60))
-        self.printed = output.getvalue()
-
-
 @pytest.mark.ranks(5, timeout=150)
 def test_table_names_the_slow_rank_if_only_rank_0_has_a_profiler(rank: int) -> None:
-    callback = TableOfAllRanks()
-    fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None, callbacks=[callback])
-    if rank == 0:
-        (row,) = [line for line in callback.printed.splitlines() if line.startswith("shift")]
-        assert row.endswith("rank 3"), callback.printed
-    else:
-        assert callback.printed == ""
+    with redirect_stdout(StringIO()) as output:
+        fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None)
+    printed = output.getvalue()
+    rows = [line for line in printed.splitlines() if line.startswith("shift")]
+    assert [row[-6:] for row in rows] == (["rank 3"] if rank == 0 else []), printed

@@ -140,7 +140,7 @@ def stop_after(steps: int) -> LambdaCallback:
 @pytest.mark.ranks(2, 3, timeout=200)
 def test_runs_that_stop_in_time_raise_no_alarm() -> None:
     def stopping(patience: int) -> dict[str, Any]:
-        callback = EarlyStopping("constant", patience=patience)
+        callback = EarlyStopping("constant", patience=patience, check_on_train_epoch_end=False)
         return {"callbacks": callback, "validate": True, "val_check_interval": 1}
 
     cases: list[tuple[int, dict[str, Any]]] = [
@@ -283,8 +283,11 @@ def test_head_that_only_one_rank_uses_names_the_strategy(rank: int) -> None:
         rows = self.exchange.gather(self.layer(x), 0)
         return x.new_zeros(()) if rows is None else self.head(rows).sum()
 
+    def on_train_batch_end(self: Any, *_: object) -> None:
+        self.exchange.all_reduce(1)  # Rank 0 gets here only if DDP's all-reduce has ended.
+
     def make() -> Any:
-        model = make_model(training_step=training_step)
+        model = make_model(training_step=training_step, on_train_batch_end=on_train_batch_end)
         model.head = linear(1)
         return model
 

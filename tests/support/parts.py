@@ -208,7 +208,9 @@ class Gossip(Experts):
         pass
 
     def mean_loss(self, models: Any, xs: Sequence[Tensor]) -> Any:
-        return torch.stack([self.loss(model, x) for model, x in zip(models, xs, strict=True)]).mean()
+        return torch.stack(
+            [self.loss(model, x) for model, x in zip(models, xs, strict=True)]
+        ).mean()
 
     def after_reference_step(self, models: Any) -> None:
         weights = [model.net[0].weight for model in models]

@@ -90,8 +90,8 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
 @pytest.mark.ranks(3, timeout=100)
 def test_bad_checkpoints_raise_on_all_ranks(rank: int, tmp_path: Path) -> None:
     def save_on_two(adapter: Adapter) -> None:
-        model = nn.Linear(1, 1)
-        rank_local(model, Exchange(Ring, adapter), "bias").save(tmp_path / "two", {"model": model})
+        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
+        parts.save(tmp_path / "two", {"model": model})
 
     trainer = make_trainer()
     trainer.fit(Module(EXPERTS), loader(rank))
@@ -159,14 +159,23 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
             OnExceptionCheckpoint(folder / name),
         ]
         trainer = make_trainer(callbacks=savers, **options)
-        with pytest.raises(ValueError if rank == size - 1 else PeerLost, match="bad batch"):
-            trainer.fit(Failing(job), loader(rank), loader(rank), ckpt_path=None)
+        module = Failing(job)
+        has_failed = rank == size - 1
+        raises = pytest.raises(ValueError if has_failed else PeerLost, match="bad batch")
+        with own_warnings() as messages, raises:
+            trainer.fit(module, loader(rank), loader(rank))
+        # A replica that needs no other rank for its step completes it.
+        is_ahead = job.is_independent and not has_failed
+        assert len(messages) == (2 if is_ahead and rank == 0 else 0)
+        assert all("interrupted after 4 to 5 optimizer steps" in text for text in messages)
         expected = Reference(job, size, clip=CLIP).fit()
         for file in ("own=0.0.ckpt", "on_exception.ckpt"):
             saved = read_checkpoint(folder / name / file)[rank]
-            assert saved["global_step"] == 4
+            assert saved["optimizer_states"][0]["state"][0]["step"] == 4 + is_ahead
             for key, parameter in expected.models[rank].named_parameters():
-                assert_same(saved["state_dict"][key], parameter)
+                assert_same(saved["state_dict"][key], module.get_parameter(key))
+                if not is_ahead:
+                    assert_same(saved["state_dict"][key], parameter)
         resumed = Module(job)
         trainer = make_trainer(max_steps=8, **options | {"enable_checkpointing": False})
         trainer.fit(resumed, loader(rank), ckpt_path=folder / name / "on_exception.ckpt")

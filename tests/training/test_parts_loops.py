@@ -190,6 +190,7 @@ def test_refusals_under_fabric(rank: int) -> None:
     rank_local(model, model.exchange, "expert")
     with pytest.raises(ContextError, match=r"DDP has overwritten expert\.0\.weight"):
         wrapped(x)
+    fabric, _ = launch(EXPERTS)
     with pytest.raises(ContextError, match="pass an Exchange with a FabricAdapter"):
         fabric.setup(Module(EXPERTS, part=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])

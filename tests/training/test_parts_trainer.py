@@ -14,13 +14,19 @@ from lightning.pytorch import callbacks, strategies
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
 
 from adapters.lightning import LightningAdapter
 from adapters.lightning_strategy import is_plain_ddp
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, LocalParts, Ring, independent_replicas, rank_local, read_checkpoint
-from collectives.errors import ArgumentError, CheckpointError, ContextError, ExchangeMismatch
+from collectives import (
+    Exchange,
+    LocalParts,
+    Ring,
+    independent_replicas,
+    rank_local,
+    read_checkpoint,
+)
+from collectives.errors import ArgumentError, ContextError, ExchangeMismatch
 from tests.support import accelerator
 from tests.support.parts import (
     ACCUMULATE,

@@ -353,14 +353,14 @@ def test_stateful_and_endless_samplers() -> None:
 # ---- runtimes ------------------------------------------------------------------------------------
 
 
-def make_module(namespace: str, *, clears: bool = True, adapter: Any = LightningAdapter) -> Any:
+def make_module(namespace: str, *, clears: bool = True) -> Any:
     base: Any = importlib.import_module(namespace).LightningModule
 
     class Module(base):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
             self.layer = torch.nn.Linear(2, 1)
-            self.exchange = Exchange(Ring, adapter(self), timeout=60)
+            self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
             self.outputs: list[Any] = []
             self.results: list[Any] = []
 
@@ -432,10 +432,9 @@ def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("adapter", [LightningAdapter, CountingAdapter])
-def test_batch_limits_and_samplers_under_a_trainer(rank: int, adapter: Any) -> None:
+def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
     namespace = "lightning.pytorch"
-    module = make_module(namespace, adapter=adapter)
+    module = make_module(namespace)
     exchange = module.exchange
     dataset = samples(7)
     plain = DataLoader(dataset, batch_size=2)
@@ -472,12 +471,9 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int, adapter: Any) -> N
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize(
-    ("adapter", "limit", "message"),
-    [(LightningAdapter, 1.0, "12 outputs for 10"), (CountingAdapter, 3, "5 outputs for 3")],
-)
-def test_outputs_of_the_sanity_check_are_refused(adapter: Any, limit: float, message: str) -> None:
-    module = make_module("lightning.pytorch", clears=False, adapter=adapter)
+@pytest.mark.parametrize(("limit", "message"), [(1.0, "12 outputs for 10"), (3, "5 outputs for 3")])
+def test_outputs_of_the_sanity_check_are_refused(limit: float, message: str) -> None:
+    module = make_module("lightning.pytorch", clears=False)
     loader = DataLoader(samples(20))
     with pytest.raises(ArgumentError, match=f"{message} batches.*sanity check"):
         make_trainer("lightning.pytorch", limit_val_batches=limit).fit(module, loader, loader)
@@ -485,7 +481,7 @@ def test_outputs_of_the_sanity_check_are_refused(adapter: Any, limit: float, mes
 
 @pytest.mark.ranks(2)
 def test_a_trainer_notices_missing_outputs() -> None:
-    module = make_module("lightning.pytorch", adapter=CountingAdapter)
+    module = make_module("lightning.pytorch")
     trainer = make_trainer("lightning.pytorch")
     outputs = trainer.predict(module, DataLoader(samples(8)))
     refused("3 outputs for 4 batches", outputs[1:], trainer.predict_dataloaders, module.exchange)
