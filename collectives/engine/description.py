@@ -25,8 +25,10 @@ class Description(NamedTuple):
         phase: "metadata", "forward", "tangent", "backward" or "backward of backward".
         grad: "grad", "no grad", or "" in a collective and if no tensor is differentiable.
         step: The position in the training loop, if known.
-        unjoined: "unjoined" if earlier exchanges still await ``join``. This alone is not compared.
+        unjoined: "unjoined" if earlier exchanges still await ``join``. This is not compared.
             It tells an extra call before the backward pass from a backward pass that was skipped.
+        retained: "retained" if this backward exchange has run before, and ``join`` no longer
+            covers it. This is not compared either.
         tensors: The dtypes, shapes and device type of the tensors. For metadata, it holds only the
             signatures of the pytrees.
     """
@@ -38,6 +40,7 @@ class Description(NamedTuple):
     grad: str = ""
     step: str = ""
     unjoined: str = ""
+    retained: str = ""
     tensors: str = ""
 
     @property

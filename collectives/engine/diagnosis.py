@@ -28,6 +28,11 @@ _LEFT_LOOP = "Break out of an even_steps loop on all ranks at the same step, or 
 _USE_GRAD = (
     "Use exchange.grad(outputs, inputs) instead of torch.autograd.grad and backward(inputs=...)."
 )
+_JOIN_FIRST = (
+    "An earlier pass with retain_graph=True has covered this exchange, and another exchange came in"
+    " between. Join the output before exchange.grad or the first backward(), as in"
+    " loss = exchange.join(loss), and use the joined tensor in both passes."
+)
 _USE_NO_GRAD = (
     "A tensor from a neighbor always requires grad, so exchange constants and metrics under"
     " torch.no_grad()."
@@ -157,7 +162,7 @@ def _diagnose_forward_and_backward(forward: Side, backward: Side) -> Diagnosis:
     is_next_step = call.step != gradient.step
     if not call.step:
         is_next_step = is_next_step or call.operation == gradient.operation
-    if is_before_join and not is_next_step:
+    if is_before_join and not is_next_step and not gradient.retained:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
     remedy = _run_backward(gradient)
     if call.step == gradient.step:
@@ -167,6 +172,8 @@ def _diagnose_forward_and_backward(forward: Side, backward: Side) -> Diagnosis:
 
 def _run_backward(*gradients: Description) -> str:
     """Return the remedies for a backward exchange that one rank does not run."""
+    if any(gradient.retained for gradient in gradients):
+        return _JOIN_FIRST
     remedies = ["Call backward() on every rank, after loss = exchange.join(loss).", _USE_GRAD]
     if not any(gradient.unjoined for gradient in gradients):  # The program already calls join.
         remedies = [_USE_GRAD, "Every rank must call exchange.join(loss).backward()."]

@@ -70,6 +70,8 @@ class BackwardOrder:
             handle, so this keeps them alive for the backward pass.
         expects_backward: Whether the next join must return a loss that requires grad, even if the
             chain is empty.
+        left_behind: The numbers of the exchanges in the last chain that a backward pass reached,
+            and that a new exchange then closed. No later join covers them.
     """
 
     def __init__(self) -> None:
@@ -80,13 +82,20 @@ class BackwardOrder:
         self.token = self.root_token
         self.compiled_exchanges: set[object] = set()
         self.expects_backward = False
+        self.left_behind: set[int] = set()
         self._chain = Chain()
         self._joined_in_graph = False
         # After backward(retain_graph=True), the chain can still be joined to another loss.
         self._token_before_backward: Tensor | None = None
 
     def open_chain(self) -> Chain:
-        """Return the chain for the next exchange, which is new after a join or a backward pass."""
+        """Return the chain for the next exchange, which is new after a join or a backward pass.
+
+        That holds even if the pass has retained its graph. An optimizer may have modified what the
+        graph saved, as in a GAN, and the next backward pass would then fail on the old chain.
+        """
+        if self._chain.backward_started:
+            self.left_behind = self._chain.numbers
         if self._chain.backward_started or self._joined_in_graph:
             self._close_chain()
         return self._chain

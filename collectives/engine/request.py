@@ -146,6 +146,8 @@ class Request:
         if forward is not None:
             # An autograd device thread has no user frames, so the call site is also inherited.
             description = in_step(call.description, forward.description.step, unjoined=unjoined)
+            if forward.number in communicator.order.left_behind:
+                description = description._replace(retained="retained")
             return Label(forward.number, description, forward.call_site or find_call_site(), {})
         read_step = self._exchange._read_step
         step_numbers = communicator.step if read_step is None else read_step() + communicator.step

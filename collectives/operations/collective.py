@@ -50,7 +50,8 @@ def all_gather(
     Args:
         tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks. A
             number or a string becomes a list with one item per rank. Lists without tensors, and
-            tuples of strings, are concatenated like rows.
+            tuples of strings, are concatenated like rows. Other tuples without tensors are
+            refused inside a pytree, because their items could be rows or fields.
         dim: The dimension to concatenate along.
         axis: The mesh axis to gather over. Defaults to all ranks.
         sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.

@@ -24,7 +24,7 @@ from .algorithms import Steps, part_length, resized
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
-from .trees import FlatTree, find_unclear_rows, refuse_values, unflatten
+from .trees import FlatTree, check_rows, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -255,13 +255,8 @@ class CollectiveCall:
 
     def check_rows(self, *, splits: bool = False) -> None:
         """Check that it is clear which Python values are rows."""
-        if not self.values:
-            return
-        if description := find_unclear_rows(self._spec, iter(self.values), splits=splits):
-            raise self.error(
-                f"cannot tell whether the items of {description} are rows",
-                "use a dict for named fields, and a list of numbers or strings for each column",
-            )
+        flat = FlatTree(self.tensors, self.values, self._spec)
+        check_rows(self._tree, flat, self._exchange, self._operation, splits=splits)
 
     def check_only_tensors(self) -> None:
         """Check that the pytree has no Python values."""

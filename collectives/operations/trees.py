@@ -13,10 +13,11 @@ that ranks may insert their keys in different orders.
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, namedtuple
+from collections import OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from functools import cached_property
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -31,9 +32,19 @@ Scalar = bool | int | float | str
 Value = Scalar | list[Any] | tuple[Any, ...]
 
 _MAX_DEPTH = 100
+_DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
 _Builder = Callable[[list[Any]], Any]
+
+_TUPLE_REMEDY = "pass rows as a list, as in list(ids), and fields or columns as a dict"
+_OBJECTS_REMEDY = (
+    "pass rows as a plain list of numbers, strings, lists or dicts, and fields or columns as a dict"
+)
+_COLLATED_REMEDY = (
+    "make each row a plain list, as in [[pred, ref], ...], or pass columns as a dict, as in"
+    " {'pred': preds, 'ref': refs}"
+)
 
 
 class TreeSpec(NamedTuple):
@@ -64,12 +75,16 @@ class FlatTree(NamedTuple):
 
 
 class _Node(NamedTuple):
-    """A container: its children, their keys if it has any, its static data, and its builder."""
+    """A container: its children, their keys if it has any, its static data, and its builder.
+
+    ``other_attributes`` names what the builder could not restore.
+    """
 
     children: list[Any]
     keys: list[str]
     static: str
     build: _Builder
+    other_attributes: Sequence[str] = ()
 
 
 def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
@@ -98,33 +113,81 @@ def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> Non
             raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
 
 
-def find_unclear_rows(spec: TreeSpec, values: Iterator[Value], *, splits: bool) -> str | None:
-    """Describe a sequence without tensors whose items may or may not be rows, if there is one.
+def check_rows(
+    tree: object, flat: FlatTree, where: Ranked, operation: str, *, splits: bool
+) -> None:
+    """Raise an ArgumentError for a sequence without tensors whose items may be rows or fields.
+
+    ``zip(*samples)`` puts rows into tuples, and ``default_collate`` puts fields into lists. Lengths
+    could often tell the two apart, but then the meaning would change with the batch size.
 
     Args:
-        spec: The structure of a pytree.
-        values: Its values.
-        splits: Whether the rows are to be split. A tuple of numbers would then be copied whole.
+        tree: A pytree whose rows are to be concatenated or split.
+        flat: The result of flattening it.
+        where: The rank to name in the error.
+        operation: The operation to name in the error.
+        splits: Whether the rows are to be split.
     """
-    if spec.build is None:
-        value = next(values) if spec.num_values else None
-        is_list = isinstance(value, list) and len(value) > 0
-        if is_list and all(type(item) is tuple and is_value(item) for item in cast("Any", value)):
-            return "a list of tuples of strings"
-        return None
-    kind = "" if spec.num_tensors else spec.signature.partition("(")[0]
-    if kind == "list":
-        return "a list of objects other than numbers, strings, lists, tuples and dicts"
-    own_values = [next(values) for _ in range(spec.num_values)]
-    is_flat = all(child.build is None for _, child in spec.children)
-    has_only_scalars = len(own_values) > 0 and all(_is_scalar(value) for value in own_values)
-    if splits and kind == "tuple" and is_flat and has_only_scalars:
-        return "a tuple of numbers"
-    remaining = iter(own_values)
-    for _, child in spec.children:
-        if description := find_unclear_rows(child, remaining, splits=splits):
-            return description
-    return None
+
+    def check(node: Any, spec: TreeSpec, path: str) -> None:
+        if spec.build is None:
+            if type(node) is list and _has_only_columns(node) and _has_strings(node):
+                raise refuse(node, path, _COLLATED_REMEDY)
+            return
+        if not spec.num_tensors and _is_unnamed_sequence(node):
+            if not isinstance(node, tuple):
+                raise refuse(node, path, _OBJECTS_REMEDY)
+            if not holds_fields(spec):
+                raise refuse(node, path, _TUPLE_REMEDY)
+        container = cast("_Node", _open_container(node))
+        for i, child in spec.children:
+            key = container.keys[i] if container.keys else i
+            check(container.children[i], child, f"{path}[{key}]")
+
+    def holds_fields(spec: TreeSpec) -> bool:
+        """Return whether the items of a tuple without tensors count as fields."""
+        if spec is not flat.spec:
+            return not spec.num_values and not flat.tensors
+        # The outermost tuple does, as in (loss, n), unless a scatter would only copy it.
+        has_rows = any(isinstance(value, (list, tuple)) for value in flat.values)
+        return has_rows or not splits
+
+    def refuse(node: object, path: str, remedy: str) -> Exception:
+        kind = type(node).__name__
+        problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
+        return rank_error(where, operation, problem, remedy)
+
+    check(tree, flat.spec, "tree")
+
+
+def _is_unnamed_sequence(node: object) -> bool:
+    has_fields = hasattr(node, "_fields") or isinstance(node, torch.Size)
+    return isinstance(node, (list, tuple, deque)) and not has_fields
+
+
+def _has_only_columns(data: Any) -> bool:
+    """Return whether plain data has the form that ``default_collate`` gives to strings.
+
+    Two samples ``("q", {"id": "d"})`` become ``[("q", "q"), {"id": ["d", "d"]}]``: a column is a
+    tuple of strings inside a list, and a list of strings inside a dict.
+    """
+    if type(data) is list:
+        return all(_has_only_columns(item) for item in data)
+    if type(data) is dict:
+        return all(_is_strings(item) or _has_only_columns(item) for item in data.values())
+    return _is_strings(data) and type(data) is tuple
+
+
+def _is_strings(data: object) -> bool:
+    return isinstance(data, (list, tuple)) and all(isinstance(item, str) for item in data)
+
+
+def _has_strings(data: object) -> bool:
+    if isinstance(data, dict):
+        return _has_strings(list(data.values()))
+    if isinstance(data, (list, tuple)):
+        return any(_has_strings(item) for item in data)
+    return isinstance(data, str)
 
 
 def is_value(node: object) -> bool:
@@ -197,6 +260,14 @@ def _flatten_into(
             f" tree{''.join(path)}",
             "convert it to a tensor, remove it, or register its class as a pytree node",
         )
+    if node.other_attributes:
+        raise rank_error(
+            where,
+            operation,
+            f"the attribute {node.other_attributes[0]!r} of the dataclass {type(tree).__name__} at"
+            f" tree{''.join(path)} is not a field, so it would be lost",
+            "make it a field or a property, or register the class as a pytree node",
+        )
     order = list(range(len(node.children)))
     if node.keys:
         order = sorted(order, key=lambda i: node.keys[i])
@@ -252,9 +323,31 @@ def _open_container(node: Any) -> _Node | None:
             [getattr(node, name) for name in names],
             _format_keys(names),
             "",
-            lambda new: kind(**dict(zip(names, new, strict=True))),
+            lambda new: _build_dataclass(kind, names, new),
+            _other_attributes(node, names),
         )
     return None
+
+
+def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> Any:
+    """Create a dataclass without its constructor, which may transform the fields a second time."""
+    instance = object.__new__(kind)
+    for name, child in zip(names, children, strict=True):
+        object.__setattr__(instance, name, child)  # The class may be frozen.
+    return instance
+
+
+def _other_attributes(instance: object, field_names: list[str]) -> list[str]:
+    """Return the attributes of a dataclass that are neither fields nor computed on demand."""
+    if torch.compiler.is_dynamo_compiling() and not _DYNAMO_LISTS_ATTRIBUTES:
+        return []  # Reading a lost attribute then raises an AttributeError.
+    others = []
+    for name in getattr(instance, "__dict__", ()):
+        if name in field_names or name == "__orig_class__":  # Block[int](...) sets the latter.
+            continue
+        if not isinstance(getattr(type(instance), name, None), cached_property):
+            others.append(name)
+    return others
 
 
 def _format_keys(keys: Iterable[object]) -> list[str]:

@@ -537,6 +537,56 @@ def test_joined_output_of_grad_can_be_part_of_a_later_loss() -> None:
     assert simulate(2, program) == [6, 3]
 
 
+@on_two_and_three_ranks
+@pytest.mark.parametrize("second_pass", ["backward", "grad"])
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_exchange_between_two_passes_needs_a_joined_output(
+    second_pass: str, goes_on: bool, size: int
+) -> None:
+    def program(adapter: Adapter, joins: bool) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones(1, requires_grad=True)
+        rows = exchange.gather(2 * x, 0)
+        loss = 0 * x.sum() if rows is None else rows.sum()
+        if joins:
+            loss = exchange.join(loss)
+        (gradient,) = exchange.grad(loss, x, retain_graph=True)
+        assert gradient is not None
+        exchange.all_reduce(gradient.norm())
+        if second_pass == "grad":
+            (x.grad,) = exchange.grad(loss, x)
+        else:
+            exchange.join(loss).backward()
+        if goes_on:
+            exchange.shift(x)
+        return x.grad
+
+    with pytest.raises(ExchangeMismatch, match=r"Join the output before exchange\.grad"):
+        simulate(size, program, False)
+    assert simulate(size, program, True) == [2] * size
+
+
+def test_retained_graph_is_left_behind_before_an_optimizer_step() -> None:
+    """This makes the same calls as the test above, but must not repeat the gather's backward."""
+
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        generator = torch.ones(1, requires_grad=True)
+        critic = torch.ones(1, requires_grad=True)
+        fake = 2 * generator
+        scores = exchange.gather(critic * fake, 0)
+        loss = 0 * critic.sum() if scores is None else scores.sum()
+        (gradient,) = exchange.grad(loss, critic, retain_graph=True)
+        assert gradient is not None
+        total = exchange.all_reduce(gradient)
+        with torch.no_grad():
+            critic -= total
+        exchange.join((critic * fake).sum()).backward()
+        return generator.grad
+
+    assert simulate(2, program) == [-6, -6]
+
+
 def test_create_graph_passes_operations_that_it_does_not_differentiate() -> None:
     """The losses and ring attention have no double backward, but they are on the token chain."""
 

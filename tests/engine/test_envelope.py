@@ -62,7 +62,7 @@ def test_autocast_does_not_affect_buckets() -> None:
 
 def test_longest_header_fits_into_the_posted_receive() -> None:
     """A message that is longer than its buffer would kill the receiver over gloo."""
-    label = Label(1, Description(*["键" * 1000] * 8), "", {1: 1})
+    label = Label(1, Description(*["键" * 1000] * len(Description._fields)), "", {1: 1})
     envelopes, absent = Envelopes(0, label, {}), 2**MAX_GRADIENTS - 1
     header = envelopes.header(1, 0, 0, absent)
     assert len(header) == MAX_HEADER_BYTES

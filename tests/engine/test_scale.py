@@ -74,7 +74,8 @@ def test_store_is_not_used_while_exchanges_complete() -> None:
 
 def test_status_has_a_fixed_size() -> None:
     job, long = Job(4096), "键" * 100_000
-    label = Label(1, Description(*[long] * 8), long, dict.fromkeys(range(4096), 64))
+    description = Description(*[long] * len(Description._fields))
+    label = Label(1, description, long, dict.fromkeys(range(4096), 64))
     progress = job.progress[0]
     progress.envelopes.update(label.sequence_numbers)
     progress.closed.extend([label.sequence_numbers] * 1000)

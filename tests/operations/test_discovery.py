@@ -7,7 +7,7 @@ import json
 import math
 import pickle
 import random
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -17,6 +17,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.testing import assert_close
+from torch.utils.data import default_collate
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
@@ -253,6 +254,84 @@ def test_unclear_rows_are_refused(tree: object, operations: list[str]) -> None:
     for operation in operations:
         with pytest.raises(ArgumentError, match="cannot tell whether the items of"):
             getattr(exchange, operation)(tree, 0)
+
+
+def zipped(items: Sequence[object]) -> tuple[Tensor, object]:
+    """Return what ``zip(*samples)`` gives once the tensors have been stacked."""
+    return torch.ones(len(items)), tuple(items)
+
+
+UNCLEAR_BATCHES: dict[str, Callable[[range], object]] = {
+    "numbers": lambda rows: {"x": torch.ones(len(rows)), "ids": tuple(rows)},
+    "numbers without tensors": lambda rows: {"ids": tuple(rows)},
+    "token lists": lambda rows: zipped([[i, i] for i in rows]),
+    "dicts": lambda rows: zipped([{"id": i} for i in rows]),
+    "pairs of strings": lambda rows: zipped([("q", "d") for _ in rows]),
+    "optional strings": lambda rows: zipped(["a" if i else None for i in rows]),
+    "collated pairs": lambda rows: default_collate([("q", "d") for _ in rows]),
+    "collated dict": lambda rows: default_collate([("q", {"id": "d"}) for _ in rows]),
+    "collated dicts": lambda rows: default_collate([[{"n": "a"}, {"n": "b"}] for _ in rows]),
+    "collated lists": lambda rows: default_collate([("q", ["a", "b"], {}) for _ in rows]),
+}
+
+
+@pytest.mark.parametrize("rows", [1, 2, 3])
+@pytest.mark.parametrize("case", UNCLEAR_BATCHES)
+def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> None:
+    batch = UNCLEAR_BATCHES[case](range(rows))
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        with torch.no_grad():
+            assert_same(exchange.shift(batch), batch)
+            sent = None if exchange.rank else batch
+            assert_same(exchange.broadcast(sent, 0), batch)
+            assert_same(exchange.shift(sent, shapes="discover"), batch if exchange.rank else None)
+
+    simulate(2, program)
+    alone = Exchange(Ring, RawDDPAdapter(alone=True))
+    for operation in ("all_gather", "gather", "scatter"):
+        with pytest.raises(ArgumentError, match=r"at tree.* are rows or fields"):
+            getattr(alone, operation)(batch, 0)
+
+
+@pytest.mark.parametrize(
+    ("unclear", "remedy", "clear"),
+    [
+        ((0, 1), r"list\(ids\)", [0, 1]),
+        (([1, 2], [3, 4]), r"list\(ids\)", [[1, 2], [3, 4]]),
+        (([1, 2], [3, 4]), "columns as a dict", {"a": [1, 2], "b": [3, 4]}),
+        (({"id": 0}, {"id": 1}), r"list\(ids\)", [{"id": 0}, {"id": 1}]),
+        (deque([0, 1]), "plain list", [0, 1]),
+        ([("p", "r"), ("q", "s")], r"\[\[pred, ref\], ", [["p", "r"], ["q", "s"]]),
+        ([("p", "q"), {"id": ["r", "s"]}], "as a dict", {"q": ("p", "q"), "d": {"id": ["r", "s"]}}),
+    ],
+)
+def test_remedies_for_unclear_rows(unclear: object, remedy: str, clear: object) -> None:
+    def program(adapter: Adapter, rows: object) -> object:
+        exchange = Exchange(Ring, adapter)
+        own = exchange.scatter({"x": torch.ones(2), "rows": rows}, 0)
+        assert own["rows"] != rows
+        return exchange.all_gather(own)["rows"]
+
+    with pytest.raises(ArgumentError, match=rf"at tree\['rows'\] .*{remedy}"):
+        simulate(2, program, unclear)
+    assert simulate(2, program, clear) == [clear] * 2
+
+
+def test_tuple_of_none_beside_a_tensor_is_refused() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    with pytest.raises(ArgumentError, match=r"tuple at tree\[1\] are rows or fields"):
+        exchange.scatter(zipped([None, None]), 0)
+
+
+def test_outermost_tuple_holds_fields() -> None:
+    def program(adapter: Adapter) -> object:
+        return Exchange(Ring, adapter).all_gather((0.5, adapter.rank))
+
+    assert simulate(2, program) == [([0.5, 0.5], [0, 1])] * 2
+    with pytest.raises(ArgumentError, match="tuple at tree are rows or fields"):
+        Exchange(Ring, RawDDPAdapter(alone=True)).scatter(({"id": 0}, {"id": 1}), 0)
 
 
 def test_scatter_refuses_a_list_that_has_no_item_per_row() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import OrderedDict, UserDict, defaultdict, deque
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import pytest
@@ -12,7 +13,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Received, Ring
-from collectives.errors import ExchangeMismatch
+from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.operations.trees import flatten
 from collectives.testing import simulate
 from collectives.utils.torch_internals import pytree
@@ -101,6 +102,52 @@ def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
     expected = shift(a, b)
     run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift
     torch.testing.assert_close(run(a, b), expected)
+
+
+@dataclasses.dataclass
+class Image:
+    pixels: Tensor
+
+    def __post_init__(self) -> None:
+        self.pixels = self.pixels / 255
+
+    @cached_property
+    def rows(self) -> int:
+        return len(self.pixels)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Scaled:
+    x: Tensor
+    scale: dataclasses.InitVar[float]
+
+    def __post_init__(self, scale: float) -> None:
+        self.x.mul_(scale)
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+def test_post_init_does_not_run_again(compiled: bool) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    assert exchange.size == 1
+
+    def gather(image: Image, scaled: Scaled) -> tuple[Image, Scaled]:
+        return exchange.all_gather((image, scaled), shapes="same")
+
+    run = torch.compile(gather, fullgraph=True, backend="eager") if compiled else gather
+    image, scaled = run(Image(torch.tensor([255.0])), Scaled(torch.ones(1), 2.0))
+    assert image.pixels == 1
+    assert scaled.x == 2
+
+
+def test_attribute_of_a_dataclass_must_be_a_field_or_a_property() -> None:
+    def program(adapter: Adapter, attribute: str) -> int:
+        image = Image(torch.ones(3))
+        setattr(image, attribute, 3)
+        return Exchange(Ring, adapter).all_gather(image).rows
+
+    assert simulate(2, program, "rows") == [6, 6]
+    with pytest.raises(ArgumentError, match=r"'height' of the dataclass Image .* or a property"):
+        simulate(2, program, "height")
 
 
 X = torch.ones(1)
