@@ -327,7 +327,8 @@ def test_tuple_of_none_beside_a_tensor_is_refused() -> None:
 
 def test_outermost_tuple_holds_fields() -> None:
     def program(adapter: Adapter) -> object:
-        return Exchange(Ring, adapter).all_gather((0.5, adapter.rank))
+        exchange = Exchange(Ring, adapter)
+        return exchange.all_gather((0.5, exchange.rank))
 
     assert simulate(2, program) == [([0.5, 0.5], [0, 1])] * 2
     with pytest.raises(ArgumentError, match="tuple at tree are rows or fields"):
