@@ -63,7 +63,7 @@ def after_backward(callback: Callable[[], None]) -> None:
 
 
 def running_node() -> Node | None:
-    """Return the node that this thread runs. After a nested backward pass, that is the outer one."""
+    """Return the node that this thread runs, which after a nested backward pass is the outer."""
     node: Node | None = torch._C._current_autograd_node()
     return node
 

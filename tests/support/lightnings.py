@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -20,7 +19,7 @@ from torch.utils.data import DataLoader
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, independent_replicas
 
 from .recipe import (
     TIMEOUT,
@@ -102,7 +101,9 @@ class RecipeModule(pl.LightningModule):
             Ring, LightningAdapter(self, **adapter), timeout=TIMEOUT
         )
         self.net = recipe.net(self.exchange)
-        self.automatic_optimization = not recipe.split and recipe.kind != "gossip"
+        self.automatic_optimization = not recipe.split
+        if recipe.kind == "gossip":
+            independent_replicas(self, self.exchange)  # type: ignore[arg-type]
         self.final_weights: Weights = {}
 
     def train_dataloader(self) -> Iterable[Tensor]:
@@ -112,10 +113,7 @@ class RecipeModule(pl.LightningModule):
     def training_step(self, rows: Tensor) -> Tensor:
         loss = compute_loss(self.net(rows), self.net)
         if not self.automatic_optimization:
-            strategy: Any = self.trainer.strategy
-            gossip = self.recipe.kind == "gossip"
-            with strategy.block_backward_sync() if gossip else nullcontext():
-                self.manual_backward(loss)
+            self.manual_backward(loss)
             optimizers = self.optimizers()
             for optimizer in optimizers if isinstance(optimizers, list) else [optimizers]:
                 optimizer.step()
@@ -192,6 +190,8 @@ def under_fabric(recipe: Recipe, **overrides: Any) -> Weights:
 def fabric_loop(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, list[Any]]:
     with Exchange(Ring, FabricAdapter(fabric, **adapter), timeout=TIMEOUT) as exchange:
         net = recipe.net(exchange)
+        if recipe.kind == "gossip":
+            independent_replicas(net, exchange)
         model = fabric.setup_module(net, _reapply_compile=False)
         optimizers = [fabric.setup_optimizers(optimizer) for optimizer in recipe.optimizers(net)]
         state: dict[str, Any] = {"net": model, "optimizer": optimizers[0]}

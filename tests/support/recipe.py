@@ -235,7 +235,7 @@ def run(
     """Run a custom training loop, using the runtime's functions for backward and optimization."""
     for index, batch in enumerate(recipe.batches(net.exchange), start=1):
         last = index % recipe.accumulate == 0
-        with nullcontext() if last and recipe.kind != "gossip" else no_sync():
+        with nullcontext() if last else no_sync():
             backward(net.exchange.join(loss(batch)) / recipe.accumulate)
         if last:
             for optimizer in optimizers:

@@ -63,7 +63,8 @@ def torch_loop(
 ) -> Weights:
     with Exchange(Ring, adapter, timeout=TIMEOUT) as exchange:
         net = recipe.net(exchange)
-        model = wrap(net, **recipe.ddp) if dist.is_initialized() else net
+        is_replicated = dist.is_initialized() and recipe.kind != "gossip"
+        model = wrap(net, **recipe.ddp) if is_replicated else net
         optimizers = recipe.optimizers(net)
         if recipe.resume is not None:
             weights, state = torch.load(recipe.resume)

@@ -229,9 +229,10 @@ def test_interrupted_saves_leave_a_usable_checkpoint(
                 raise Killed
             original(self, *args)
 
-        with monkeypatch.context() as patch, pytest.raises(Killed):
+        with monkeypatch.context() as patch:
             patch.setattr(checkpoints._Directory, step, die)
-            simulate(3, save, value)
+            with pytest.raises(Killed):
+                simulate(3, save, value)
 
     simulate(3, save, 10.0)
     interrupt(step, 20.0)
