@@ -9,7 +9,11 @@ import pytest
 
 from tests.support.docs import PAGES, ROOT, pages_with_code, run_page
 
-CHINESE = {"README.md": "docs/zh/index.md", "docs/tutorial.md": "docs/zh/tutorial.md"}
+CHINESE = {
+    "README.md": "docs/zh/index.md",
+    "docs/howto/lightning.md": "docs/zh/lightning.md",
+    "docs/tutorial.md": "docs/zh/tutorial.md",
+}
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 QUOTED = re.compile(r"`([^`]+)`")
 

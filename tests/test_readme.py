@@ -55,9 +55,13 @@ def create_environment(root: Path, install_line: str) -> Path:
 
 
 def run_snippet(name: str) -> None:
-    """Run a snippet in the current directory, after the last install line that precedes it."""
+    """Run a snippet after the last install line that precedes it, or else after the first."""
     preceding = BLOCKS[: BLOCKS.index(("python", SNIPPETS[name]))]
-    install_line = [code for _, code in preceding if code.startswith("pip install")][-1]
+    install_lines = [code for _, code in BLOCKS if code.startswith("pip install")]
+    install_line = install_lines[0]
+    for _, code in preceding:
+        if code in install_lines:
+            install_line = code
     bin_directory = create_environment(Path.cwd() / "venv", install_line)
     Path(name).write_text(SNIPPETS[name])
     command = next((line for line in COMMANDS if name in line.split()), f"python {name}")
