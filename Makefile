@@ -27,7 +27,8 @@ demo: .venv ## Train the same model in Lightning, Fabric and torchrun (RANKS=2, 
 	$(BIN)/python -m examples.demo
 
 # Two examples need timm or MONAI, which .venv does not have.
-EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation embeddings sequence gossip
+EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation embeddings sequence \
+	forces experts classes diloco gossip
 examples: export OMP_NUM_THREADS = 1
 examples: .venv-cuda/third-party ## Run the examples, which download three small pretrained models
 	.venv-cuda/bin/torchrun --standalone --nproc-per-node 2 examples/exchange_torchrun.py

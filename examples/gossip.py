@@ -8,6 +8,7 @@ accuracy of gossip, DDP, and training without communication.
 """
 
 import argparse
+from typing import Any
 
 import lightning as L
 import torch
@@ -16,12 +17,15 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.utils.data import DataLoader
 
-from adapters.fabric import FabricAdapter
-from collectives import Exchange, Schedule
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Schedule, independent_replicas
 
 PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
-NUM_TRAIN, BATCH_SIZE, LEARNING_RATE = 1500, 50, 0.2
+NUM_TRAIN = 1500
+BATCH_SIZE = 50  # Per rank.
+LEARNING_RATE = 0.2
 
 
 def make_model() -> nn.Module:
@@ -37,41 +41,54 @@ def get_batch(rank: int, world_size: int, step: int) -> tuple[Tensor, Tensor]:
     return PIXELS[indices] / 16, LABELS[indices]
 
 
-@torch.no_grad()
-def evaluate(model: nn.Module, device: torch.device) -> Tensor:
-    """Return the test accuracy in percent."""
-    predictions = model(PIXELS[NUM_TRAIN:].to(device) / 16).argmax(1)
-    return 100 * (predictions == LABELS[NUM_TRAIN:].to(device)).double().mean()
+class Classifier(L.LightningModule):
+    def __init__(self, method: str, steps: int) -> None:
+        super().__init__()
+        self.method = method
+        self.steps = steps
+        self.model = make_model()
+        self.accuracies: list[float] = []  # The mean over the ranks after each step.
+        self.exchange = Exchange(Schedule.one_peer_exponential, LightningAdapter(self))
+        if method != "DDP":
+            # Each rank keeps its own weights and gradients, which DDP would otherwise average.
+            independent_replicas(self, self.exchange)
 
+    def train_dataloader(self) -> DataLoader[Any]:
+        size = self.trainer.world_size
+        batches: Any = [get_batch(self.global_rank, size, step) for step in range(self.steps)]
+        return DataLoader(batches, batch_size=None)
 
-def train(fabric: L.Fabric, exchange: Exchange, method: str, steps: int) -> tuple[Tensor, Tensor]:
-    """Return this rank's final weights, and the mean accuracy over the ranks after each step."""
-    model = make_model().to(fabric.device)
-    if method == "DDP":  # Gossip replaces DDP, so its model must not be wrapped.
-        model = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
-    accuracies = []
-    for step in range(steps):
-        pixels, labels = fabric.to_device(get_batch(exchange.rank, exchange.size, step))
-        optimizer.zero_grad()
-        cross_entropy(model(pixels), labels).backward()
-        optimizer.step()
-        if method == "gossip":
-            exchange.gossip_(model, step)
-        accuracies.append(evaluate(model, fabric.device))
-        if (step + 1) % 50 == 0:
-            fabric.print(
-                f"{method}, step {step + 1}: accuracy on rank 0 {accuracies[-1]:.0f}%,"
-                f" consensus distance {exchange.consensus_distance(model):.3f}"
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        pixels, labels = batch
+        return cross_entropy(self.model(pixels), labels)
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> None:
+        """Gossip here, because ``ModelCheckpoint`` saves before ``on_train_batch_end`` runs."""
+        step = self.global_step
+        super().optimizer_step(*args, **kwargs)
+        if self.method == "gossip":
+            self.exchange.gossip_(self.model, step)
+
+    @torch.no_grad()
+    def on_train_batch_end(self, *_: object) -> None:
+        predictions = self.model(PIXELS[NUM_TRAIN:].to(self.device) / 16).argmax(1)
+        is_correct = predictions.cpu() == LABELS[NUM_TRAIN:]
+        accuracy = self.exchange.all_reduce(100 * is_correct.double().mean().item(), "mean")
+        self.accuracies.append(accuracy)
+        if self.global_step % 50 == 0:
+            self.print(
+                f"{self.method}, step {self.global_step}: accuracy {accuracy:.0f}%,"
+                f" consensus distance {self.exchange.consensus_distance(self.model):.3f}"
             )
-    with torch.no_grad():
-        mean_accuracies = exchange.all_reduce(torch.stack(accuracies), "mean")
-        return parameters_to_vector(model.parameters()).cpu(), mean_accuracies.cpu()
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), LEARNING_RATE)
 
 
 def gossip_in_one_process(world_size: int, steps: int) -> Tensor:
     """Return the weights of all ranks, averaging them with the mixing matrix of each step."""
-    model, schedule = make_model(), Schedule.one_peer_exponential(world_size)
+    model = make_model()
+    schedule = Schedule.one_peer_exponential(world_size)
     weights = parameters_to_vector(model.parameters()).detach().repeat(world_size, 1)
     for step in range(steps):
         for rank in range(world_size):
@@ -90,25 +107,36 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=200)
     args = parser.parse_args()
 
-    fabric = L.Fabric(accelerator=args.accelerator, devices=args.devices, strategy="ddp")
-    fabric.launch()
-    exchange = Exchange(Schedule.one_peer_exponential, FabricAdapter(fabric))
-    weights, curves = {}, {}
+    models = {}
     for method in ("gossip", "DDP", "no communication"):
-        weights[method], curves[method] = train(fabric, exchange, method, args.steps)
-    if not fabric.is_global_zero:
+        trainer = L.Trainer(
+            accelerator=args.accelerator,
+            devices=args.devices,
+            strategy="ddp",
+            precision="64-true",
+            max_epochs=1,
+            use_distributed_sampler=False,  # Each rank loads its own shard.
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        models[method] = Classifier(method, args.steps)
+        trainer.fit(models[method])
+    if not trainer.is_global_zero:
         return
 
-    expected = gossip_in_one_process(fabric.world_size, args.steps)[0]
-    print(f"largest difference from one process: {(weights['gossip'] - expected).abs().max():.1e}")
-    torch.testing.assert_close(weights["gossip"], expected, rtol=0, atol=1e-9)
+    weights = parameters_to_vector(models["gossip"].parameters())
+    difference = (weights - gossip_in_one_process(args.devices, args.steps)[0]).abs().max()
+    print(f"largest difference from one process: {difference:.1e}")
+    assert difference < 1e-9
 
     figure = Figure(layout="constrained")
     axes = figure.subplots()
-    for method, curve in curves.items():
-        axes.plot(range(1, args.steps + 1), curve, label=method)
+    for method, model in models.items():
+        axes.plot(range(1, args.steps + 1), model.accuracies, label=method)
     axes.set(xlabel="step", ylabel="test accuracy (%), mean over ranks")
-    axes.legend(title=f"{fabric.world_size} ranks with different classes")
+    axes.legend(title=f"{args.devices} ranks with different classes")
     figure.savefig("gossip.png", dpi=120)
     print("saved gossip.png")
 

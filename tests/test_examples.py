@@ -1,14 +1,22 @@
-"""Runs the example notebook in a real kernel. ``make examples`` runs the scripts."""
+"""Runs the example notebook in a real kernel, and the example scripts that download nothing.
+
+``make examples`` runs all scripts.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
-NOTEBOOK = Path(__file__).parents[1] / "examples" / "tour.ipynb"
+import pytest
+
+from tests.support.docs import ROOT, run_command
+
+NOTEBOOK = ROOT / "examples" / "tour.ipynb"
 
 
 def outputs(path: Path) -> list[str]:
@@ -25,3 +33,30 @@ def test_saved_notebook_output_is_current(tmp_path: Path) -> None:
     variables = {"IPYKERNEL_CELL_NAME": NOTEBOOK.name, "PYTHONPATH": str(NOTEBOOK.parents[1])}
     subprocess.run(command, env={**os.environ, **variables}, timeout=120, check=True)
     assert outputs(result) == outputs(NOTEBOOK)
+
+
+def test_make_examples_runs_every_script() -> None:
+    recipe = (ROOT / "Makefile").read_text().partition("EXAMPLES :=")[2].partition("\n\n")[0]
+    scripts = {path.stem for path in ROOT.glob("examples/*.py")} - {"__init__", "demo"}
+    assert scripts <= set(re.findall(r"\w+", recipe))
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    "command",
+    [
+        "forces.py",
+        "forces.py --devices 3",
+        "experts.py",
+        "classes.py",
+        "diloco.py",
+        "gossip.py",
+    ],
+)
+def test_script_matches_one_process(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A script exits with an error if the difference is too large."""
+    monkeypatch.chdir(tmp_path)
+    output = run_command(f"python {ROOT}/examples/{command}")
+    assert "largest difference from one process" in output

@@ -1,0 +1,154 @@
+"""Train a mixture of experts on a 2 x 2 mesh, and resume it from a checkpoint.
+
+Each of the two experts lives on two data-parallel ranks. A router picks one expert for each
+handwritten digit, and ``all_to_all`` takes the digit there and back. The script checks the final
+checkpoint against a single process that was never interrupted.
+
+    python examples/experts.py --accelerator cpu
+"""
+
+import argparse
+
+import lightning as L
+import torch
+from sklearn.datasets import load_digits
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh, rank_local, read_checkpoint
+
+PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
+TRAIN_SET = TensorDataset(PIXELS[:1440] / 16, LABELS[:1440])
+TEST_SET = TensorDataset(PIXELS[-300:] / 16, LABELS[-300:])
+NUM_EXPERTS = 2
+MESH = Mesh((2, NUM_EXPERTS), axes=("data", "expert"))
+BATCH_SIZE = 30  # Per rank.
+LEARNING_RATE = 0.01
+MAX_NORM = 0.5
+CHECKPOINT = "experts.ckpt"  # A directory with one file per rank.
+
+
+def make_shared() -> nn.ModuleDict:
+    torch.manual_seed(0)
+    encoder = nn.Sequential(nn.Linear(64, 32), nn.LayerNorm(32))
+    return nn.ModuleDict({"encoder": encoder, "router": nn.Linear(32, NUM_EXPERTS)})
+
+
+def make_expert(index: int) -> nn.Module:
+    torch.manual_seed(1 + index)  # With the same seed, all experts would start equal.
+    return nn.Sequential(nn.Linear(32, 32), nn.GELU(), nn.Linear(32, 10))
+
+
+class MixtureOfExperts(L.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.shared = make_shared()
+        self.exchange = Exchange(MESH, LightningAdapter(self))
+        # The expert differs along this axis, and is averaged like any weight along the other one.
+        rank_local(self, self.exchange, "expert", axis="expert")
+
+    def configure_model(self) -> None:
+        if not hasattr(self, "expert"):  # Lightning calls this hook again before testing.
+            _, index = MESH.coords(self.global_rank)
+            self.expert = make_expert(index)
+
+    def forward(self, pixels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the logits, the router's probabilities, and each expert's share of all tokens."""
+        tokens = self.shared["encoder"](pixels)
+        probabilities = self.shared["router"](tokens).softmax(1)
+        gates, choices = probabilities.max(1)
+        order = choices.argsort()
+        counts = choices.bincount(minlength=NUM_EXPERTS)
+        received_counts = self.exchange.all_to_all(counts, axis="expert")
+        received = self.exchange.all_to_all(tokens[order], axis="expert", sizes=counts.tolist())
+        outputs = self.expert(received)
+        returned = self.exchange.all_to_all(outputs, axis="expert", sizes=received_counts.tolist())
+        logits = gates[:, None] * returned[order.argsort()]
+        total_counts = self.exchange.all_reduce(counts)
+        return logits, probabilities, total_counts / total_counts.sum()
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        pixels, labels = batch
+        logits, probabilities, shares = self(pixels)
+        # Without the Switch Transformer's balancing loss, one expert would get all tokens.
+        imbalance = probabilities.mean(0) @ shares
+        return cross_entropy(logits, labels) + imbalance
+
+    def test_step(self, batch: list[Tensor]) -> None:
+        pixels, labels = batch
+        logits, _, shares = self(pixels)
+        is_correct = logits.argmax(1) == labels
+        self.log("accuracy", is_correct.double().mean(), sync_dist=True)
+        self.log("share of expert 0", shares[0], sync_dist=True)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.Adam(self.parameters(), lr=LEARNING_RATE)
+
+
+def train_in_one_process(epochs: int) -> list[Tensor]:
+    """Return the shared weights followed by an expert's weights, for each expert."""
+    shared = make_shared()
+    experts = [make_expert(index) for index in range(NUM_EXPERTS)]
+    model = nn.ModuleList([shared, *experts]).double()
+    optimizer = torch.optim.Adam(model.parameters(), lr=LEARNING_RATE)
+    sampler = DistributedSampler[int](TRAIN_SET, num_replicas=1, rank=0)  # The Trainer's order.
+    for epoch in range(epochs):
+        sampler.set_epoch(epoch)
+        for pixels, labels in DataLoader(TRAIN_SET, BATCH_SIZE * MESH.size, sampler=sampler):
+            tokens = shared["encoder"](pixels)
+            probabilities = shared["router"](tokens).softmax(1)
+            gates, choices = probabilities.max(1)
+            outputs = torch.stack([expert(tokens) for expert in experts])
+            logits = gates[:, None] * outputs[choices, torch.arange(len(tokens))]
+            shares = choices.bincount(minlength=NUM_EXPERTS).double() / len(tokens)
+            loss = cross_entropy(logits, labels) + probabilities.mean(0) @ shares
+            optimizer.zero_grad()
+            loss.backward()
+            clip_grad_norm_(model.parameters(), MAX_NORM)
+            optimizer.step()
+    return [parameters_to_vector([*shared.parameters(), *one.parameters()]) for one in experts]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--accelerator", default="cpu", help="cpu or cuda")
+    parser.add_argument("--epochs", type=int, default=6)
+    args = parser.parse_args()
+
+    # Stop halfway, and continue with a new Trainer and a new model.
+    for max_epochs, resume_from in (args.epochs // 2, None), (args.epochs, CHECKPOINT):
+        trainer = L.Trainer(
+            accelerator=args.accelerator,
+            devices=MESH.size,
+            strategy="ddp",
+            precision="64-true",
+            max_epochs=max_epochs,
+            gradient_clip_val=MAX_NORM,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        model = MixtureOfExperts()
+        trainer.fit(model, DataLoader(TRAIN_SET, BATCH_SIZE), ckpt_path=resume_from)
+        trainer.save_checkpoint(CHECKPOINT)
+    trainer.test(model, DataLoader(TEST_SET, BATCH_SIZE))
+    if not trainer.is_global_zero:
+        return
+
+    expected = train_in_one_process(args.epochs)
+    differences = []
+    for rank, checkpoint in enumerate(read_checkpoint(CHECKPOINT)):
+        _, index = MESH.coords(rank)
+        weights = parameters_to_vector(checkpoint["state_dict"].values()).cpu()
+        differences.append(weights - expected[index])
+    difference = torch.cat(differences).abs().max()
+    print(f"largest difference from one process: {difference:.1e}")
+    assert difference < 1e-9
+
+
+if __name__ == "__main__":
+    main()
