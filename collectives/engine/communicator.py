@@ -61,10 +61,12 @@ class Communicator:
         device: The device of this rank.
 
     Attributes:
+        global_ranks: For each rank of the group, its rank in the default process group.
         failure: The first reason why the communicator is no longer open.
         step: The numbers that were last passed to ``mark_step``.
         iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
         backward_of: During a hand-written backward, the sequence numbers after its forward.
+        loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
     """
@@ -79,10 +81,14 @@ class Communicator:
         self.iteration: int | None = None
         self.backward_of: dict[int, int] = {}
         self.forgotten = 0  # A Pending up to this number may be discarded.
+        self.loss_observer: Callable[[torch.Tensor], None] | None = None
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
+        self.global_ranks = list(range(self.size))
+        if self._host is not None:
+            self.global_ranks = dist.get_process_group_ranks(self._host.group)
         self.has_device_backend = (
             self._host is not None
             and device.type != "cpu"

@@ -44,25 +44,7 @@ from collectives.errors import (
 )
 from collectives.nn import HaloConv1d
 from tests.support import accelerator
-from tests.support.lightnings import GroupRanks
-
-FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightning_fabric"}
-
-
-def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
-    """Return a Trainer or Fabric of the given package that runs on the ranks of the test."""
-    path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
-    base: Any = importlib.import_module(path).ClusterEnvironment
-    size = dist.get_world_size()
-    plugin = type("GroupEnvironment", (GroupRanks, base), {})()
-    options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
-    options["accelerator"] = "cpu"
-    if kind == "Fabric":
-        return importlib.import_module(FABRICS[namespace]).Fabric(**options)
-    quiet = ("enable_checkpointing", "enable_progress_bar", "enable_model_summary", "logger")
-    defaults = {"max_epochs": 2, "num_sanity_val_steps": 0, "use_distributed_sampler": False}
-    trainer = importlib.import_module(namespace).Trainer
-    return trainer(**{**defaults, **dict.fromkeys(quiet, False), **options})
+from tests.support.lightnings import FABRICS, make_runtime
 
 
 def batches() -> DataLoader[tuple[Tensor, ...]]:
@@ -176,8 +158,8 @@ def test_loggers_receive_increments_in_each_stage_and_after_tuning(
         trainer.fit(net, batches())
         if rank == 0:
             with (tmp_path / f"0/version_{version}/metrics.csv").open() as file:
-                rows = [(row["step"], row["exchange/exchanges"]) for row in csv.DictReader(file)]
-            assert rows == [(str(step), "4") for step in (1, 3, 5, 7)]  # Two steps, with backward.
+                rows = {row["step"]: row["exchange/calls_per_step"] for row in csv.DictReader(file)}
+            assert rows == dict.fromkeys(["1", "3", "5", "7"], "2.0")  # Forward and backward.
 
 
 @pytest.mark.ranks(1, 2)
@@ -196,7 +178,7 @@ def test_checkpoints_and_copies_contain_no_callback(
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     assert torch.load(tmp_path / "last.ckpt", weights_only=True)["callbacks"] == {}
     assert trainer.callbacks == []
-    assert b"_ExchangeHooks" not in copies[1]
+    assert b"ExchangeHooks" not in copies[1]
     for module in (net, copies[0], pickle.loads(copies[1])):
         assert set(module.state_dict()) == {f"nets.{name}" for name in Nets().state_dict()}
         arrived = module.exchange.shift(torch.tensor([rank]))
@@ -297,14 +279,14 @@ def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
 
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("namespace", FABRICS)
-def test_callback_is_appended_and_belongs_to_the_trainers_package(namespace: str) -> None:
+def test_callback_is_prepended_and_belongs_to_the_trainers_package(namespace: str) -> None:
     package, during_fit = importlib.import_module(namespace), list[object]()
     net = make_net(namespace, on_train_end=lambda self: during_fit.extend(self.trainer.callbacks))
     own = package.Callback()
     trainer = make_runtime("Trainer", namespace, callbacks=[own], max_steps=1)
     trainer.fit(net, batches())
-    first, added = during_fit
-    assert first is own
+    added, second = during_fit
+    assert second is own
     assert isinstance(added, package.Callback)
     assert not hasattr(added, "losses")
     net.exchange.shift(torch.ones(1))
@@ -442,8 +424,8 @@ def test_new_exchange_in_every_step_is_joined_logged_and_freed(
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
     if rank == 0:
         with (tmp_path / "0/version_0/metrics.csv").open() as file:
-            counts = [row["exchange/exchanges"] for row in csv.DictReader(file)]
-        assert counts == ["8", "8"]  # Four steps, with backward.
+            counts = [row["exchange/calls_per_step"] for row in csv.DictReader(file)]
+        assert counts == ["2.0", "2.0"]  # Forward and backward.
 
 
 @pytest.mark.ranks(2)
