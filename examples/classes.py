@@ -39,8 +39,8 @@ class Classifier(L.LightningModule):
         super().__init__()
         self.encoder = make_encoder()
         self.exchange = Exchange(Ring, LightningAdapter(self))
-        # DDP averages the encoder as usual, and leaves each rank its own rows of the head.
-        rank_local(self, self.exchange, "head")
+        # DDP averages the encoder as usual, and leaves each rank its own classes and their rows.
+        rank_local(self, self.exchange, "classes", "head")
 
     def configure_model(self) -> None:
         if not hasattr(self, "head"):  # Lightning calls this hook again before testing.

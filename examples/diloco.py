@@ -34,7 +34,7 @@ CHECKPOINT = "diloco.ckpt"  # A directory with one file per rank.
 
 def make_model(seed: int) -> nn.Module:
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 10))
+    return nn.Sequential(nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 10)).double()
 
 
 class DiLoCo(L.LightningModule):
@@ -80,7 +80,7 @@ class DiLoCo(L.LightningModule):
 
 def train_in_one_process(world_size: int, epochs: int) -> Tensor:
     """Return a row for each rank, with the weights of its replica and then the outer weights."""
-    outer = make_model(seed=0).double()
+    outer = make_model(seed=0)
     replicas = nn.ModuleList(copy.deepcopy(outer) for _ in range(world_size))
     inner_optimizer = AdamW(replicas.parameters(), INNER_RATE)
     outer_optimizer = SGD(outer.parameters(), OUTER_RATE, momentum=0.9, nesterov=True)
@@ -118,7 +118,6 @@ def main() -> None:
             accelerator=args.accelerator,
             devices=args.devices,
             strategy="ddp",
-            precision="64-true",
             max_epochs=max_epochs,
             logger=False,
             enable_checkpointing=False,

@@ -34,12 +34,12 @@ CHECKPOINT = "experts.ckpt"  # A directory with one file per rank.
 def make_shared() -> nn.ModuleDict:
     torch.manual_seed(0)
     encoder = nn.Sequential(nn.Linear(64, 32), nn.LayerNorm(32))
-    return nn.ModuleDict({"encoder": encoder, "router": nn.Linear(32, NUM_EXPERTS)})
+    return nn.ModuleDict({"encoder": encoder, "router": nn.Linear(32, NUM_EXPERTS)}).double()
 
 
 def make_expert(index: int) -> nn.Module:
     torch.manual_seed(1 + index)  # With the same seed, all experts would start equal.
-    return nn.Sequential(nn.Linear(32, 32), nn.GELU(), nn.Linear(32, 10))
+    return nn.Sequential(nn.Linear(32, 32), nn.GELU(), nn.Linear(32, 10)).double()
 
 
 class MixtureOfExperts(L.LightningModule):
@@ -67,8 +67,8 @@ class MixtureOfExperts(L.LightningModule):
         outputs = self.expert(received)
         returned = self.exchange.all_to_all(outputs, axis="expert", sizes=received_counts.tolist())
         logits = gates[:, None] * returned[order.argsort()]
-        total_counts = self.exchange.all_reduce(counts)
-        return logits, probabilities, total_counts / total_counts.sum()
+        shares = self.exchange.all_reduce(counts.to(tokens.dtype) / len(tokens), "mean")
+        return logits, probabilities, shares
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         pixels, labels = batch
@@ -92,7 +92,7 @@ def train_in_one_process(epochs: int) -> list[Tensor]:
     """Return the shared weights followed by an expert's weights, for each expert."""
     shared = make_shared()
     experts = [make_expert(index) for index in range(NUM_EXPERTS)]
-    model = nn.ModuleList([shared, *experts]).double()
+    model = nn.ModuleList([shared, *experts])
     optimizer = torch.optim.Adam(model.parameters(), lr=LEARNING_RATE)
     sampler = DistributedSampler[int](TRAIN_SET, num_replicas=1, rank=0)  # The Trainer's order.
     for epoch in range(epochs):
@@ -124,7 +124,6 @@ def main() -> None:
             accelerator=args.accelerator,
             devices=MESH.size,
             strategy="ddp",
-            precision="64-true",
             max_epochs=max_epochs,
             gradient_clip_val=MAX_NORM,
             logger=False,

@@ -113,7 +113,6 @@ def main() -> None:
             accelerator=args.accelerator,
             devices=args.devices,
             strategy="ddp",
-            precision="64-true",
             max_epochs=1,
             use_distributed_sampler=False,  # Each rank loads its own shard.
             logger=False,
