@@ -231,6 +231,32 @@ class LightningAdapter:
         model = None if trainer is None else trainer.strategy.model
         return model if isinstance(model, DistributedDataParallel) else None
 
+    def count_batches(self, loader: object) -> int | None:
+        """Return how many batches the Trainer takes from an evaluation loader, if it is its own."""
+        trainer = self._find_trainer()
+        if trainer is None:
+            return None
+        if trainer.state.fn == "predict":
+            loaders = trainer.predict_dataloaders
+            counts = trainer.num_predict_batches
+        elif trainer.state.fn == "test":
+            loaders = trainer.test_dataloaders
+            counts = trainer.num_test_batches
+        elif trainer.sanity_checking:
+            loaders = trainer.val_dataloaders
+            counts = trainer.num_sanity_val_batches
+        else:
+            loaders = trainer.val_dataloaders
+            counts = trainer.num_val_batches
+        if isinstance(loaders, dict):
+            loaders = list(loaders.values())
+        elif not isinstance(loaders, (list, tuple)):
+            loaders = [loaders]
+        for own, count in zip(loaders, counts, strict=False):
+            if own is loader and isinstance(count, int):
+                return count
+        return None
+
     def _find_trainer(self) -> Any:
         return self._trainer if self._module is None else find_trainer(self._module)
 

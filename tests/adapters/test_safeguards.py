@@ -1,0 +1,425 @@
+"""Tests for the checks that ``LightningAdapter`` adds to ``fit`` without any code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Ring, compat, even_steps
+from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
+from tests.support import accelerator
+from tests.support.parts import (
+    ACCUMULATE,
+    CLIP,
+    EXPERTS,
+    Experts,
+    Module,
+    Reference,
+    adam,
+    assert_same,
+    batches,
+    clipped_reference,
+    linear,
+    loader,
+    make_trainer,
+    own_warnings,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+
+
+class Stream(IterableDataset[Tensor]):
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+    def __iter__(self) -> Iterator[Tensor]:
+        return iter(torch.ones(self.count, 3).double())
+
+
+class Model(pl.LightningModule):
+    """Exchanges in training and validation."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = linear(0)
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
+
+    def training_step(self, x: Tensor) -> Any:
+        return self.exchange.shift(self.layer(x)).sum()
+
+    def validation_step(self, x: Tensor) -> None:
+        self.log("constant", self.exchange.shift(x).sum(), batch_size=1)
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters())
+
+
+def make_model(**members: Any) -> Any:
+    return type("Model", (Model,), members)()
+
+
+# ---- uneven batches ------------------------------------------------------------------------------
+
+
+def fit(
+    *,
+    stream: bool = False,
+    first: int = 4,
+    extra: int = 1,
+    even: bool = False,
+    validate: bool = False,
+    ckpt_path: str | None = None,
+    **options: Any,
+) -> int:
+    """Give rank 0 ``first`` batches and the others ``extra`` more, and return the steps taken."""
+    count = first + extra * (dist.get_rank() > 0)
+    model = Model()
+    dataset: Any = Stream(count) if stream else list(Stream(count))
+    data = DataLoader(dataset)
+    if even:
+        data = even_steps(data, model.exchange)
+    validation = DataLoader(Stream(2)) if validate else None
+    trainer = make_trainer(**{"max_epochs": 2, **options})
+    trainer.fit(model, data, validation, ckpt_path=ckpt_path)
+    steps: int = trainer.global_step
+    return steps
+
+
+UNEVEN: list[dict[str, Any]] = [
+    {},
+    {"validate": True},
+    {"max_steps": 5},
+    {"max_steps": 4, "validate": True},
+    {"max_steps": 2, "accumulate_grad_batches": 3},
+    {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
+    {"max_time": "00:01:00:00"},
+    {"limit_train_batches": 5},
+    {"limit_train_batches": 0.5, "extra": 2},
+    {"extra": -1},
+    {"stream": True},
+    {"stream": True, "first": 0},
+    {"stream": True, "validate": True},
+    {"stream": True, "limit_train_batches": 9},
+    {"stream": True, "accumulate_grad_batches": 3},
+]
+
+
+@pytest.mark.ranks(2, 3, timeout=200)
+@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+def test_uneven_batches_raise_on_all_ranks() -> None:
+    for case in UNEVEN:
+        with pytest.raises(ExchangeError, match=r"training batches.*return even_steps\(loader"):
+            fit(**case)
+
+
+@pytest.mark.ranks(2)
+def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
+    with own_warnings() as messages, pytest.raises(ExchangeError):
+        fit()
+    expected = "fit: rank 0 has 4 training batches, but rank 1 has 5, so it will fail after 4; "
+    assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
+
+
+def stop_after(steps: int) -> LambdaCallback:
+    def stop(trainer: pl.Trainer, *_: object) -> None:
+        trainer.should_stop = trainer.global_step == steps
+
+    return LambdaCallback(on_train_batch_end=stop)
+
+
+@pytest.mark.ranks(2, 3, timeout=200)
+def test_runs_that_stop_in_time_raise_no_alarm() -> None:
+    def stopping(patience: int) -> dict[str, Any]:
+        callback = EarlyStopping("constant", patience=patience)
+        return {"callbacks": callback, "validate": True, "val_check_interval": 1}
+
+    cases: list[tuple[int, dict[str, Any]]] = [
+        (8, {"extra": 0}),
+        (3, {"max_steps": 3}),
+        (4, {"max_steps": 4}),
+        (2, {"max_steps": 2, "accumulate_grad_batches": 2}),
+        (3, {"max_steps": 3, "validate": True, "val_check_interval": 2}),
+        (1, {"max_time": {"microseconds": 1}, "min_steps": 1}),
+        (2, stopping(patience=1)),
+        (4, stopping(patience=3)),
+        (8, {"limit_train_batches": 4}),
+        (4, {"limit_train_batches": 0.5}),
+        (1, {"fast_dev_run": True}),
+        (8, {"even": True, "validate": True}),
+        (8, {"stream": True, "even": True}),
+        (8, {"stream": True, "extra": 0, "validate": True}),
+        (8, {"stream": True, "extra": 0, "limit_train_batches": 9}),
+        (4, {"stream": True, "max_steps": 4}),
+        (4, {"stream": True, "callbacks": stop_after(4)}),
+        (6, {"stream": True, "limit_train_batches": 3}),
+        (8, {"stream": True, "limit_train_batches": 4}),
+    ]
+    for steps, case in cases:
+        assert fit(**case) == steps, case
+    with own_warnings():  # Nothing tells beforehand that a user's callback will stop the run.
+        assert fit(callbacks=stop_after(4)) == 4
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path: Path) -> None:
+    saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2)
+    fit(stream=stream, max_steps=2, callbacks=saver, enable_checkpointing=True)
+    assert fit(stream=stream, extra=0, ckpt_path=saver.best_model_path) >= 8
+    with pytest.raises(ExchangeError, match="even_steps"):
+        fit(stream=stream, ckpt_path=saver.best_model_path)
+
+
+@pytest.mark.ranks(3, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+def test_adapter_may_be_created_in_setup_and_on_only_some_ranks(rank: int) -> None:
+    def make(members: list[int]) -> Any:
+        def initialize(self: Any) -> None:
+            pl.LightningModule.__init__(self)
+            self.layer = linear(0)
+
+        def setup(self: Any, **_: object) -> None:
+            group = dist.new_group(members)
+            if rank in members:
+                self.exchange = Exchange(Ring, LightningAdapter(self, group=group), timeout=60)
+
+        def training_step(self: Any, x: Tensor) -> Any:
+            return Model.training_step(self, x) if rank in members else self.layer(x).sum()
+
+        return make_model(__init__=initialize, setup=setup, training_step=training_step)
+
+    for _ in range(3):  # Two of three ranks answer each time, which must not add up.
+        make_trainer().fit(make([0, 1]), DataLoader(Stream(2)))
+    with pytest.raises(ExchangeError, match="even_steps"):
+        make_trainer().fit(make([0, 1, 2]), DataLoader(Stream(2 + rank)))
+
+
+# ---- DDP -----------------------------------------------------------------------------------------
+
+
+class Critic(Experts):
+    """Only the last rank has the critic, and it does not use the shared trunk."""
+
+    names = ("critic",)
+
+    def build(self, model: Any, rank: int, size: int) -> None:
+        model.trunk = linear(0)
+        if rank == size - 1:
+            model.critic = linear(1)
+
+    def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
+        last = exchange.size - 1
+        rows = exchange.gather(x[:0] if exchange.rank == last else model.trunk(x), last)
+        loss = None if rows is None else model.critic(rows).square().mean()
+        result: Tensor = exchange.broadcast(loss, last)
+        return result
+
+    def mean_loss(self, models: Any, xs: Sequence[Tensor]) -> Any:
+        return models[-1].critic(models[0].trunk(torch.cat(list(xs[:-1])))).square().mean()
+
+
+def check_idle_rank(rank: int, size: int, **options: Any) -> None:
+    for strategy in ("ddp", "ddp_find_unused_parameters_true"):
+        module = Module(Critic())
+        make_trainer(strategy=strategy, **options).fit(module, loader(rank))
+        assert_same(module.state_dict(), Reference(Critic(), size).fit().state(rank))
+        module = Module(Critic())
+        clipped = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
+        make_trainer(strategy=strategy, **clipped, **options).fit(module, loader(rank))
+        assert_same(module.state_dict(), clipped_reference(Critic(), size).fit().state(rank))
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+def test_rank_whose_loss_reaches_no_shared_parameter(rank: int, world_size: int) -> None:
+    check_idle_rank(rank, world_size)
+
+
+@accelerator.ranks(2)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_idle_rank_on_an_accelerator(rank: int) -> None:
+    check_idle_rank(rank, 2, accelerator="gpu")
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+@pytest.mark.parametrize("strategy", ["ddp", "ddp_find_unused_parameters_true"])
+def test_batch_that_some_or_all_ranks_skip(strategy: str, rank: int, world_size: int) -> None:
+    """If all ranks skip it, Adam must not take a step with zeros."""
+
+    def is_skipped(rank: int, index: int) -> bool:
+        return index == 1 or (index, rank) == (2, 0)
+
+    def training_step(self: Any, x: Tensor, batch_idx: int) -> Any:
+        if is_skipped(rank, batch_idx):
+            return torch.zeros((), requires_grad=True)
+        return self.layer(x).square().mean()
+
+    model = make_model(training_step=training_step)
+    make_trainer(strategy=strategy).fit(model, loader(rank))
+    expected = linear(0)
+    optimizer = adam(expected.parameters())
+    for index in range(4):
+        optimizer.zero_grad()
+        for other in range(world_size):
+            if not is_skipped(other, index):
+                (expected(batches(other)[index]).square().mean() / world_size).backward()
+        optimizer.step()
+    assert_same(model.layer.state_dict(), expected.state_dict())
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_head_that_only_one_rank_uses_names_the_strategy(rank: int) -> None:
+    def training_step(self: Any, x: Tensor) -> Any:
+        rows = self.exchange.gather(self.layer(x), 0)
+        return x.new_zeros(()) if rows is None else self.head(rows).sum()
+
+    def make() -> Any:
+        model = make_model(training_step=training_step)
+        model.head = linear(1)
+        return model
+
+    make_trainer(strategy="ddp_find_unused_parameters_true").fit(make(), loader(rank))
+    message = r'did not use the parameters head\.weight, head\.bias.*"ddp_find_unused_parameters_t'
+    with pytest.raises(PeerLost if rank == 0 else ContextError, match=message):
+        make_trainer().fit(make(), loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_with_different_parameters_name_rank_local(rank: int) -> None:
+    module = Module(EXPERTS, marked=False, part=(rank, 2))
+    make_trainer().fit(module, loader(rank))  # Different values alone are no reason.
+    module.add_module(f"stage{rank}", linear(rank))
+    with pytest.raises(ExchangeMismatch, match=r"only some ranks have stage0.*rank_local"):
+        make_trainer().fit(module, loader(rank))
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+@pytest.mark.parametrize("returns", ["None", "a constant", "manual"])
+def test_module_without_parameters_accumulates_statistics(
+    returns: str, rank: int, world_size: int
+) -> None:
+    class Statistics(pl.LightningModule):
+        total: Tensor
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.register_buffer("total", torch.zeros(3).double())
+            self.exchange = Exchange(Ring, LightningAdapter(self))
+            self.automatic_optimization = returns != "manual"
+
+        def training_step(self, x: Tensor) -> Any:
+            self.total += x.sum(0)  # DDP would overwrite this with rank 0's before each batch.
+            return x.sum() if returns == "a constant" else None
+
+        def on_train_epoch_end(self) -> None:
+            self.total = self.exchange.all_reduce(self.total)
+
+        def configure_optimizers(self) -> None:
+            return None
+
+    module = Statistics()
+    make_trainer().fit(module, loader(rank))
+    rows = torch.cat([x for other in range(world_size) for x in batches(other)])
+    assert_same(module.total, rows.sum(0))
+
+
+# ---- other safeguards ----------------------------------------------------------------------------
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+def test_only_rank_0_steps_its_optimizer(rank: int, tmp_path: Path) -> None:
+    def training_step(self: Any, x: Tensor) -> None:
+        optimizer = self.optimizers()
+        optimizer.zero_grad()
+        self.manual_backward(self.layer(x).square().mean())
+        if rank == 0:
+            optimizer.step()
+        with torch.no_grad():
+            self.layer.load_state_dict(self.exchange.broadcast(dict(self.layer.state_dict()), 0))
+
+    model = make_model(training_step=training_step)
+    model.automatic_optimization = False
+    options = {"enable_checkpointing": True, "default_root_dir": tmp_path}
+    trainer = make_trainer(max_epochs=3, max_steps=6, **options)
+    trainer.fit(model, loader(rank))
+    assert trainer.global_step == 6
+    assert trainer.checkpoint_callback.best_model_path.endswith("epoch=1-step=6.ckpt")
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("weights_only", [False, True])
+def test_exception_reaches_the_peers_before_a_checkpoint_is_saved(
+    weights_only: bool, rank: int, tmp_path: Path
+) -> None:
+    def training_step(self: Any, x: Tensor, batch_idx: int) -> Any:
+        if (rank, batch_idx) == (1, 2):
+            raise ValueError("bad batch")
+        return Model.training_step(self, x)
+
+    saver = ModelCheckpoint(tmp_path, save_on_exception=True, save_weights_only=weights_only)
+    trainer = make_trainer(callbacks=saver, enable_checkpointing=True)
+    with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
+        trainer.fit(make_model(training_step=training_step), loader(rank))
+    assert [path.name for path in tmp_path.iterdir()] == ["epoch=0-step=2.ckpt"]
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+@pytest.mark.parametrize("manual", [False, True])
+def test_compat_is_joined_without_any_adapter(manual: bool, rank: int, world_size: int) -> None:
+    class Copied(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = linear(0)
+            self.automatic_optimization = not manual
+
+        def training_step(self, x: Tensor) -> Tensor:
+            y: Tensor = self.layer(x)
+            left = (rank - 1) % world_size
+            right = (rank + 1) % world_size
+            _, from_left = compat.neighbour_exchange_bidir_with_grad(left, right, y, y)
+            loss = (y * from_left).sum() if rank else y.sum()
+            if manual:
+                self.manual_backward(loss)
+            return loss
+
+        def on_after_backward(self) -> None:
+            self.gradient = self.layer.weight.grad
+
+        def configure_optimizers(self) -> Any:
+            return adam(self.parameters())
+
+    module = Copied()
+    make_trainer(limit_train_batches=1).fit(module, loader(rank))
+    expected = linear(0)
+    ys = [expected(batches(other)[0]) for other in range(world_size)]
+    total = ys[0].sum() + sum((ys[other] * ys[other - 1]).sum() for other in range(1, world_size))
+    (total / world_size).backward()
+    assert_same(module.gradient, expected.weight.grad)
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+@pytest.mark.parametrize("epochs", [1, 4])
+def test_step_that_trains_nothing_warns_once(epochs: int, rank: int) -> None:
+    def training_step(self: Any, _x: Tensor) -> Any:
+        received = self.exchange.exchange(to_left=torch.randn(2), to_right=torch.randn(2))
+        return (received.from_left + received.from_right).sum()
+
+    def configure_optimizers(self: Any) -> Any:
+        return torch.optim.SGD(self.parameters(), 0.1, weight_decay=0.1)
+
+    model = make_model(training_step=training_step, configure_optimizers=configure_optimizers)
+    with own_warnings() as messages:
+        make_trainer(max_epochs=epochs).fit(model, loader(rank))
+    assert len(messages) == (rank == 0)
+    assert all("no parameter has received a gradient" in message for message in messages)
+    assert_same(model.layer.state_dict(), linear(0).state_dict())

@@ -1,0 +1,311 @@
+"""Tests for ``rank_local`` and ``independent_replicas`` under Fabric and with plain DDP."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.fabric.plugins import MixedPrecision
+from lightning.fabric.strategies.model_parallel import ModelParallelStrategy
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+from adapters.fabric import FabricAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring, rank_local, read_checkpoint
+from collectives.errors import ArgumentError, CheckpointError, ContextError, ExchangeError
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.lightnings import FABRICS, make_runtime
+from tests.support.parts import (
+    ACCUMULATE,
+    CLIP,
+    EXPERTS,
+    JOBS,
+    Experts,
+    Module,
+    Net,
+    Reference,
+    adam,
+    assert_same,
+    batches,
+    clipped_reference,
+    jobs_for,
+    linear,
+    random,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
+
+
+def launch(job: Experts, namespace: str = "lightning.pytorch", **options: Any) -> tuple[Any, Net]:
+    """Return a Fabric and a model that is not yet marked."""
+    fabric = make_runtime("Fabric", namespace, **options)
+    fabric.launch()
+    return fabric, Net(job, Exchange(job.topology, FabricAdapter(fabric), timeout=60))
+
+
+def make_optimizer(model: nn.Module) -> torch.optim.Adam:
+    return adam([{"params": list(model.parameters())}])  # A group may be empty.
+
+
+def check_test_loss(model: Net, wrapped: Any, expected: Reference) -> None:
+    x = batches(model.exchange.rank)[-1].to(model.exchange.device)
+    with torch.no_grad():
+        loss = model.exchange.all_reduce(wrapped.eval()(x), "mean")
+    assert_same(loss.double(), expected.test_loss())
+    assert_same(model.state_dict(), expected.state(model.exchange.rank))
+
+
+def train_with_fabric(job: Experts, rank: int, size: int, path: Path, **options: Any) -> None:
+    """Train two epochs with clipping and accumulation. The second starts from a checkpoint."""
+    torch.set_default_dtype(torch.float64)  # Fabric casts the outputs to this.
+    for epoch in range(2):
+        fabric, model = launch(job, precision="64-true", **options)
+        job.mark(model, model.exchange)
+        wrapped, optimizer = fabric.setup(model, make_optimizer(model))
+        state = {"model": wrapped, "optimizer": optimizer, "epoch": epoch}
+        if epoch == 1:
+            fabric.load(path, state, weights_only=True)
+            assert state["epoch"] == 0
+        for index, x in enumerate(batches(rank), 1):
+            accumulates = index % ACCUMULATE != 0
+            with fabric.no_backward_sync(wrapped, enabled=accumulates):
+                fabric.backward(wrapped(x.to(fabric.device)) / ACCUMULATE)
+            if not accumulates:
+                fabric.clip_gradients(wrapped, optimizer, max_norm=CLIP)
+                optimizer.step()
+                optimizer.zero_grad()
+                job.after_step(model, model.exchange)
+        fabric.save(path, state)
+    check_test_loss(model, wrapped, clipped_reference(job, size).fit(2))
+
+
+@pytest.mark.ranks(1, 2, 3, 4, timeout=120)
+def test_fabric_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+    for job in jobs_for(world_size):
+        for namespace in FABRICS if job is EXPERTS else ["lightning.pytorch"]:
+            train_with_fabric(job, rank, world_size, tmp_path / "last.ckpt", namespace=namespace)
+
+
+def train_with_torch(job: Experts, rank: int, size: int, path: Path, device: str = "cpu") -> None:
+    for epoch in range(2):
+        exchange = Exchange(job.topology, RawDDPAdapter(device=device), timeout=60)
+        model = Net(job, exchange)
+        parts = job.mark(model, exchange)
+        model.to(exchange.device)
+        has_shared = hasattr(model, "trunk")
+        wrapped: Any = DistributedDataParallel(model) if has_shared else model
+        optimizer = make_optimizer(model)
+        state = {"model": model, "optimizer": optimizer, "epoch": epoch}
+        if epoch == 1:
+            assert parts.load(path, state) == {"epoch": 0}
+        for index, x in enumerate(batches(rank), 1):
+            accumulates = index % ACCUMULATE != 0
+            with wrapped.no_sync() if accumulates and has_shared else nullcontext():
+                (wrapped(x.to(exchange.device)) / ACCUMULATE).backward()
+            if not accumulates:
+                parts.clip_grad_norm_(model.parameters(), CLIP)
+                optimizer.step()
+                optimizer.zero_grad()
+                job.after_step(model, exchange)
+        parts.save(path, state)
+    check_test_loss(model, wrapped, clipped_reference(job, size).fit(2))
+
+
+@pytest.mark.ranks(1, 2, 3, 4, timeout=120)
+def test_plain_ddp_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+    for job in jobs_for(world_size):
+        train_with_torch(job, rank, world_size, tmp_path)
+
+
+@accelerator.ranks(2, 4)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_loops_on_accelerators(rank: int, world_size: int, tmp_path: Path) -> None:
+    job = jobs_for(world_size)[0]
+    train_with_torch(job, rank, world_size, tmp_path, device="cuda")
+    train_with_fabric(job, rank, world_size, tmp_path, accelerator="gpu")
+
+
+@pytest.mark.ranks(2, 3)
+def test_overflow_under_fabric_skips_the_step_on_all_ranks(rank: int) -> None:
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    fabric, model = launch(EXPERTS, precision_plugin=MixedPrecision("16-mixed", "cpu", scaler))
+    EXPERTS.mark(model.float(), model.exchange)
+    model.get_submodule("expert")[1] = nn.Identity()  # type: ignore[operator]
+    wrapped, optimizer = fabric.setup(model, make_optimizer(model))
+    before = copy.deepcopy(model.state_dict())
+    fabric.backward(wrapped(batches(rank)[0]))
+    if rank == 0:
+        model.get_parameter("expert.0.bias").grad = torch.full((3,), torch.inf)
+    optimizer.step()
+    assert scaler.get_scale() == 2.0
+    assert_same(model.state_dict(), before)
+
+
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_fabric_saves_while_it_handles_one_ranks_exception(
+    rank: int, world_size: int, tmp_path: Path
+) -> None:
+    fabric, model = launch(EXPERTS)
+    EXPERTS.mark(model, model.exchange)
+    wrapped = fabric.setup(model)
+    try:
+        if rank == 1:
+            raise ValueError("bad batch")  # noqa: TRY301
+        wrapped(batches(rank)[0])
+    except (ValueError, ExchangeError):
+        fabric.save(tmp_path, {"model": model.state_dict()})
+    for other, saved in enumerate(read_checkpoint(tmp_path)):
+        assert_same(saved["model"], Reference(EXPERTS, world_size).state(other))
+
+
+@pytest.mark.ranks(2)
+def test_fabric_still_loads_ordinary_files(rank: int, tmp_path: Path) -> None:
+    fabric, model = launch(EXPERTS)
+    teacher = fabric.setup(linear(7))
+    fabric.save(tmp_path / "teacher.ckpt", {"teacher": teacher})
+    torch.save(Reference(EXPERTS, 1).state(0), tmp_path / f"pretrained{rank}.pt")
+    EXPERTS.mark(model, model.exchange)
+    wrapped = fabric.setup(model)
+    fabric.load(tmp_path / "teacher.ckpt", {"teacher": teacher})
+    fabric.load_raw(tmp_path / f"pretrained{rank}.pt", wrapped)
+    assert_same(model.state_dict(), Reference(EXPERTS, 1).state(0))
+
+
+@pytest.mark.ranks(2)
+def test_refusals_under_fabric(rank: int) -> None:
+    x = batches(rank)[0]
+    fabric, model = launch(EXPERTS)
+    wrapped = fabric.setup(model)
+    with pytest.raises(ContextError, match=r"call rank_local before fabric\.setup"):
+        rank_local(wrapped, model.exchange, "expert")
+    rank_local(model, model.exchange, "expert")
+    with pytest.raises(ContextError, match=r"DDP has overwritten expert\.0\.weight"):
+        wrapped(x)
+    with pytest.raises(ContextError, match="pass an Exchange with a FabricAdapter"):
+        fabric.setup(Module(EXPERTS, part=(rank, 2))).training_step(x)
+    fabric, model = launch(JOBS["gossip"])
+    with pytest.raises(ArgumentError, match="call independent_replicas"):
+        model.exchange.gossip_(fabric.setup(model))
+    other = make_runtime("Fabric", strategy=ModelParallelStrategy(lambda module, _: module))
+    with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
+        rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias")
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_refusals_with_plain_ddp(rank: int) -> None:
+    def marked() -> Net:
+        model = Net(EXPERTS, exchange)
+        rank_local(model, exchange, "expert")
+        return model
+
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = batches(rank)[0]
+    wrapped = DistributedDataParallel(Net(EXPERTS, exchange))
+    rank_local(wrapped.module, exchange, "expert")
+    for late in (wrapped, torch.compile(wrapped, backend="eager")):
+        with pytest.raises(Exception, match="DDP has overwritten"):
+            late(x)
+    with pytest.raises(ContextError, match="mark the whole module that DDP wraps"):
+        DistributedDataParallel(nn.Sequential(marked()))(x)
+    with pytest.raises(ContextError, match="call rank_local on the copy"):
+        DistributedDataParallel(copy.deepcopy(marked()))(x)
+    with pytest.raises(ContextError, match="FSDP or DeepSpeed manages the model"):
+        fully_shard(marked())(x)
+    group, _ = dist.new_subgroups(1)
+    with pytest.raises(ArgumentError, match="over all 2 ranks, got one over 1"):
+        rank_local(linear(0), Exchange(Ring, RawDDPAdapter(group)), "bias")
+    with pytest.raises(ArgumentError, match="expected the names of attributes"):
+        rank_local(linear(0), exchange, linear(0))  # type: ignore[arg-type]
+
+
+@pytest.mark.ranks(2, timeout=120)
+@pytest.mark.parametrize("order", ["compile first", "DDP first", "copy"])
+def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> None:
+    model = Net(JOBS["classes"], Exchange(Ring, RawDDPAdapter()))
+    rank_local(model, model.exchange, "weight")
+    wrapped: Any
+    if order == "compile first":
+        wrapped = DistributedDataParallel(torch.compile(model, backend="eager"))
+    elif order == "DDP first":
+        wrapped = torch.compile(DistributedDataParallel(model), backend="eager")
+    else:
+        model = copy.deepcopy(model)
+        rank_local(model, model.exchange, "weight")
+        wrapped = DistributedDataParallel(model)
+    wrapped(batches(rank)[0]).backward()
+    expected = Reference(JOBS["classes"], 2)
+    expected.job.mean_loss(expected.models, expected.steps[0]).backward()
+    gradients = [x.grad for x in expected.models[rank].parameters()]
+    assert_same([x.grad for x in model.parameters()], gradients)
+
+
+@pytest.mark.ranks(2)
+def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Path) -> None:
+    model = Net(EXPERTS, Exchange(Ring, RawDDPAdapter()))
+    rank_local(model, model.exchange, "expert")
+    if rank == 0:
+        torch.save(model.state_dict(), tmp_path / "model.pt")
+    dist.barrier()
+    state_dict = torch.load(tmp_path / "model.pt", weights_only=True)
+    with pytest.raises(CheckpointError, match="part 0 of 2") if rank else nullcontext():
+        model.load_state_dict(state_dict)
+
+
+def test_only_accumulated_gradients_are_divided() -> None:
+    def program(adapter: Adapter) -> Any:
+        model = nn.Linear(1, 1, bias=False)
+        rank_local(model, Exchange(Ring, adapter), "weight")
+        model.double()  # This replaces the accumulator of the weight.
+        loss = 6 * model.weight.sum()
+        (returned,) = torch.autograd.grad(loss, model.weight, retain_graph=True)
+        loss.backward(retain_graph=True)
+        loss.backward(inputs=[model.weight])
+        assert model.weight.grad is not None
+        return returned.item(), model.weight.grad.item()
+
+    assert simulate(3, program) == [(6, 4)] * 3
+
+
+@pytest.mark.parametrize("norm_type", [1.0, 2.0, torch.inf])
+def test_norm_counts_each_part_once(norm_type: float) -> None:
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(Mesh((2, 3), axes=("data", "part")), adapter)
+        model = linear(0)
+        parts = rank_local(model, exchange, "bias", axis="part")
+        model.weight.grad = random(9, 3, 3)
+        model.bias.grad = random(exchange.rank % 3, 3)
+        return parts.clip_grad_norm_(model.parameters(), 1.0, norm_type).item()
+
+    gradients = [random(9, 3, 3), *[random(part, 3) for part in range(3)]]
+    expected = nn.utils.get_total_norm(gradients, norm_type).item()
+    assert simulate(6, program) == pytest.approx([expected] * 6, abs=1e-12)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_copy_of_a_part_that_gets_no_rows_still_takes_part_in_the_average(reentrant: bool) -> None:
+    class Skipping(nn.Linear):
+        exchange: Exchange
+
+        def forward(self, x: Tensor) -> Tensor:
+            x = self.exchange.shift(x, axis="part")
+            if self.exchange.rank < 2:
+                x = checkpoint(super().forward, x, use_reentrant=reentrant)
+            return self.exchange.join(x.sum())
+
+    def program(adapter: Adapter) -> Any:
+        model = Skipping(1, 1)
+        model.exchange = Exchange(Mesh((2, 2), axes=("data", "part"), periodic=True), adapter)
+        rank_local(model, model.exchange, "weight", "bias", axis="part")
+        model(torch.ones(1, requires_grad=True)).backward()
+        return model.bias.grad
+
+    assert simulate(4, program) == [0.25] * 4
