@@ -16,7 +16,7 @@ import torch
 
 from .harness import DOCS
 
-TIMED_PARTS = ["exchange", "losses", "context", "domain"]
+TIMED_PARTS = ["exchange", "losses", "context", "domain", "safeguards"]
 PARTS = [*TIMED_PARTS, "scale"]  # The message counts of "scale" do not depend on the machine.
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,9 @@ from collectives import Exchange, Ring, compat, even_steps
 from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
 from tests.support import accelerator
 from tests.support.parts import (
-    ACCUMULATE,
-    CLIP,
+    CLIPPED,
     EXPERTS,
+    JOBS,
     Experts,
     Module,
     Reference,
@@ -235,8 +236,7 @@ def check_idle_rank(rank: int, size: int, **options: Any) -> None:
         make_trainer(strategy=strategy, **options).fit(module, loader(rank))
         assert_same(module.state_dict(), Reference(Critic(), size).fit().state(rank))
         module = Module(Critic())
-        clipped = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
-        make_trainer(strategy=strategy, **clipped, **options).fit(module, loader(rank))
+        make_trainer(strategy=strategy, **CLIPPED, **options).fit(module, loader(rank))
         assert_same(module.state_dict(), clipped_reference(Critic(), size).fit().state(rank))
 
 
@@ -426,3 +426,40 @@ def test_step_that_trains_nothing_warns_once(epochs: int, rank: int) -> None:
     assert len(messages) == (rank == 0)
     assert all("no parameter has received a gradient" in message for message in messages)
     assert_same(model.layer.state_dict(), linear(0).state_dict())
+
+
+@accelerator.ranks(2)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("marked", [False, True])
+def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
+    """Lightning itself synchronizes in every batch, so the same Trainer is the baseline."""
+
+    class Baseline(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = linear(0)
+
+        def training_step(self, x: Tensor) -> Any:
+            return self.layer(x).sum()
+
+        def configure_optimizers(self) -> Any:
+            return adam(self.parameters())
+
+    def count_syncs(module: pl.LightningModule) -> int:
+        """Count over two epochs of a stream, in which the ranks compare every batch."""
+        stack = ExitStack()
+        found: list[list[str]] = []
+
+        def on_train_epoch_start(trainer: pl.Trainer, _: object) -> None:
+            if trainer.current_epoch == 3:
+                found.append(stack.enter_context(accelerator.host_syncs()))
+            if trainer.current_epoch == 5:
+                stack.close()
+
+        callback = LambdaCallback(on_train_epoch_start=on_train_epoch_start)
+        options = {"max_epochs": 6, "gradient_clip_val": 1.0, "callbacks": callback}
+        make_trainer(accelerator="gpu", **options).fit(module, DataLoader(Stream(4)))
+        return len(found[0])
+
+    module = Module(JOBS["classes"], part=(rank, 2)) if marked else Model()
+    assert count_syncs(module) == count_syncs(Baseline())

@@ -257,6 +257,13 @@ def test_training_on_two_hosts(runtime: str, hosts: Hosts, tmp_path: Path) -> No
 
 
 @pytest.mark.matrix
+@pytest.mark.cell("rank_local on two hosts (emulated)", "lightning")
+def test_experts_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
+    run(tmp_path, *on_both_hosts(hosts, "-m", "tests.support.parts_script", str(tmp_path)))
+    assert len(list(tmp_path.glob("*.ckpt/rank*.ckpt"))) == 4
+
+
+@pytest.mark.matrix
 @pytest.mark.cell(ELASTIC, "raw")
 def test_two_hosts_restart_after_a_rank_is_killed(hosts: Hosts, tmp_path: Path) -> None:
     run(tmp_path, *on_both_hosts(hosts, "--max-restarts=1", *TRAIN, "raw", str(tmp_path)))

@@ -23,6 +23,7 @@ from tests.support.lightnings import make_runtime
 
 CLIP = 0.02
 ACCUMULATE = 2
+CLIPPED = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
 
 
 def random(seed: int, *shape: int) -> Tensor:
@@ -365,3 +366,38 @@ class Spawned(Module):
 
     def on_test_epoch_end(self) -> None:
         self.log("loss", self.seen)
+
+
+def check_life_cycle(
+    job: Experts,
+    rank: int,
+    size: int,
+    folder: Path,
+    kind: Any = Module,
+    make_trainer: Callable[..., Any] = make_trainer,
+    **options: Any,
+) -> None:
+    """Fit with clipping and accumulation, evaluate, fit again, and resume from the first fit."""
+    options |= CLIPPED
+    module = kind(job)
+    expected = clipped_reference(job, size).fit()
+    trainer = make_trainer(**options)
+    trainer.fit(module, loader(rank), loader(rank))
+    assert_same(module.state_dict(), expected.state(rank))
+    path = folder / f"{type(job).__name__}.ckpt"
+    trainer.save_checkpoint(path)
+    for stage in (trainer.validate, trainer.test, trainer.predict):
+        stage(module, loader(rank))
+        assert_same(module.seen, expected.test_loss())
+
+    make_trainer(**options).fit(module, loader(rank))
+    expected.optimizer = adam(expected.models.parameters())
+    assert_same(module.state_dict(), expected.fit().state(rank))
+
+    resumed = kind(job)
+    trainer = make_trainer(max_epochs=2, **options)
+    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
+    expected = clipped_reference(job, size).fit(2)
+    assert_same(resumed.state_dict(), expected.state(rank))
+    trainer.test(resumed, loader(rank))
+    assert_same(resumed.seen, expected.test_loss())

@@ -29,8 +29,8 @@ from collectives import (
 from collectives.errors import ArgumentError, ContextError, ExchangeMismatch
 from tests.support import accelerator
 from tests.support.parts import (
-    ACCUMULATE,
     CLIP,
+    CLIPPED,
     EXPERTS,
     JOBS,
     Experts,
@@ -44,6 +44,7 @@ from tests.support.parts import (
     adam,
     assert_same,
     batches,
+    check_life_cycle,
     clipped_reference,
     jobs_for,
     linear,
@@ -53,37 +54,6 @@ from tests.support.parts import (
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
-
-CLIPPED = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
-
-
-def check_life_cycle(
-    job: Experts, rank: int, size: int, folder: Path, kind: Any = Module, **options: Any
-) -> None:
-    """Fit with clipping and accumulation, evaluate, fit again, and resume from the first fit."""
-    options |= CLIPPED
-    module = kind(job)
-    expected = clipped_reference(job, size).fit()
-    trainer = make_trainer(**options)
-    trainer.fit(module, loader(rank), loader(rank))
-    assert_same(module.state_dict(), expected.state(rank))
-    path = folder / f"{type(job).__name__}.ckpt"
-    trainer.save_checkpoint(path)
-    for stage in (trainer.validate, trainer.test, trainer.predict):
-        stage(module, loader(rank))
-        assert_same(module.seen, expected.test_loss())
-
-    make_trainer(**options).fit(module, loader(rank))
-    expected.optimizer = adam(expected.models.parameters())
-    assert_same(module.state_dict(), expected.fit().state(rank))
-
-    resumed = kind(job)
-    trainer = make_trainer(max_epochs=2, **options)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
-    expected = clipped_reference(job, size).fit(2)
-    assert_same(resumed.state_dict(), expected.state(rank))
-    trainer.test(resumed, loader(rank))
-    assert_same(resumed.seen, expected.test_loss())
 
 
 @pytest.mark.ranks(1, 2, 3, 4, timeout=200)
