@@ -8,7 +8,7 @@ import time
 import warnings
 from statistics import median
 
-import lightning as L
+import lightning
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
@@ -39,7 +39,7 @@ class TimedModel(Model):
 
 def seconds_per_step(*, safeguards: bool) -> float:
     """Train the example, and return the time of the median epoch divided by its steps."""
-    trainer = L.Trainer(
+    trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_epochs=EPOCHS, barebones=True
     )
     model = TimedModel()

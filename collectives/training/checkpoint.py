@@ -21,7 +21,7 @@ import secrets
 import warnings
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from fsspec.core import url_to_fs
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     Path = str | os.PathLike[str]
     Reader = Callable[[str], Checkpoint]
     Writer = Callable[[Checkpoint, str], None]
-
-T = TypeVar("T")
 
 _FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
 _HEADER = "rank_local"
@@ -265,7 +263,8 @@ def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
         name = names.get(_memory(value))
         return value if name is None else _REFERENCE + name
 
-    return _map(replace, checkpoint)
+    referring: Checkpoint = _map(replace, checkpoint)
+    return referring
 
 
 def _names_by_memory(tensors: Mapping[str, Tensor]) -> dict[object, str]:
@@ -282,16 +281,16 @@ def _memory(x: object) -> object:
     return x.device, x.data_ptr(), x.dtype, x.shape, x.stride()
 
 
-def _map(function: Callable[[object], object], tree: T) -> T:
+def _map(function: Callable[[object], object], tree: Any) -> Any:
     """Map the leaves of dicts and lists. Unlike tree_map, this keeps a state dict's metadata."""
     if type(tree) is list:
-        return cast("T", [_map(function, value) for value in tree])
+        return [_map(function, value) for value in tree]
     if type(tree) not in (dict, OrderedDict):
-        return cast("T", function(tree))
-    mapped: Any = copy.copy(tree)
-    for key, value in mapped.items():
+        return function(tree)
+    mapped = copy.copy(tree)
+    for key, value in tree.items():
         mapped[key] = _map(function, value)
-    return cast("T", mapped)
+    return mapped
 
 
 # ---- loading -------------------------------------------------------------------------------------
@@ -356,7 +355,8 @@ def _read_other(
         return value
 
     common = {key: first[key] for key in header["common_keys"]}
-    return _map(resolve, checkpoint) | common
+    resolved: Checkpoint = _map(resolve, checkpoint)
+    return resolved | common
 
 
 def _exists(file: str) -> bool:

@@ -55,8 +55,8 @@ def assert_same(actual: Any, expected: Any) -> None:
     torch.testing.assert_close(actual, expected, atol=1e-12, rtol=0, check_device=False)
 
 
-def make_trainer(namespace: str = "lightning.pytorch", **options: Any) -> Any:
-    return make_runtime("Trainer", namespace, **{"max_epochs": 1, **options})
+def make_trainer(**options: Any) -> Any:
+    return make_runtime("Trainer", **{"max_epochs": 1, **options})
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Checks experts on a 2 x 2 mesh under torchrun: ``python -m tests.support.parts_script FOLDER``."""
+"""Checks experts on a mesh under torchrun: ``python -m tests.support.parts_script FOLDER``."""
 
 from __future__ import annotations
 

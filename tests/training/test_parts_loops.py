@@ -85,7 +85,7 @@ def train_with_fabric(job: Experts, rank: int, size: int, path: Path, **options:
                 optimizer.zero_grad()
                 job.after_step(model, model.exchange)
         fabric.save(path, state)
-    check_test_loss(model, wrapped, clipped_reference(job, size).fit(2))
+        check_test_loss(model, wrapped, clipped_reference(job, size).fit(epoch + 1))
 
 
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
@@ -117,7 +117,7 @@ def train_with_torch(job: Experts, rank: int, size: int, path: Path, device: str
                 optimizer.zero_grad()
                 job.after_step(model, exchange)
         parts.save(path, state)
-    check_test_loss(model, wrapped, clipped_reference(job, size).fit(2))
+        check_test_loss(model, wrapped, clipped_reference(job, size).fit(epoch + 1))
 
 
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
@@ -219,8 +219,10 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
         DistributedDataParallel(nn.Sequential(marked()))(x)
     with pytest.raises(ContextError, match="call rank_local on the copy"):
         DistributedDataParallel(copy.deepcopy(marked()))(x)
+    sharded = marked()
+    fully_shard(sharded)
     with pytest.raises(ContextError, match="FSDP or DeepSpeed manages the model"):
-        fully_shard(marked())(x)
+        sharded(x)
     group, _ = dist.new_subgroups(1)
     with pytest.raises(ArgumentError, match="over all 2 ranks, got one over 1"):
         rank_local(linear(0), Exchange(Ring, RawDDPAdapter(group)), "bias")
