@@ -220,12 +220,14 @@ class ExchangeHooks:
 
     # ---- backward --------------------------------------------------------------------------------
 
-    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
+    def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
         self.safeguards.start_backward()
         joined = self.tracker.join(loss)
         self._has_joined = joined is not loss
         if not self._has_joined:
+            if not loss.requires_grad and not has_trainable(module):
+                loss.requires_grad_()  # There is nothing to compute, but backward would raise.
             return
         is_leaf = loss.is_leaf and loss.requires_grad
         # Autograd forbids in-place operations on leaves and on many views. Swapping is not possible

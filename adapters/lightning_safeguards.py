@@ -237,10 +237,6 @@ def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) 
 
 
 def training_step(strategy: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Let a module without trainable parameters return a constant, or no loss at all."""
+    """Let a module without trainable parameters return no loss, which Lightning refuses here."""
     output = step(*args, **kwargs)
-    if output is None:
-        output = torch.zeros((), device=strategy.root_device)
-    if isinstance(output, Tensor) and not output.requires_grad:
-        output = output.clone().requires_grad_()
-    return output
+    return torch.zeros((), device=strategy.root_device) if output is None else output

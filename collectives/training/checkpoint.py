@@ -74,7 +74,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     torch.nn.init.constant_(model.bias, exchange.rank)
-        ...     rank_local(model, exchange, "bias").save(path, {"model": model})
+        ...     rank_local(model, exchange, "weight", "bias").save(path, {"model": model})
         >>> import tempfile
         >>> with tempfile.TemporaryDirectory() as path:
         ...     _ = simulate(2, program, path)
@@ -85,7 +85,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
     """
     read = partial(read_file, weights_only=weights_only, mmap=True)
     if not is_directory(path):
-        return _split_file(path, read(str(path)))
+        return split_file(path, read(str(path)))
     first, header = _read_first(path, read)
     others = [_read_other(path, rank, first, header, read) for rank in range(1, header["ranks"])]
     return [first, *others]
@@ -364,7 +364,7 @@ def _exists(file: str) -> bool:
     return bool(filesystem.exists(plain_path))
 
 
-def _split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
+def split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
     """Return the parts in a single file, which has several if it was saved after ``ddp_spawn``."""
     check_is_whole(path, checkpoint)
     for key, value in checkpoint.items():

@@ -375,7 +375,8 @@ class LocalParts:
         self._end_run()
         self._check_group()
         self._check_modules()
-        run = self._start_run()
+        where = RankAndSize(self.exchange.rank, self.exchange.size)
+        run = _Run(where, *self._find_place(), self._local_tensors())
         restore = partial(self._restore_carried, run.origin)
         run_on_all_ranks(self._companion, self.operation, restore, CheckpointError)
         self._check_names(run)
@@ -388,20 +389,16 @@ class LocalParts:
             run.handles += replace_ddp(self.module, self._companion)
         self._install_hooks(run, explicit_backward=explicit_backward)
 
-    def _start_run(self) -> _Run:
-        exchange = self.exchange
-        topology = exchange.topology
+    def _find_place(self) -> tuple[Origin, Group]:
+        """Return which part this rank holds, and the ranks that hold the same one."""
+        rank = self._companion.rank
+        topology = self._companion.topology
         if self._axis is None:
-            part = exchange.rank
-            copies = group_along(topology, exchange.rank, [])
-        else:
-            index = topology.axis_index(self._axis, self.operation)
-            axes = range(len(cast("Cartesian", topology).shape))
-            part = group_along(topology, exchange.rank, [index]).position
-            copies = group_along(topology, exchange.rank, [x for x in axes if x != index])
-        origin = Origin(part, exchange.size // len(copies.ranks))
-        where = RankAndSize(exchange.rank, exchange.size)
-        return _Run(where, origin, copies, self._local_tensors())
+            return Origin(rank, topology.size), group_along(topology, rank, [])
+        index = topology.axis_index(self._axis, self.operation)
+        parts = group_along(topology, rank, [index])
+        other_axes = [axis for axis in range(len(parts.mesh.shape)) if axis != index]
+        return Origin(parts.position, len(parts.ranks)), group_along(topology, rank, other_axes)
 
     def _end_run(self) -> None:
         if self._run is not None:
@@ -704,19 +701,23 @@ class LocalParts:
         if is_directory:
             return checkpoints.load_part(companion, first_path, layout=self._layout(), read=read)
         checkpoint = read(str(path))
-        if self.independent or not for_model:
+        origin, _ = self._find_place()
+        is_carrying = any(split_state_dict(value) for value in checkpoint.values())
+        if not for_model or (self.independent and not is_carrying):
             return checkpoint
-        checkpoints.check_is_whole(path, checkpoint)
-        if companion.size > 1 and not any(map(split_state_dict, checkpoint.values())):
+        by_part = checkpoints.split_file(path, checkpoint)
+        if self.independent and origin.parts == 1:
+            return by_part[0]
+        if len(by_part) != origin.parts:
             raise rank_error(
                 companion,
                 "load_checkpoint",
-                f"{path} was saved by 1 rank, or without rank_local, so all {companion.size} ranks"
-                f" would get the same {abbreviate(self._names)}",
+                f"the model has {origin.parts} parts, but {path} has {len(by_part)}, so it was saved"
+                " by another number of ranks, or without rank_local",
                 "use a checkpoint of as many ranks, or load its weights with load_state_dict",
                 kind=CheckpointError,
             )
-        return checkpoint
+        return by_part[origin.part]
 
     def _layout(self) -> str:
         size = self._companion.size
@@ -767,12 +768,13 @@ class LocalParts:
         """Check which part a state dict is, or remember that until the rank is known."""
         run = self._run
         if origin is not None and origin.carried:
-            if run is None:
-                self._origin = origin.without(self.module.state_dict())
-                return
-            if origin.parts == run.origin.parts:
-                local = origin.local_state(run.origin.part)
-                state_dict.update({prefix + key: value for key, value in local.items()})
+            is_known = run is not None and run.origin.parts == origin.parts
+            if is_known or run is None:
+                own_keys = self.module.state_dict()
+                local = origin.local_state(0 if run is None else run.origin.part)
+                state_dict.update({prefix + key: local[key] for key in local if key in own_keys})
+                if run is None:
+                    self._origin = origin.without(own_keys)
                 return
         names = [key.removeprefix(prefix) for key in state_dict if key.startswith(prefix)]
         if not any(self._is_named(name) for name in names):

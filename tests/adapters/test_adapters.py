@@ -46,7 +46,9 @@ def runtime(rank: int = 0, size: int = 1, **more: Any) -> Any:
 
 
 def fake_trainer(rank: int = 0, size: int = 1, **more: Any) -> Any:
-    return runtime(rank, size, current_epoch=0, **more)
+    return runtime(
+        rank, size, current_epoch=0, state=SimpleNamespace(status="initializing"), **more
+    )
 
 
 def fake_fabric(rank: int = 0, size: int = 1) -> Any:

@@ -155,8 +155,6 @@ def test_profiler_prints_one_table_on_rank_0(rank: int) -> None:
 
 @pytest.mark.ranks(5, timeout=150)
 def test_table_names_the_slow_rank_if_only_rank_0_has_a_profiler(rank: int) -> None:
-    with redirect_stdout(StringIO()) as output:
-        fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None)
-    printed = output.getvalue()
+    printed = fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None)
     rows = [line for line in printed.splitlines() if line.startswith("shift")]
     assert [row[-6:] for row in rows] == (["rank 3"] if rank == 0 else []), printed

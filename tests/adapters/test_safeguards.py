@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -131,6 +131,18 @@ def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
 
+class StepTimer(Timer):
+    """The callback behind ``max_time``, with a clock on which every batch takes one second."""
+
+    seconds = 0
+
+    def on_train_batch_start(self, *_: Any, **__: Any) -> None:
+        self.seconds += 1
+
+    def time_elapsed(self, *_: Any, **__: Any) -> float:
+        return self.seconds
+
+
 def stop_after(steps: int) -> LambdaCallback:
     def stop(trainer: pl.Trainer, *_: object) -> None:
         trainer.should_stop = trainer.global_step == steps
@@ -150,7 +162,7 @@ def test_runs_that_stop_in_time_raise_no_alarm() -> None:
         (4, {"max_steps": 4}),
         (2, {"max_steps": 2, "accumulate_grad_batches": 2}),
         (3, {"max_steps": 3, "validate": True, "val_check_interval": 2}),
-        (1, {"max_time": {"microseconds": 1}, "min_steps": 1}),
+        (4, {"callbacks": StepTimer({"seconds": 4})}),
         (2, stopping(patience=1)),
         (4, stopping(patience=3)),
         (8, {"limit_train_batches": 4}),

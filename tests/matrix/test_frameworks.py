@@ -289,7 +289,9 @@ def test_torch_profiler_records_each_exchange(runtime: str) -> None:
     with profile(activities=[ProfilerActivity.CPU]) as seen:
         train(runtime, Recipe())
     counts = {event.key: event.count for event in seen.key_averages()}
-    assert {key: n for key, n in counts.items() if key.startswith("collectives::")} == RANGES
+    own = {key: n for key, n in counts.items() if key.startswith("collectives::")}
+    # Under a Trainer, the safeguards exchange metadata too.
+    assert {key: n for key, n in own.items() if not key.endswith(" metadata")} == RANGES
 
 
 @pytest.mark.cell("Lightning profilers", "lightning")

@@ -15,7 +15,7 @@ from torch.func import grad, vmap
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from collectives import Exchange, Ring
-from collectives.errors import ExchangeMismatch, PeerLost
+from collectives.errors import ExchangeError, ExchangeMismatch, PeerLost
 from tests.support import lightnings as lightnings  # Import once, before ranks are forked.
 from tests.support.cells import runtimes
 from tests.support.recipe import (
@@ -242,8 +242,13 @@ def test_exception_is_reported_to_the_other_rank(runtime: str, feature: str, ran
 
 
 @runtimes("uneven batches without even_steps: an error")
+@pytest.mark.filterwarnings("ignore:fit. rank 1 has 3 training batches")
 @pytest.mark.ranks(2)
-def test_rank_with_extra_batches_raises_peer_lost(runtime: str, rank: int) -> None:
+def test_rank_with_extra_batches_raises(runtime: str, rank: int) -> None:
+    if runtime == "lightning":
+        with pytest.raises(ExchangeError, match=r"rank 1 has 3 training batches.*even_steps"):
+            train(runtime, Recipe(extra_batches=1))
+        return
     if rank == 1:
         train(runtime, Recipe(extra_batches=1))
         os._exit(0)

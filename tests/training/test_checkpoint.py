@@ -109,7 +109,7 @@ def test_bad_checkpoints_raise_on_all_ranks(rank: int, tmp_path: Path) -> None:
         "interrupted": r"has no rank0\.ckpt, so its save was interrupted",
         "mixed": r"rank2\.ckpt and rank0\.ckpt in .* are from different saves",
         "two": "saved by 2 ranks, but this run has 3 ranks",
-        "one": "saved by 1 rank, or without rank_local",
+        "one": "has 3 parts, but .* has 1, so it was saved by another number of ranks",
         "good/rank0.ckpt": "holds only one rank's part; pass its directory",
     }
     for name, message in messages.items():
