@@ -50,7 +50,7 @@ class MixtureOfExperts(L.LightningModule):
         # The expert differs along this axis, and is averaged like any weight along the other one.
         rank_local(self, self.exchange, "expert", axis="expert")
 
-    def configure_model(self) -> None:
+    def setup(self, stage: str) -> None:  # noqa: ARG002
         if not hasattr(self, "expert"):  # Lightning calls this hook again before testing.
             _, index = MESH.coords(self.global_rank)
             self.expert = make_expert(index)
