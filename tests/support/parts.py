@@ -28,7 +28,7 @@ CLIPPED = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
 
 def random(seed: int, *shape: int) -> Tensor:
     generator = torch.Generator().manual_seed(seed)
-    return torch.randn(*shape, generator=generator, dtype=torch.float64)
+    return torch.randn(*shape, generator=generator, dtype=torch.float64, device="cpu")
 
 
 def linear(seed: int) -> nn.Linear:
