@@ -9,6 +9,7 @@ checkpoint in the middle of a round, and checks all replicas against a single pr
 
 import argparse
 import copy
+from typing import Any
 
 import lightning as L
 import torch
@@ -48,7 +49,8 @@ class DiLoCo(L.LightningModule):
         independent_replicas(self, self.exchange, init_sync=True)
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> None:
-        inner_optimizer, outer_optimizer = self.optimizers()  # type: ignore[misc]
+        optimizers: Any = self.optimizers()
+        inner_optimizer, outer_optimizer = optimizers
         pixels, labels = batch
         inner_optimizer.zero_grad()
         self.manual_backward(cross_entropy(self.replica(pixels), labels))

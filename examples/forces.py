@@ -111,7 +111,9 @@ class ForceField(L.LightningModule):
         boundary_rows = self.exchange.all_reduce(len(self.boundary_rows))
         if boundary_rows > 0:
             gathered = sent / boundary_rows * NUM_ATOMS * (self.exchange.size - 1)
-            self.print(f"sent {sent:.1f} MB; gathering all atoms would send {gathered:.1f} MB")
+            self.print(
+                f"sent {sent:.1f} MB; gathering all atoms would send about {gathered:.0f} MB"
+            )
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.Adam(self.parameters(), lr=LEARNING_RATE)
