@@ -21,7 +21,7 @@ import secrets
 import warnings
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from fsspec.core import url_to_fs
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     Path = str | os.PathLike[str]
     Reader = Callable[[str], Checkpoint]
     Writer = Callable[[Checkpoint, str], None]
-
-T = TypeVar("T")
 
 _FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
 _HEADER = "rank_local"
@@ -76,7 +74,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     torch.nn.init.constant_(model.bias, exchange.rank)
-        ...     rank_local(model, exchange, "bias").save(path, {"model": model})
+        ...     rank_local(model, exchange, "weight", "bias").save(path, {"model": model})
         >>> import tempfile
         >>> with tempfile.TemporaryDirectory() as path:
         ...     _ = simulate(2, program, path)
@@ -87,7 +85,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
     """
     read = partial(read_file, weights_only=weights_only, mmap=True)
     if not is_directory(path):
-        return _split_file(path, read(str(path)))
+        return split_file(path, read(str(path)))
     first, header = _read_first(path, read)
     others = [_read_other(path, rank, first, header, read) for rank in range(1, header["ranks"])]
     return [first, *others]
@@ -265,7 +263,8 @@ def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
         name = names.get(_memory(value))
         return value if name is None else _REFERENCE + name
 
-    return _map(replace, checkpoint)
+    referring: Checkpoint = _map(replace, checkpoint)
+    return referring
 
 
 def _names_by_memory(tensors: Mapping[str, Tensor]) -> dict[object, str]:
@@ -282,16 +281,16 @@ def _memory(x: object) -> object:
     return x.device, x.data_ptr(), x.dtype, x.shape, x.stride()
 
 
-def _map(function: Callable[[object], object], tree: T) -> T:
+def _map(function: Callable[[object], object], tree: Any) -> Any:
     """Map the leaves of dicts and lists. Unlike tree_map, this keeps a state dict's metadata."""
     if type(tree) is list:
-        return cast("T", [_map(function, value) for value in tree])
+        return [_map(function, value) for value in tree]
     if type(tree) not in (dict, OrderedDict):
-        return cast("T", function(tree))
-    mapped: Any = copy.copy(tree)
-    for key, value in mapped.items():
+        return function(tree)
+    mapped = copy.copy(tree)
+    for key, value in tree.items():
         mapped[key] = _map(function, value)
-    return cast("T", mapped)
+    return mapped
 
 
 # ---- loading -------------------------------------------------------------------------------------
@@ -356,7 +355,8 @@ def _read_other(
         return value
 
     common = {key: first[key] for key in header["common_keys"]}
-    return _map(resolve, checkpoint) | common
+    resolved: Checkpoint = _map(resolve, checkpoint)
+    return resolved | common
 
 
 def _exists(file: str) -> bool:
@@ -364,7 +364,7 @@ def _exists(file: str) -> bool:
     return bool(filesystem.exists(plain_path))
 
 
-def _split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
+def split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
     """Return the parts in a single file, which has several if it was saved after ``ddp_spawn``."""
     check_is_whole(path, checkpoint)
     for key, value in checkpoint.items():

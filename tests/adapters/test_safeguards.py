@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -19,9 +20,9 @@ from collectives import Exchange, Ring, compat, even_steps
 from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
 from tests.support import accelerator
 from tests.support.parts import (
-    ACCUMULATE,
-    CLIP,
+    CLIPPED,
     EXPERTS,
+    JOBS,
     Experts,
     Module,
     Reference,
@@ -130,6 +131,18 @@ def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
 
+class StepTimer(Timer):
+    """The callback behind ``max_time``, with a clock on which every batch takes one second."""
+
+    seconds = 0
+
+    def on_train_batch_start(self, *_: Any, **__: Any) -> None:
+        self.seconds += 1
+
+    def time_elapsed(self, *_: Any, **__: Any) -> float:
+        return self.seconds
+
+
 def stop_after(steps: int) -> LambdaCallback:
     def stop(trainer: pl.Trainer, *_: object) -> None:
         trainer.should_stop = trainer.global_step == steps
@@ -149,7 +162,7 @@ def test_runs_that_stop_in_time_raise_no_alarm() -> None:
         (4, {"max_steps": 4}),
         (2, {"max_steps": 2, "accumulate_grad_batches": 2}),
         (3, {"max_steps": 3, "validate": True, "val_check_interval": 2}),
-        (1, {"max_time": {"microseconds": 1}, "min_steps": 1}),
+        (4, {"callbacks": StepTimer({"seconds": 4})}),
         (2, stopping(patience=1)),
         (4, stopping(patience=3)),
         (8, {"limit_train_batches": 4}),
@@ -235,8 +248,7 @@ def check_idle_rank(rank: int, size: int, **options: Any) -> None:
         make_trainer(strategy=strategy, **options).fit(module, loader(rank))
         assert_same(module.state_dict(), Reference(Critic(), size).fit().state(rank))
         module = Module(Critic())
-        clipped = {"gradient_clip_val": CLIP, "accumulate_grad_batches": ACCUMULATE}
-        make_trainer(strategy=strategy, **clipped, **options).fit(module, loader(rank))
+        make_trainer(strategy=strategy, **CLIPPED, **options).fit(module, loader(rank))
         assert_same(module.state_dict(), clipped_reference(Critic(), size).fit().state(rank))
 
 
@@ -426,3 +438,40 @@ def test_step_that_trains_nothing_warns_once(epochs: int, rank: int) -> None:
     assert len(messages) == (rank == 0)
     assert all("no parameter has received a gradient" in message for message in messages)
     assert_same(model.layer.state_dict(), linear(0).state_dict())
+
+
+@accelerator.ranks(2)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("marked", [False, True])
+def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
+    """Lightning itself synchronizes in every batch, so the same Trainer is the baseline."""
+
+    class Baseline(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer = linear(0)
+
+        def training_step(self, x: Tensor) -> Any:
+            return self.layer(x).sum()
+
+        def configure_optimizers(self) -> Any:
+            return adam(self.parameters())
+
+    def count_syncs(module: pl.LightningModule) -> int:
+        """Count over two epochs of a stream, in which the ranks compare every batch."""
+        stack = ExitStack()
+        found: list[list[str]] = []
+
+        def on_train_epoch_start(trainer: pl.Trainer, _: object) -> None:
+            if trainer.current_epoch == 3:
+                found.append(stack.enter_context(accelerator.host_syncs()))
+            if trainer.current_epoch == 5:
+                stack.close()
+
+        callback = LambdaCallback(on_train_epoch_start=on_train_epoch_start)
+        options = {"max_epochs": 6, "gradient_clip_val": 1.0, "callbacks": callback}
+        make_trainer(accelerator="gpu", **options).fit(module, DataLoader(Stream(4)))
+        return len(found[0])
+
+    module = Module(JOBS["classes"], part=(rank, 2)) if marked else Model()
+    assert count_syncs(module) == count_syncs(Baseline())
