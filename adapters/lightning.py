@@ -12,11 +12,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from adapters.lightning_callback import (
     configure_callbacks,
+    connect,
     current_hook,
     find_trainer,
     install_callback,
 )
-from adapters.lightning_strategy import extend_trainer
+from adapters.lightning_strategy import extend_trainer, is_spawned
 from collectives.errors import ArgumentError, ContextError
 from collectives.runtime.bind import (
     GroupChoice,
@@ -130,6 +131,8 @@ class LightningAdapter:
         self._exchanges: WeakSet[Exchange] = WeakSet()
         if self._module is not None:
             override(self._module, "configure_callbacks", configure_callbacks)
+        else:
+            override(self._trainer.strategy, "connect", connect)
         trainer = self._running_trainer()
         if trainer is not None:
             install_callback(trainer)
@@ -191,7 +194,8 @@ class LightningAdapter:
 
         Returns:
             ``(current_epoch, batch_idx)`` of the training loop, followed by ``(dataloader_idx,
-            batch_idx)`` inside a validation, test or prediction step. The tuple is empty if no
+            batch_idx)`` inside a validation, test or prediction step. If the Trainer ignores
+            epochs, the number of batches so far replaces the first two. The tuple is empty if no
             Trainer is running.
         """
         trainer = self._running_trainer()
@@ -200,7 +204,9 @@ class LightningAdapter:
         callback = install_callback(trainer)  # The Tuner replaces all callbacks for a while.
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
-        progress = (trainer.current_epoch, trainer.fit_loop.batch_idx)
+        progress: tuple[int, ...] = (trainer.current_epoch, trainer.fit_loop.batch_idx)
+        if callback.safeguards.ignores_epochs:
+            progress = (trainer.fit_loop.total_batch_idx,)
         return progress + callback.evaluation_batch(trainer)
 
     def adopt(self, parts: LocalParts) -> None:
@@ -221,6 +227,11 @@ class LightningAdapter:
             raise ContextError(
                 f"{parts.operation}: the Trainer has already overwritten the weights with those of"
                 f" rank 0; call {parts.operation} in __init__ or setup"
+            )
+        if is_spawned(trainer.strategy) and find_parts(parts.module) is None:
+            raise ContextError(
+                f"{parts.operation}: with ddp_spawn, the main process would keep only the part of"
+                f" rank 0; call {parts.operation} in __init__, even if setup creates the parts"
             )
         extend_trainer(trainer, parts)
         install_callback(trainer).setup(trainer)

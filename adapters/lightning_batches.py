@@ -79,7 +79,9 @@ class EvenBatches:
 
     def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
         """Run the validation that may follow a batch, and raise if the ranks part around it."""
-        if not self._may_part:
+        # With dataloader_iter, the last batch is known only after its step.
+        is_late = self._compares_batches and is_instance(fetcher, "_DataLoaderIterDataFetcher")
+        if not self._may_part and not is_late:
             validate(fetcher)
             return
         validates = loop._should_check_val_fx(fetcher)  # private Lightning API
@@ -90,7 +92,9 @@ class EvenBatches:
     def end_epoch(self) -> None:
         """Raise if another rank goes on. A stream can end without notice, even before its len()."""
         self._compare_lengths()
-        if self._compares_batches:
+        # A rank that alone stops early waits here, where a wait is reported and has an end.
+        has_stopped_early = self._trainer.fit_loop.batch_idx + 1 < min(self._lengths)
+        if self._compares_batches or has_stopped_early:
             self._raise_unless_equal(self._compare_positions(_Position.AFTER_THE_EPOCH))
         self._lengths = []
         self._has_started_batch = False
@@ -144,6 +148,21 @@ class EvenBatches:
             f"rank {self._lengths.index(fewest)} has {fewest} training batches, but rank"
             f" {self._lengths.index(most)} has {most}"
         )
+
+
+def ignores_epochs(trainer: Any) -> bool:
+    """Return whether a Trainer counts only steps, so that its ranks may be in different epochs."""
+    if trainer.max_steps < 0 or trainer.max_epochs not in (None, -1):
+        return False
+    if trainer.accumulate_grad_batches > 1 or trainer.reload_dataloaders_every_n_epochs:
+        return False
+    if trainer.enable_validation and trainer.check_val_every_n_epoch is not None:
+        return False
+    if trainer.early_stopping_callbacks and not trainer.enable_validation:
+        return False
+    if any(config.interval == "epoch" for config in trainer.lr_scheduler_configs):
+        return False
+    return not any(getattr(x, "every_n_epochs", 0) for x in trainer.checkpoint_callbacks)
 
 
 def _finite(count: float | None) -> int:

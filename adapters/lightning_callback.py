@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from adapters import lightning_safeguards
 from adapters.lightning_figures import Figures
-from adapters.lightning_safeguards import Safeguards, has_trainable
+from adapters.lightning_safeguards import Safeguards, optimizes_something
 from adapters.lightning_strategy import extend_trainer, is_instance, is_plain_ddp
 from collectives.integration import Tracker
 from collectives.training.parts import find_parts
@@ -33,6 +33,12 @@ def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
         if parts is not None:
             extend_trainer(trainer, parts)
     return configure()
+
+
+def connect(_strategy: Any, connect_module: Callable[[Any], None], module: Any) -> None:
+    """Stand in for the strategy's method of this name, for an adapter that has no module."""
+    connect_module(module)
+    override(module, "configure_callbacks", configure_callbacks)
 
 
 def find_trainer(module: Any) -> Any:
@@ -84,15 +90,19 @@ def _remove_callback(trainer: Any) -> None:
 
 
 def _configure_ddp(strategy: Any, wrap: Callable[[], None]) -> None:
-    install_callback(strategy.lightning_module.trainer).safeguards.configure_ddp(wrap)
+    module = strategy.lightning_module
+    install_callback(module.trainer).safeguards.configure_ddp(wrap)
+    parts = find_parts(module)
+    if parts is not None and isinstance(strategy.model, DistributedDataParallel):
+        parts.watch(strategy.model)
 
 
 def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
     callback = _find_callback(loop.trainer)
-    if callback is None or callback.safeguards.batches is None:
+    if callback is None:
         validate(data_fetcher)
     else:
-        callback.safeguards.batches.advance(loop, validate, data_fetcher)
+        callback.safeguards.advance(loop, validate, data_fetcher)
 
 
 def _evaluation_loop(trainer: Any) -> Any:
@@ -167,14 +177,24 @@ class ExchangeHooks:
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Start the safeguards, if the strategy has not yet done so for DDP."""
-        self.safeguards.start()
+        self.safeguards.find_world()
+        parts = find_parts(module)
+        if parts is not None:
+            parts.check_optimizers(trainer.optimizers)
         is_automatic = module.automatic_optimization
-        if is_automatic and is_plain_ddp(trainer.strategy) and not has_trainable(module):
+        if is_automatic and is_plain_ddp(trainer.strategy) and not optimizes_something(trainer):
             self._override(trainer.strategy, "training_step", lightning_safeguards.training_step)
 
     def on_train_start(self, *_: object) -> None:
-        """End the roll call, whose count all ranks have read by now."""
-        self.safeguards.end_roll_call()
+        """Start the checks of the batches. All ranks have read the roll call by now."""
+        self.safeguards.start_training()
+
+    def start_late(self, trainer: Any) -> None:
+        """Start the checks of the batches in mid-run. All ranks must call this in the same batch."""
+        if self.safeguards.world is None and trainer.state.fn == "fit":
+            self.setup(trainer)
+            self.safeguards.find_world(on_all_ranks=True)
+            self.safeguards.start_training()
 
     def _override(self, target: object, name: str, function: Callable[..., Any]) -> None:
         override(target, name, function)
@@ -223,10 +243,13 @@ class ExchangeHooks:
     def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
         self.safeguards.start_backward()
+        parts = find_parts(module)
+        if parts is not None:
+            parts.start_backward()
         joined = self.tracker.join(loss)
         self._has_joined = joined is not loss
         if not self._has_joined:
-            if not loss.requires_grad and not has_trainable(module):
+            if not loss.requires_grad and not optimizes_something(trainer):
                 loss.requires_grad_()  # There is nothing to compute, but backward would raise.
             return
         is_leaf = loss.is_leaf and loss.requires_grad
@@ -247,7 +270,7 @@ class ExchangeHooks:
             # Joining extended the graph, so DDP must repeat its search for unused parameters.
             model.reducer.prepare_for_backward([loss])
 
-    def on_after_backward(self, _trainer: Any, module: Any) -> None:
+    def on_after_backward(self, trainer: Any, module: Any) -> None:
         """Complete the gradients: first DDP's, for which other ranks may wait, then the parts'."""
         self._restore_leaf()
         # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
@@ -255,7 +278,12 @@ class ExchangeHooks:
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
         parts = find_parts(module)
         if parts is not None:
-            parts.finish_backward()
+            is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
+            parts.finish_backward(is_accumulating=not is_synced)
+
+    def on_before_optimizer_step(self, *_: object) -> None:
+        """Raise if DDP has not averaged the gradients."""
+        self.safeguards.check_gradients()
 
     def _restore_leaf(self) -> None:
         """Restore a loss that was a leaf, because it may be a parameter or be used again."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from adapters.lightning_batches import EvenBatches
+from adapters.lightning_batches import EvenBatches, ignores_epochs
 from adapters.lightning_strategy import is_instance
 from collectives import Exchange, Ring
 from collectives.runtime.bind import GroupAdapter, default_group
@@ -43,11 +43,13 @@ class Safeguards:
     Attributes:
         world: An Exchange over all ranks, once it is known that all of them take part.
         batches: The check for uneven batches, under the same condition.
+        ignores_epochs: Whether that check is off because the ranks may be in different epochs.
     """
 
     def __init__(self, trainer: Any) -> None:
         self.world: Exchange | None = None
         self.batches: EvenBatches | None = None
+        self.ignores_epochs = False
         self._trainer = trainer
         self._has_answered = False
         self._guard: ReductionGuard | None = None
@@ -81,29 +83,38 @@ class Safeguards:
             with suppress(dist.DistError):  # The run may be ending because the store is gone.
                 _count(-1)
 
-    def start(self) -> None:
-        """Find out whether all ranks take part. Call this after ``setup``, as often as you like."""
+    def find_world(self, *, on_all_ranks: bool = False) -> None:
+        """Find out whether all ranks take part, unless the caller knows. This may be repeated."""
         trainer = self._trainer
         if self.world is not None:
             return
-        is_marked = find_parts(trainer.lightning_module) is not None  # That takes all ranks.
-        if is_marked or (self._has_answered and _count(0) >= trainer.world_size):
+        on_all_ranks = on_all_ranks or find_parts(trainer.lightning_module) is not None
+        if on_all_ranks or (self._has_answered and _count(0) >= trainer.world_size):
             self.world = self.make_world()
-        if self.world is not None:
-            self.batches = EvenBatches(trainer, self.world)
+
+    def start_training(self) -> None:
+        """Start to compare the batches, if all ranks take part. This may be repeated."""
+        self.end_roll_call()
+        if self.world is not None and self.batches is None:
+            self.ignores_epochs = ignores_epochs(self._trainer)
+            if not self.ignores_epochs:
+                self.batches = EvenBatches(self._trainer, self.world)
 
     def configure_ddp(self, wrap: Callable[[], None]) -> None:
         """Wrap the module in DDP by calling ``wrap``, unless it has nothing to average."""
-        self.start()
+        self.find_world()
         trainer = self._trainer
         module = trainer.lightning_module
+        is_marked = find_parts(module) is not None  # The parts have then been checked already.
+        if not is_marked and _wraps_in_its_own_way(trainer.strategy):
+            wrap()
+            return
         if self.world is None:
             if trainer.world_size > 1 or needs_ddp(module):
                 wrap()
             return
-        is_marked = find_parts(module) is not None  # The parts have then done the same.
         if not is_marked:
-            check_same_tensors(module, self.world)
+            check_same_tensors(shared_parameters(module), self.world)
         if needs_ddp(module):
             wrap()
             if isinstance(trainer.strategy.model, nn.parallel.DistributedDataParallel):
@@ -120,11 +131,20 @@ class Safeguards:
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
         """Call this after each backward pass. See :meth:`ReductionGuard.finish_backward`."""
-        if not self._has_seen_gradient and self._batch_count < _GRADIENT_CHECK_BATCH:
-            self._has_run_backward = True
-            self._has_seen_gradient = self._has_gradient()
+        self._has_run_backward = True
+        self._look_for_gradient()
         if self._guard is not None:
             self._guard.finish_backward(on_all_ranks=on_all_ranks)
+
+    def check_gradients(self) -> None:
+        """Call this before the gradients are used."""
+        self._look_for_gradient()
+        if self._guard is not None:
+            self._guard.check_complete()
+
+    def _look_for_gradient(self) -> None:
+        if not self._has_seen_gradient and self._batch_count < _GRADIENT_CHECK_BATCH:
+            self._has_seen_gradient = self._has_gradient()
 
     def _has_gradient(self) -> bool:
         module = self._trainer.lightning_module
@@ -137,19 +157,25 @@ class Safeguards:
 
     def end_batch(self, index: int) -> None:
         """Call this after each training batch, before the checkpoint callbacks."""
+        self.check_gradients()
         if self.batches is not None:
             self.batches.end_batch(index)
         self._batch_count += 1
         if self._batch_count == _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
-        if self.world is None:
-            return
-        module = self._trainer.lightning_module
-        # If no rank starts a batch before all have ended the previous one, an exception finds all
-        # parts at the same step, and each rank in an exchange, where it learns of it.
-        saves_parts = find_parts(module) is not None and _saves_on_exception(self._trainer)
-        if saves_parts or not module.automatic_optimization:
+        if self.world is not None and not self._trainer.lightning_module.automatic_optimization:
             self._agree_on_global_step(self.world)
+
+    def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
+        """Run the validation that may follow a batch, after all hooks of that batch."""
+        # If no rank starts a batch before all have ended the previous one, an exception finds the
+        # ranks at the same step, and in an exchange, where they learn of it in time to save.
+        if self.world is not None and _saves_on_exception(self._trainer):
+            gather_integers(self.world, "end_batch")
+        if self.batches is None:
+            validate(fetcher)
+        else:
+            self.batches.advance(loop, validate, fetcher)
 
     def _agree_on_global_step(self, world: Exchange) -> None:
         """Count the optimizer steps of the rank that has taken most, on all ranks.
@@ -159,12 +185,11 @@ class Safeguards:
         trainer = self._trainer
         own = trainer.global_step - self._borrowed_steps
         (most,) = max(gather_integers(world, "count_steps", own))
-        if not trainer.lightning_module.automatic_optimization:
-            progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
-            difference = most - trainer.global_step
-            progress.ready += difference
-            progress.completed += difference
-            self._borrowed_steps = most - own
+        progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
+        difference = most - trainer.global_step
+        progress.ready += difference
+        progress.completed += difference
+        self._borrowed_steps = most - own
 
     # ---- after training --------------------------------------------------------------------------
 
@@ -175,7 +200,7 @@ class Safeguards:
 
     def _warn_if_nothing_is_trained(self) -> None:
         trainer = self._trainer
-        expects_gradient = self._has_run_backward and has_trainable(trainer.lightning_module)
+        expects_gradient = self._has_run_backward and optimizes_something(trainer)
         rows = [[int(expects_gradient), int(self._has_seen_gradient)]]
         if self.world is not None:
             rows = gather_integers(self.world, "count_gradients", *rows[0])
@@ -187,7 +212,8 @@ class Safeguards:
             warnings.warn(
                 "fit: no parameter has received a gradient on any rank, so nothing is being"
                 " trained. A tensor from a neighbor requires grad even if it was not computed from"
-                " parameters; exchange the outputs of the model, without detach()",
+                " parameters; exchange the outputs of the model, without detach(), and"
+                " check that its parameters are not frozen",
                 stacklevel=1,
             )
 
@@ -206,6 +232,11 @@ def _count(increment: int) -> int:
     return counters(group).add(_ROLL_CALL, increment)
 
 
+def _wraps_in_its_own_way(strategy: object) -> bool:
+    methods = [getattr(type(strategy), name) for name in ("configure_ddp", "_setup_model")]
+    return not all(method.__qualname__.startswith("DDPStrategy.") for method in methods)
+
+
 def _saves_on_exception(trainer: Any) -> bool:
     for callback in trainer.checkpoint_callbacks:
         if is_instance(callback, "OnExceptionCheckpoint"):
@@ -218,9 +249,10 @@ def _saves_on_exception(trainer: Any) -> bool:
 # ---- ranks without parameters --------------------------------------------------------------------
 
 
-def has_trainable(module: nn.Module) -> bool:
-    """Return whether any parameter of a module requires grad."""
-    return any(x.requires_grad for x in module.parameters())
+def optimizes_something(trainer: Any) -> bool:
+    """Return whether an optimizer of this rank has a parameter that is not empty."""
+    groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
+    return any(x.numel() for group in groups for x in group["params"])
 
 
 def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) -> None:
@@ -237,6 +269,6 @@ def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) 
 
 
 def training_step(strategy: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Let a module without trainable parameters return no loss, which Lightning refuses here."""
+    """Let a module that optimizes nothing return no loss, which Lightning refuses here."""
     output = step(*args, **kwargs)
     return torch.zeros((), device=strategy.root_device) if output is None else output

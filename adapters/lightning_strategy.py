@@ -1,8 +1,8 @@
 """Makes the DDP strategy of a Trainer or Fabric wrap, clip and save a model whose ranks differ.
 
 A callback could not do this: it cannot skip DDP's wrapper, gets no checkpoint path, and runs before
-Lightning clips. So this module overrides methods of the strategy that the user has chosen. For a
-module that is not marked, each of them calls the original.
+Lightning clips. So this module overrides methods of the strategy that the user has chosen. Under
+a Trainer, each of them calls the original for a module that is not marked.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from collectives.errors import ContextError
 from collectives.training.ddp import needs_ddp
 from collectives.training.gradients import share_overflows
 from collectives.training.parts import find_parts
 from collectives.utils.overrides import override, restore
+from collectives.utils.torch_internals import ignored_by_ddp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,7 +80,7 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
     model_to_device()
     parts = find_parts(strategy.lightning_module)
     if parts is not None:
-        parts.prepare(explicit_backward=True)
+        parts.prepare()
     scaler = getattr(strategy.precision_plugin, "scaler", None)
     if scaler is not None:
         share_overflows(scaler, None if parts is None else parts.exchange)
@@ -124,50 +126,75 @@ def _load_checkpoint(strategy: Any, load: Method, checkpoint_path: str, **option
     parts = find_parts(strategy.lightning_module)
     if parts is None:
         return load(checkpoint_path, **options)
-    return parts.read_checkpoint(checkpoint_path, partial(load, **options))
+    return parts.read_own_checkpoint(checkpoint_path, partial(load, **options))
 
 
 def _teardown(strategy: Any, teardown: Method) -> None:
     module = strategy.lightning_module
     parts = find_parts(module)
-    # Of the processes that it has spawned, Lightning keeps only the state dict of rank 0.
-    is_spawned = is_instance(strategy.launcher, "_MultiProcessingLauncher")
-    if parts is not None and is_spawned:
+    if parts is not None:
         trainer = module.trainer
-        if trainer.state.fn == "fit" and not trainer.interrupted:
+        if is_spawned(strategy) and trainer.state.fn == "fit" and not trainer.interrupted:
             parts.carry_all_parts()
+        parts.end_run()
     teardown()
+
+
+def is_spawned(strategy: Any) -> bool:
+    """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
+    return is_instance(strategy.launcher, "_MultiProcessingLauncher")
 
 
 # ---- Fabric --------------------------------------------------------------------------------------
 
 
 def extend_fabric(fabric: Any, parts: LocalParts) -> None:
-    """Extend Fabric's strategy, which finds the parts again in ``fabric.setup``."""
+    """Prepare the parts, and extend Fabric's strategy for them."""
     strategy = fabric.strategy
     _check_supported(strategy, parts)
-    override(fabric, "no_backward_sync", _no_backward_sync)
-    override(strategy, "setup_module", _setup_module)
-    # A submodule or a state dict does not lead to its parts, so these default to the latest.
-    override(strategy, "clip_gradients_norm", partial(_clip_gradients_norm, parts))
-    override(strategy, "save_checkpoint", partial(_save_state, parts))
-    override(strategy, "load_checkpoint", partial(_load_state, parts))
-
-
-def _setup_module(strategy: Any, setup_module: Method, module: nn.Module) -> Any:
-    parts = find_parts(module)
-    if parts is None:
-        return setup_module(module)
     parts.prepare()
     scaler = getattr(strategy.precision, "scaler", None)
     if scaler is not None:
         parts.sync_scaler(scaler)
-    return setup_module(module) if needs_ddp(module) else module
+    override(fabric, "no_backward_sync", _no_backward_sync)
+    override(strategy, "setup_module", _setup_module)
+    # An optimizer, a submodule or a state dict does not lead to its parts, so use the latest.
+    override(strategy, "setup_optimizer", partial(_setup_optimizer, parts))
+    override(strategy, "save_checkpoint", partial(_save_state, parts))
+    override(strategy, "load_checkpoint", partial(_load_state, parts))
+    if not parts.independent:
+        override(strategy, "clip_gradients_norm", partial(_clip_gradients_norm, parts))
+
+
+def _is_all_local(module: nn.Module) -> bool:
+    """Return whether DDP would refuse a module that is marked, or belongs to one that is."""
+    is_marked = find_parts(module) is not None or bool(ignored_by_ddp(module))
+    return is_marked and not needs_ddp(module)
+
+
+def _setup_module(_strategy: Any, setup_module: Method, module: nn.Module) -> Any:
+    parts = find_parts(module)
+    if parts is not None:
+        parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
+    if _is_all_local(module):
+        return module
+    wrapped = setup_module(module)
+    if parts is not None and isinstance(wrapped, DistributedDataParallel):
+        parts.watch(wrapped)
+    return wrapped
+
+
+def _setup_optimizer(
+    latest: LocalParts, _strategy: Any, setup_optimizer: Method, optimizer: torch.optim.Optimizer
+) -> Any:
+    parameters = {x for group in optimizer.param_groups for x in group["params"]}
+    if not parameters.isdisjoint(latest.module.parameters()):
+        latest.check_optimizers([optimizer])
+    return setup_optimizer(optimizer)
 
 
 def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **kwargs: Any) -> Any:
-    parts = find_parts(module)
-    if parts is not None and not needs_ddp(parts.module):
+    if _is_all_local(getattr(module, "module", module)):
         return nullcontext()  # Fabric would miss the wrapper.
     return no_sync(module, *args, **kwargs)
 
@@ -175,20 +202,17 @@ def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **
 def _clip_gradients_norm(
     latest: LocalParts,
     strategy: Any,
-    clip: Method,
+    _clip: Method,
     module: nn.Module,
     optimizer: torch.optim.Optimizer,
     max_norm: float,
     norm_type: float = 2.0,
     **options: Any,
-) -> Any:
-    parameters: list[Tensor] = list(strategy.precision.main_params(optimizer))
-    parts = find_parts(module)
-    if parts is None and set(parameters) & set(latest.module.parameters()):
-        parts = latest
-    if parts is None:
-        return clip(module, optimizer, max_norm, norm_type, **options)
+) -> Tensor:
+    """Clip by the norm over all ranks, since another rank's optimizer may hold local parts."""
+    parts = find_parts(module) or latest
     strategy.precision.unscale_gradients(optimizer)
+    parameters = strategy.precision.main_params(optimizer)
     return parts.clip_grad_norm_(parameters, max_norm, norm_type, **options)
 
 
@@ -223,7 +247,7 @@ def _load_state(
 
     def read_part(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
         read = partial(read_file, **file_options)
-        return (parts or latest).read_checkpoint(path, read, for_model=parts is not None)
+        return (parts or latest).read_own_checkpoint(path, read, for_model=parts is not None)
 
     if state is not None and not isinstance(state, dict):
         return load(path, state, **options)  # This is fabric.load_raw, for a file of weights.

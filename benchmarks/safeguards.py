@@ -13,8 +13,6 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
-from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring
 from collectives.utils.overrides import restore
 from examples.exchange_lightning import Model
 
@@ -43,9 +41,8 @@ def seconds_per_step(*, safeguards: bool) -> float:
         accelerator="cpu", devices=2, strategy="ddp", max_epochs=EPOCHS, barebones=True
     )
     model = TimedModel()
-    if not safeguards:  # An adapter that is given the Trainer arrives too late for them.
+    if not safeguards:  # The first exchange then adds the callback, which is too late for them.
         restore(model, "configure_callbacks")
-        model.exchange = Exchange(Ring, LightningAdapter(trainer))
     trainer.fit(model, DataLoader(TensorDataset(torch.rand(2048, 8)), batch_size=32))
     epochs = torch.tensor(model.starts, dtype=torch.float64).diff().tolist()
     return float(median(epochs) / trainer.num_training_batches)

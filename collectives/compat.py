@@ -157,8 +157,12 @@ def _join_under_trainer(exchange: Exchange) -> None:
     from adapters.lightning_callback import find_trainer, install_callback
 
     trainer = find_trainer(ddp.module)
-    if trainer is not None and trainer.state.status == "running":
-        install_callback(trainer).tracker.track(exchange)
+    if trainer is None or trainer.state.status != "running":
+        return
+    callback = install_callback(trainer)
+    callback.tracker.track(exchange)
+    if exchange.size == trainer.world_size:  # The first exchange of a group takes all its ranks.
+        callback.start_late(trainer)
 
 
 def _warn_if_detaching(

@@ -158,6 +158,7 @@ class Tracker:
         for communicator in self._usable_communicators():
             communicator.profiler = None
             communicator.loss_observer = None
+            communicator.iteration = None  # A loop may have stopped in mid-epoch.
         self._communicators.clear()
         self._meter = Meter()
 

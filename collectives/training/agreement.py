@@ -6,13 +6,12 @@ import json
 import zlib
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..engine.description import describe
 from ..engine.rendezvous import group_store
 from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Exchange
 from ..operations.metadata import Subject, gather_bytes, gather_sizes
 from ..topology.group import whole_group
-from ..utils.reporting import rank_error
+from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -85,11 +84,13 @@ def run_on_all_ranks(
     try:
         result = function()
     except Exception as error:
-        gather_json(exchange, operation, describe(error))
+        gather_json(exchange, operation, f"{type(error).__name__}: {str(error)[:2000]}")
         raise
     for rank, problem in enumerate(gather_json(exchange, operation, None)):
         if problem is not None:
-            raise rank_error(exchange, operation, f"rank {rank} raised {problem}", kind=kind)
+            raise kind(
+                f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."
+            )
     return result
 
 

@@ -10,6 +10,9 @@ A save never destroys the previous one before it is complete. Each has a random 
     2. Rank 0 renames its file to rank0.ckpt, which commits the save.
     3. The other ranks rename theirs.
 
+A new directory appears only between steps 1 and 2, so that a resume never picks an unfinished one.
+Until then, the files are in a hidden directory beside it.
+
 A reader takes the stamp from ``rank0.ckpt``, and finds each other file under either name.
 """
 
@@ -19,7 +22,9 @@ import copy
 import re
 import secrets
 import warnings
+import zlib
 from collections import OrderedDict
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -34,7 +39,7 @@ from .origin import split_state_dict
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from torch.optim import Optimizer
 
@@ -46,6 +51,8 @@ if TYPE_CHECKING:
     Writer = Callable[[Checkpoint, str], None]
 
 _FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
+# This is where a single file ends up if Lightning saves it under the name of a directory.
+_STRAY_NAME = re.compile(r"/tmp[a-z0-9_]{8}$")
 _HEADER = "rank_local"
 _REFERENCE = "in rank0.ckpt: "
 
@@ -85,7 +92,9 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
     """
     read = partial(read_file, weights_only=weights_only, mmap=True)
     if not is_directory(path):
-        return split_file(path, read(str(path)))
+        checkpoint = read(str(path))
+        check_is_whole(path, checkpoint)
+        return split_file(checkpoint)
     first, header = _read_first(path, read)
     others = [_read_other(path, rank, first, header, read) for rank in range(1, header["ranks"])]
     return [first, *others]
@@ -130,7 +139,8 @@ def with_optimizer_state(
         states = [x.state[parameter] for x in optimizers if parameter in x.state]
         for index, state in enumerate(states):
             for field, value in state.items():
-                if isinstance(value, Tensor):
+                # Other state may cover several parameters, and so differ between ranks.
+                if isinstance(value, Tensor) and value.shape in ((), parameter.shape):
                     tensors[f"{name}/{index}/{field}"] = value
     return tensors
 
@@ -142,6 +152,7 @@ def save_parts(
     *,
     shared: Mapping[str, Tensor],
     layout: str,
+    local_names: Sequence[str],
     write: Writer,
     common_keys: Sequence[str] = (),
 ) -> None:
@@ -153,6 +164,7 @@ def save_parts(
         checkpoint: What this rank saves.
         shared: The tensors of which only rank 0's are saved.
         layout: Describes the ranks. Loading requires the same.
+        local_names: The names of this rank's local tensors.
         write: Writes one file.
         common_keys: The entries of the checkpoint of which only rank 0's are saved.
     """
@@ -161,8 +173,9 @@ def save_parts(
     proposal = None
     if rank == 0:
         shared = _find_saved(checkpoint, shared)
-        proposal = str(path), secrets.token_hex(8), list(shared)
-    directory, stamp, shared_names = gather_json(exchange, operation, proposal)[0]
+        proposal = str(path), is_directory(path), secrets.token_hex(8), list(shared)
+    directory, exists, stamp, shared_names = gather_json(exchange, operation, proposal)[0]
+    header: dict[str, Any]
     if rank == 0:
         # torch.save writes a storage only once, so the shared tensors take no space here.
         header = {"stamp": stamp, "ranks": exchange.size, "layout": layout, "shared": shared}
@@ -170,10 +183,13 @@ def save_parts(
         header = {"stamp": stamp, "common_keys": list(common_keys)}
         checkpoint = {key: x for key, x in checkpoint.items() if key not in common_keys}
         checkpoint = _refer(checkpoint, {x: shared[x] for x in shared_names if x in shared})
-    files = _Directory(directory, stamp, rank)
+    header["local_names"] = list(local_names)
+    files = _Directory(directory, stamp, rank, exists=exists)
     together = partial(run_on_all_ranks, exchange, operation, kind=CheckpointError)
-    together(files.move_file_aside)
     together(partial(files.write, write, {**checkpoint, _HEADER: header}))
+    if not exists:
+        together(files.move_file_aside)
+        together(files.move_in)
     together(files.commit)
     together(files.rename)
     together(partial(files.clean_up, exchange.size))
@@ -182,8 +198,13 @@ def save_parts(
 class _Directory:
     """One rank's steps of a save. All ranks finish a step before any of them starts the next."""
 
-    def __init__(self, url: str, stamp: str, rank: int) -> None:
+    def __init__(self, url: str, stamp: str, rank: int, *, exists: bool) -> None:
         self._url = url
+        parent, separator, name = url.rstrip("/").rpartition("/")
+        # Lightning would mistake a name that contains that of the checkpoint for a checkpoint.
+        self._staging_url = f"{parent}{separator}.saving-{zlib.crc32(name.encode()):08x}"
+        self._staging_path = url_to_fs(self._staging_url)[1]
+        self._exists = exists
         self._filesystem, self._path = url_to_fs(url)
         self._stamp = stamp
         self._rank = rank
@@ -195,8 +216,17 @@ class _Directory:
             self._filesystem.mv(self._path, self._previous_file)
 
     def write(self, write: Writer, checkpoint: Checkpoint) -> None:
+        if self._exists:
+            self._filesystem.makedirs(self._path, exist_ok=True)  # This host may not have it.
+            write(checkpoint, _file(self._url, self._rank, self._stamp))
+        else:
+            self._filesystem.makedirs(self._staging_path, exist_ok=True)
+            write(checkpoint, _file(self._staging_url, self._rank))
+
+    def move_in(self) -> None:
         self._filesystem.makedirs(self._path, exist_ok=True)
-        write(checkpoint, _file(self._url, self._rank, self._stamp))
+        staged = _file(self._staging_path, self._rank)
+        self._filesystem.mv(staged, _file(self._path, self._rank, self._stamp))
 
     def commit(self) -> None:
         if self._rank == 0:
@@ -212,12 +242,16 @@ class _Directory:
 
     def clean_up(self, size: int) -> None:
         """Remove what earlier saves have left: interrupted ones, and those of more ranks."""
+        self._filesystem.invalidate_cache()
+        with suppress(OSError):  # There may be none, or another rank of this host was faster.
+            self._filesystem.rm(self._staging_path, recursive=True)
         if self._rank > 0:
             return
-        self._filesystem.invalidate_cache()
         missing = set(range(size))
         for file in self._filesystem.ls(self._path, detail=False):
             match = _FILE_NAME.search(file)
+            if _STRAY_NAME.search(file):
+                self._filesystem.rm(file)
             if match is None:
                 continue
             if match["stamp"] or int(match["rank"]) >= size:
@@ -296,8 +330,18 @@ def _map(function: Callable[[object], object], tree: Any) -> Any:
 # ---- loading -------------------------------------------------------------------------------------
 
 
-def load_part(exchange: Exchange, path: Path, *, layout: str, read: Reader) -> Checkpoint:
-    """Return this rank's checkpoint from a directory. If any rank cannot, all of them raise."""
+def load_part(
+    exchange: Exchange, path: Path, *, layout: str, shared_names: Collection[str], read: Reader
+) -> Checkpoint:
+    """Return this rank's checkpoint from a directory. If any rank cannot, all of them raise.
+
+    Args:
+        exchange: An Exchange over all ranks.
+        path: The directory.
+        layout: See :func:`save_parts`.
+        shared_names: The names of the tensors that DDP is going to overwrite with rank 0's.
+        read: Reads one file.
+    """
 
     def load() -> Checkpoint:
         first, header = _read_first(path, read)
@@ -305,6 +349,12 @@ def load_part(exchange: Exchange, path: Path, *, layout: str, read: Reader) -> C
             raise CheckpointError(
                 f"{path} was saved by {header['layout']}, but this run has {layout}; use the same"
                 " ranks, or redistribute the parts that read_checkpoint(path) returns"
+            )
+        lost = [name for name in header["local_names"] if name in shared_names]
+        if lost and exchange.size > 1:
+            raise CheckpointError(
+                f"{path} has a different {lost[0]} for each rank, but this model shares it; pass"
+                " the same names to rank_local, or merge the parts of read_checkpoint(path)"
             )
         if exchange.rank == 0:
             return first
@@ -325,6 +375,13 @@ def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
             f"{path} has no rank0.ckpt, so its save was interrupted, or it is on a file system"
             " that the hosts do not share; use an earlier checkpoint, or copy the file here"
         )
+    filesystem, plain_path = url_to_fs(str(path))
+    for file in filesystem.ls(plain_path, detail=False):
+        if _STRAY_NAME.search(file):
+            raise CheckpointError(
+                f"a single process has since saved to {path}, which put its checkpoint inside the"
+                f" directory, as {file}; load that file, or move it away to load the older parts"
+            )
     first = read(_file(path, 0))
     return first, first.pop(_HEADER)
 
@@ -364,9 +421,8 @@ def _exists(file: str) -> bool:
     return bool(filesystem.exists(plain_path))
 
 
-def split_file(path: Path, checkpoint: Checkpoint) -> list[Checkpoint]:
+def split_file(checkpoint: Checkpoint) -> list[Checkpoint]:
     """Return the parts in a single file, which has several if it was saved after ``ddp_spawn``."""
-    check_is_whole(path, checkpoint)
     for key, value in checkpoint.items():
         state_dicts = split_state_dict(value)
         if state_dicts:

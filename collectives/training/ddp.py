@@ -17,13 +17,15 @@ from .agreement import counters, gather_json, missing_somewhere
 from .gradients import before_accumulation, copy_from_first
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from torch.nn.parallel import DistributedDataParallel
     from torch.utils.hooks import RemovableHandle
 
     from ..exchange import Exchange
     from ..utils.reporting import Ranked
+
+_ACCUMULATED = 2**32  # This lets one counter hold two counts.
 
 
 def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -43,24 +45,26 @@ def needs_ddp(module: nn.Module) -> bool:
     return any(x.requires_grad for x in shared_parameters(module).values())
 
 
-def check_same_tensors(module: nn.Module, exchange: Exchange) -> None:
+def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> None:
     """Raise on all ranks unless they have the same shared tensors.
 
     DDP compares only the shapes, so it would take one rank's stage for a copy of another's.
     """
     described = []
-    for name, x in shared_tensors(module).items():
-        shape = "" if nn.parameter.is_lazy(x) else list(x.shape)
-        described.append(f"{name}{shape}")
+    for name, x in tensors.items():
+        is_lazy = nn.parameter.is_lazy(x)
+        described.append(name if is_lazy else f"{name} of shape {tuple(x.shape)}")
     differing = missing_somewhere(exchange, "compare_models", described)
     if differing:
+        name = differing[0].partition(" of shape")[0]
+        owner = name.rpartition(".")[0] or name
         raise rank_error(
             exchange,
             "DDP",
             f"only some ranks have {abbreviate(differing)}, which would be copied from rank 0 and"
             " averaged",
             "name every part that differs between ranks, as in"
-            ' rank_local(self, self.exchange, "expert")',
+            f' rank_local(self, self.exchange, "{owner}")',
             kind=ExchangeMismatch,
         )
 
@@ -110,6 +114,9 @@ class ReductionGuard:
         self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
         self._reached: set[str] = set()
         self._run = gather_json(exchange, "start_training", secrets.token_hex(8))[0]
+        self._is_in_backward = False
+        self._splits_backward = False
+        self._must_complete = False
         self._reductions = 0
         self._previous_key: str | None = None
         self._handles = []
@@ -121,59 +128,72 @@ class ReductionGuard:
         self._reached.add(name)
         if gradients[0] is not None:
             self.has_seen_gradient = True
+        if not self._is_in_backward:
+            self._splits_backward = True  # As a gradient cache does, with Tensor.backward.
 
     def start_backward(self) -> None:
         """Forget the previous backward pass."""
         self._reached.clear()
+        self._is_in_backward = True
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
-        """Complete DDP's reduction, or raise if that is impossible.
+        """Take part in DDP's reduction if this rank's backward pass has not.
 
         Args:
             on_all_ranks: Whether the other ranks are known to have run a backward pass too.
         """
         ddp = self._ddp
-        if not ddp.require_backward_grad_sync or not uses_ddp_reducer(ddp):
+        self._must_complete = ddp.require_backward_grad_sync and uses_ddp_reducer(ddp)
+        if self._must_complete and (self._reached or on_all_ranks):
+            self._reductions += 1
+            if not self._reached and not self._splits_backward:
+                self._reduce_without_gradients()
+                self._reached.clear()
+        self._is_in_backward = False
+
+    def check_complete(self) -> None:
+        """Raise if DDP still waits for some gradients. Call this before they are used."""
+        must_complete = self._must_complete
+        self._must_complete = False
+        is_partial = 0 < len(self._reached) < len(self._parameters)
+        if not must_complete or not is_partial or self._ddp.find_unused_parameters:
             return
-        if not self._reached and not on_all_ranks:
-            return
-        self._reductions += 1
-        if not self._reached:
-            self._reduce_without_gradients()
-        elif len(self._reached) < len(self._parameters) and not ddp.find_unused_parameters:
-            unused = [name for name in self._parameters if name not in self._reached]
-            # The ranks that have used them would otherwise never learn of this error.
-            self._run_hooks([self._parameters[name] for name in unused])
-            raise rank_error(
-                self._where,
-                "backward",
-                f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for"
-                " their gradients",
-                'pass strategy="ddp_find_unused_parameters_true" to the Trainer',
-                kind=ContextError,
-            )
+        unused = [name for name in self._parameters if name not in self._reached]
+        # The ranks that have used them would otherwise never learn of this error.
+        self._run_hooks([self._parameters[name] for name in unused])
+        raise rank_error(
+            self._where,
+            "backward",
+            f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
+            " gradients",
+            'pass strategy="ddp_find_unused_parameters_true" to the Trainer',
+            kind=ContextError,
+        )
 
     def _reduce_without_gradients(self) -> None:
+        """Enter the reduction, and undo it if it turns out that no rank needed it.
+
+        The other ranks cannot be asked beforehand, since they may be waiting in the all-reduce. So
+        the ranks without gradients count each other in the store.
+        """
         parameters = [x for x in self._parameters.values() if x.requires_grad]
         if not parameters:
             return
-        if self._ddp.find_unused_parameters or any(x.grad is not None for x in parameters):
-            self._run_hooks(parameters)
-            return
-        # DDP is about to turn None into zeros, which makes Adam move the weights. That is wrong if
-        # no rank has a gradient, as when all skip a batch. The others cannot be asked, since they
-        # may be waiting in the all-reduce, so the ranks without gradients count each other.
         group = self._ddp.process_group
         store = counters(group)
         key = f"{self._run}/{self._reductions}"
-        store.add(key, 1)
+        has_accumulated = any(x.grad is not None for x in parameters)
+        store.add(key, 1 + _ACCUMULATED * has_accumulated)
         self._run_hooks(parameters)
         device = parameters[0].device
         if device.type != "cpu":  # The count is final only once the all-reduce has ended.
             torch.accelerator.current_stream(device).synchronize()
-        if store.add(key, 0) == group.size():
-            for parameter in parameters:
-                parameter.grad = None
+        with_accumulated, idle_ranks = divmod(store.add(key, 0), _ACCUMULATED)
+        if idle_ranks == group.size():
+            self._ddp.reducer.prepare_for_backward([])  # The gradients may yet come.
+            if with_accumulated == 0:
+                for parameter in parameters:
+                    parameter.grad = None  # DDP has written zeros, on which Adam would step.
         if self._previous_key is not None:
             store.delete_key(self._previous_key)
         self._previous_key = key

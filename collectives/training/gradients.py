@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from enum import IntEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -74,16 +75,36 @@ class _AccumulatorHook:
             self._handle = None
 
 
+class _Kind(IntEnum):
+    NONE = 0
+    SPARSE = 1
+    DENSE = 2
+
+
+def _kind(gradient: Tensor | None) -> _Kind:
+    if gradient is None:
+        return _Kind.NONE
+    return _Kind.SPARSE if gradient.is_sparse else _Kind.DENSE
+
+
 @torch.no_grad()
-def average_gradients(exchange: Exchange, copies: Group, parameters: Mapping[str, Tensor]) -> None:
-    """Average ``grad`` over the ranks of a group. It stays ``None`` if it is on all of them."""
-    has_gradient = np.array([x.grad is not None for x in parameters.values()], dtype=np.int64)
-    anywhere = all_reduce_max(exchange, copies, Subject("average_gradients"), has_gradient)
+def average_gradients(
+    exchange: Exchange, copies: Group, parameters: Mapping[str, Tensor], model: int
+) -> None:
+    """Average ``grad`` over the ranks of a group. It stays ``None`` if it is on all of them.
+
+    ``model`` tells the calls for different models apart.
+    """
+    own_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
+    subject = Subject("average_gradients", f"model={model}")
+    kinds = all_reduce_max(exchange, copies, subject, own_kinds)
     gradients = {}
-    for (name, parameter), is_used in zip(parameters.items(), anywhere, strict=True):
-        if is_used and parameter.grad is None:
-            parameter.grad = torch.zeros_like(parameter)
-        if parameter.grad is not None:
+    for (name, parameter), kind in zip(parameters.items(), kinds, strict=True):
+        if kind == _Kind.SPARSE:
+            parameter.grad = _average_sparse(exchange, copies, parameter)
+        elif kind == _Kind.DENSE:
+            own = parameter.grad
+            parameter.grad = torch.zeros_like(parameter) if own is None else own.to_dense()
             gradients[name] = parameter.grad
     for bucket in _buckets(gradients):
         means = bucket
@@ -91,6 +112,21 @@ def average_gradients(exchange: Exchange, copies: Group, parameters: Mapping[str
             means = exchange.all_reduce(means, "mean", axis=axis)
         for name, gradient in bucket.items():
             gradient.copy_(means[name])
+
+
+def _average_sparse(exchange: Exchange, copies: Group, parameter: Tensor) -> Tensor:
+    """Return the mean of gradients whose rows are sparse, as those of an embedding are."""
+    if parameter.grad is None:
+        rows = torch.empty(0, dtype=torch.int64, device=parameter.device)
+        values = parameter.new_empty(0, *parameter.shape[1:])
+    else:
+        own = parameter.grad.coalesce()
+        (rows,) = own.indices()
+        values = own.values()
+    for axis in copies.axes:
+        rows, values = exchange.all_gather((rows, values), axis=axis)
+    values /= len(copies.ranks)
+    return torch.sparse_coo_tensor(rows[None], values, parameter.shape, check_invariants=False)
 
 
 @torch.no_grad()
@@ -122,27 +158,8 @@ def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
         yield bucket
 
 
-@torch.no_grad()
-def total_norm(
-    exchange: Exchange,
-    local: Iterable[Tensor],
-    shared: Iterable[Tensor],
-    copies: int,
-    norm_type: float,
-) -> Tensor:
-    """Return the norm of the gradients of a model whose ``local`` parameters differ by rank.
-
-    Each part counts once, although ``copies`` ranks hold it. The result is the same on all ranks.
-    """
-    own = _norm(local, norm_type, exchange.device) / copies ** (1 / norm_type)
-    of_parts = exchange.all_gather(own, shapes="same")
-    of_shared = _norm(shared, norm_type, exchange.device)
-    total: Tensor = torch.linalg.vector_norm(torch.cat([of_parts, of_shared]), norm_type)
-    return total
-
-
-def _norm(parameters: Iterable[Tensor], norm_type: float, device: torch.device) -> Tensor:
-    """Return a ``float64[1]`` on ``device``, even on a rank without gradients."""
+def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.device) -> Tensor:
+    """Return the norm of this rank's gradients as a ``float64[1]``, even if it has none."""
     gradients = [x.grad for x in parameters if x.grad is not None]
     if not gradients:
         return torch.zeros(1, dtype=torch.float64, device=device)

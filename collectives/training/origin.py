@@ -8,12 +8,22 @@ carries the other parts as well, and so does every state dict that the main proc
 
 from __future__ import annotations
 
+import io
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+import torch
+
+from ..errors import CheckpointError
+from ..utils.reporting import rank_error
 from ..utils.torch_internals import state_dict_metadata, with_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
+
+    from ..exchange import Exchange
+    from ..utils.reporting import Ranked
+    from .selection import Place, Selection
 
 _KEY = "rank_local"
 
@@ -66,3 +76,42 @@ def split_state_dict(state_dict: Any) -> list[dict[str, Any]]:
         own.update(origin.local_state(part))
         state_dicts.append(own)
     return state_dicts
+
+
+def check_origin(origin: Origin | None, place: Place, selection: Selection, where: Ranked) -> None:
+    """Raise if weights of this origin do not belong on this rank."""
+    if origin is None or (origin.part, origin.parts) == (place.part, place.parts):
+        return
+    if selection.independent and (place.parts == 1 or not origin.carried):
+        return  # Any replica is a whole model.
+    raise rank_error(
+        where,
+        selection.operation,
+        f"the weights are part {origin.part} of {origin.parts} of a model, but this rank needs"
+        f" part {place.part} of {place.parts}",
+        "use as many ranks as in training, and give the checkpoint's directory to ckpt_path=,"
+        " fabric.load or local_parts.load. To load these weights anyway, pass dict(state_dict) to"
+        " load_state_dict of a new model",
+        kind=CheckpointError,
+    )
+
+
+def gather_parts(selection: Selection, place: Place, exchange: Exchange) -> Origin:
+    """Return this rank's origin, which on rank 0 carries every part. All ranks must call this."""
+    file = io.BytesIO()
+    if place.copies.position == 0:
+        names = selection.tensors()
+        state_dict = selection.module.state_dict()
+        local = {key: x for key, x in state_dict.items() if key in names or selection.includes(key)}
+        torch.save(local, file)
+    own = torch.from_numpy(np.frombuffer(file.getbuffer(), dtype=np.uint8))
+    gathered: Any = exchange.gather((own, len(own)), 0)
+    if gathered is None:
+        return Origin(place.part, place.parts)
+    together, sizes = gathered
+    carried = []
+    for serialized in together.split(sizes):  # The order of these ranks is that of their parts.
+        if len(serialized):
+            file = io.BytesIO(serialized.numpy().data)
+            carried.append(torch.load(file, map_location="cpu", weights_only=True))
+    return Origin(place.part, place.parts, tuple(carried))

@@ -2,60 +2,44 @@
 
 from __future__ import annotations
 
-import io
 import warnings
 import weakref
-from fnmatch import fnmatchcase
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
-from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ..errors import ArgumentError, CheckpointError, ContextError
 from ..exchange import Exchange
-from ..topology.group import group_along
 from ..utils.compiler import assume_constant_result
-from ..utils.reporting import RankAndSize, at_rank, rank_error
-from ..utils.torch_internals import (
-    active_ddp,
-    after_backward,
-    backward_pass_id,
-    ignored_by_ddp,
-    is_sharded_by_others,
-    running_node,
-    set_ignored_by_ddp,
-    with_metadata,
-)
+from ..utils.reporting import at_rank, rank_error
+from ..utils.torch_internals import active_ddp, with_metadata
 from . import checkpoint as checkpoints
 from . import gradients
 from .agreement import (
     companion,
     gather_integers,
     gather_json,
-    is_equal_everywhere,
     meet_despite_failure,
     run_on_all_ranks,
 )
-from .ddp import abbreviate, check_same_tensors, needs_ddp, replace_ddp, shared_parameters
-from .origin import Origin, split_state_dict
+from .ddp import check_same_tensors, shared_parameters, shared_tensors
+from .origin import Origin, check_origin, gather_parts
+from .run import Run, start_replicas, total_norm, warn_if_buffers_differ, warn_if_drifted
+from .selection import Selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from torch.optim import Optimizer
-    from torch.utils.hooks import RemovableHandle
 
-    from ..topology import Cartesian
-    from ..topology.group import Group
-    from ..utils.reporting import Ranked
     from .checkpoint import Checkpoint, Path, Reader, Writer
+    from .selection import Place
 
 _ATTRIBUTE = "local_parts"
-_DRIFT_CHECK_STEP = 10  # The shared parameters are compared once early, and at every checkpoint.
+# Compiled code can pass only constants to a function that runs while it is traced.
 _instances: weakref.WeakValueDictionary[str, LocalParts] = weakref.WeakValueDictionary()
 
 
@@ -71,6 +55,8 @@ def rank_local(
       rank gives them, so after ``seed_everything``, parts of the same shape start equal.
     - All parameters get the gradient of the **mean over ranks** of the losses, as under DDP. If
       only one rank has a loss, return ``exchange.broadcast(loss, that_rank)`` on all of them.
+    - The data is not changed. Where ranks must see the same batch, as in tensor parallelism, pass
+      ``sampler=collectives.parallel.distributed_sampler(...)`` to each ``DataLoader``.
     - Gradients are clipped by the norm of the whole model. An fp16 overflow skips the step on all
       ranks, so all of them must step their optimizers together.
     - A checkpoint is a directory with one file per rank. See :func:`read_checkpoint`.
@@ -78,11 +64,12 @@ def rank_local(
     All ranks must call this.
 
     Args:
-        module: The whole model. In a LightningModule, call this in ``__init__`` or ``setup``.
-            Elsewhere, call it before ``fabric.setup`` or ``DistributedDataParallel``.
+        module: The whole model. In a LightningModule, call this in ``__init__`` or, except with
+            ``ddp_spawn``, in ``setup``. Elsewhere, call it once the model is built, and before
+            ``fabric.setup`` or ``DistributedDataParallel``.
         exchange: An Exchange over all ranks, with the adapter of the runtime.
         names: Submodules, parameters or buffers, such as ``"head"`` or ``"blocks.*.expert"``. They
-            may have different shapes, and may exist on only some ranks. Under a Trainer or Fabric,
+            may have different shapes, and may exist on only some ranks. Under a Trainer,
             they may be created later, such as in ``setup``.
         axis: The mesh axis along which the parts differ. Along the other axes, they are data
             parallel. By default, every rank has a part of its own.
@@ -92,8 +79,9 @@ def rank_local(
 
     Raises:
         ArgumentError: No rank has a tensor under one of the names, ``exchange`` spans only some
-            ranks, or a local part has a ``SyncBatchNorm``.
-        ContextError: DDP has already wrapped the module, or the strategy is not DDP.
+            ranks, or a local part has a ``SyncBatchNorm``, or is lazy or on the meta device.
+        ContextError: DDP has already wrapped the module, the strategy is not DDP, or the optimizer
+            is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
         ExchangeMismatch: The ranks differ in a tensor that is not named.
 
     Example:
@@ -115,7 +103,7 @@ def rank_local(
             "rank_local: expected the names of attributes, as in rank_local(self, self.exchange,"
             f' "expert"), got {[type(name).__name__ for name in known]}'
         )
-    return _mark(module, exchange, names, axis, independent=False, init_sync=False)
+    return _mark(Selection(module, names, axis, independent=False), exchange, init_sync=False)
 
 
 def independent_replicas(
@@ -138,8 +126,8 @@ def independent_replicas(
         axis: The mesh axis along which the replicas differ. Along the other axes, ranks train the
             same replica with data parallelism. By default, every rank has a replica of its own.
         init_sync: If True, all replicas start from the weights of rank 0, unless they have been
-            trained or resumed. If False, each keeps its own. The default is like False, but warns
-            if the weights differ and torch has not been seeded.
+            trained or resumed since this call. If False, each keeps its own. The default is like
+            False, but warns if the weights differ and torch has not been seeded.
 
     Returns:
         The object with which a plain loop saves. It is also ``module.local_parts``.
@@ -159,7 +147,7 @@ def independent_replicas(
 
     Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training", 2023.
     """
-    return _mark(module, exchange, ("*",), axis, independent=True, init_sync=init_sync)
+    return _mark(Selection(module, ("*",), axis, independent=True), exchange, init_sync=init_sync)
 
 
 def find_parts(module: object) -> LocalParts | None:
@@ -170,16 +158,9 @@ def find_parts(module: object) -> LocalParts | None:
     return parts if isinstance(parts, LocalParts) else None
 
 
-def _mark(
-    module: object,
-    exchange: object,
-    names: tuple[str, ...],
-    axis: str | None,
-    *,
-    independent: bool,
-    init_sync: bool | None,
-) -> LocalParts:
-    operation = _operation(independent=independent)
+def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> LocalParts:
+    module: object = selection.module
+    operation = selection.operation
     if not isinstance(module, nn.Module) or not isinstance(exchange, Exchange):
         raise ArgumentError(
             f"{operation}: expected a module and an Exchange, as in {operation}(self,"
@@ -190,10 +171,10 @@ def _mark(
             f"{operation}: DDP has already overwritten the weights with those of rank 0; call"
             f" {operation} before fabric.setup or DistributedDataParallel"
         )
-    parts = LocalParts(module, exchange, names, axis, independent=independent, init_sync=init_sync)
+    parts = LocalParts(selection, exchange, init_sync=init_sync)
     earlier = find_parts(module)
     if earlier is not None:
-        parts.take_over_from(earlier)  # Lightning calls setup() once per stage.
+        parts._take_over_from(earlier)  # Lightning calls setup() once per stage.
     adopt = getattr(exchange._adapter, "adopt", None)
     if adopt is None:
         parts.prepare()
@@ -225,37 +206,31 @@ class LocalParts:
     The object is copied and pickled with its module.
     """
 
-    def __init__(
-        self,
-        module: nn.Module,
-        exchange: Exchange,
-        names: tuple[str, ...],
-        axis: str | None,
-        *,
-        independent: bool,
-        init_sync: bool | None,
-    ) -> None:
-        self.module = module
+    def __init__(self, selection: Selection, exchange: Exchange, *, init_sync: bool | None) -> None:
+        self.module = selection.module
         self.exchange = exchange
-        self.independent = independent
-        self.operation = _operation(independent=independent)
-        self._names = names
-        self._axis = axis
+        self.independent = selection.independent
+        self.operation = selection.operation
+        self._selection = selection
         self._init_sync = init_sync
         self._companion = companion(exchange)
         self._origin: Origin | None = None  # Which part the weights are, once that is known.
-        self._run: _Run | None = None
+        self._run: Run | None = None
+        self._has_lost_hooks = False
+        self._register()
+
+    def _register(self) -> None:
         self._key = str(id(self))  # Dynamo would make an integer symbolic.
         _instances[self._key] = self
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the state that is only valid for these very tensors."""
-        return {**self.__dict__, "_run": None}
+        """Exclude the run, because the copy of a parameter has no hooks."""
+        had_hooks = self._run is not None and self._run.has_hooks
+        return {**self.__dict__, "_run": None, "_has_lost_hooks": had_hooks or self._has_lost_hooks}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
-        self._key = str(id(self))  # Dynamo would make an integer symbolic.
-        _instances[self._key] = self
+        self._register()
 
     # ---- for training loops ----------------------------------------------------------------------
 
@@ -287,15 +262,11 @@ class LocalParts:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self.independent:
             return nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite)
-        run = self._current_run()
-        local = [x for x in parameters if id(x) in run.parameter_ids]
-        shared = [x for x in parameters if id(x) not in run.parameter_ids]
-        copies = len(run.copies.ranks)
-        norm = gradients.total_norm(self.exchange, local, shared, copies, float(norm_type))
+        self._current_run()  # Only a run knows which parameters are local.
+        norm = total_norm(self.exchange, parameters, float(norm_type))
         if error_if_nonfinite and not norm.isfinite():
-            raise RuntimeError(
-                f"The total norm of the gradients is non-finite {at_rank(run.where)}"
-            )
+            where = at_rank(self.exchange)
+            raise RuntimeError(f"The total norm of the gradients is non-finite {where}")
         nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
         return norm
 
@@ -343,297 +314,146 @@ class LocalParts:
             CheckpointError: A part is missing, or the checkpoint is of another number of ranks.
         """
         read = partial(checkpoints.read_file, weights_only=weights_only)
-        checkpoint = self.read_checkpoint(path, read)
+        checkpoint = self.read_own_checkpoint(path, read)
         for key, value in state.items():
             if hasattr(value, "load_state_dict"):
                 value.load_state_dict(checkpoint.pop(key))
         return checkpoint
 
-    # ---- for adapters: the start of a run --------------------------------------------------------
+    # ---- for adapters: runs ----------------------------------------------------------------------
 
-    def take_over_from(self, earlier: LocalParts) -> None:
-        """Replace an equal mark of the same module.
-
-        :meta private:
-        """
-        if (earlier._names, earlier._axis) != (self._names, self._axis):
-            raise ArgumentError(
-                f"{self.operation}: the model is already marked, with {earlier._names} and"
-                f" axis={earlier._axis!r}; pass all names in one call"
-            )
-        self._origin = earlier._origin
-        earlier._end_run()
-
-    def prepare(self, *, explicit_backward: bool = False) -> None:
-        """Hide the local tensors from DDP. All ranks call this before DDP sees the model.
-
-        Args:
-            explicit_backward: Whether the caller invokes :meth:`finish_backward` itself.
+    def prepare(self) -> None:
+        """Start a run. All ranks call this before DDP sees the model.
 
         :meta private:
         """
-        self._end_run()
-        self._check_group()
-        self._check_modules()
-        where = RankAndSize(self.exchange.rank, self.exchange.size)
-        run = _Run(where, *self._find_place(), self._local_tensors())
-        restore = partial(self._restore_carried, run.origin)
-        run_on_all_ranks(self._companion, self.operation, restore, CheckpointError)
-        self._check_names(run)
-        self._hide_from_ddp(run)
-        check_same_tensors(self.module, self._companion)
-        self._initialize(run)
-        self._origin = run.origin
-        self._run = run
-        if not needs_ddp(self.module):
-            run.handles += replace_ddp(self.module, self._companion)
-        self._install_hooks(run, explicit_backward=explicit_backward)
-
-    def _find_place(self) -> tuple[Origin, Group]:
-        """Return which part this rank holds, and the ranks that hold the same one."""
-        rank = self._companion.rank
-        topology = self._companion.topology
-        if self._axis is None:
-            return Origin(rank, topology.size), group_along(topology, rank, [])
-        index = topology.axis_index(self._axis, self.operation)
-        parts = group_along(topology, rank, [index])
-        other_axes = [axis for axis in range(len(parts.mesh.shape)) if axis != index]
-        return Origin(parts.position, len(parts.ranks)), group_along(topology, rank, other_axes)
-
-    def _end_run(self) -> None:
-        if self._run is not None:
-            for handle in self._run.handles:
-                handle.remove()
-        self._run = None
-
-    def _current_run(self) -> _Run:
-        if self._run is None:
-            raise ContextError(
-                f"{self.operation}: this model has not been set up, or is a copy of one that has;"
-                f" call fabric.setup first, or in a plain loop call {self.operation} on the copy"
-            )
-        return self._run
-
-    def _local_tensors(self) -> dict[str, Tensor]:
-        """Return the local parameters and buffers, under each of their names if they are tied."""
-        tensors: dict[str, Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
-        tensors.update(self.module.named_buffers(remove_duplicate=False))
-        chosen = {id(x) for key, x in tensors.items() if self._is_named(key)}
-        return {key: x for key, x in tensors.items() if id(x) in chosen}
-
-    def _is_named(self, key: str) -> bool:
-        return any(_matches(key, name) for name in self._names)
-
-    def _check_group(self) -> None:
-        group = self.exchange._adapter.context().group
-        if group is not None and group.size() < dist.get_world_size():
-            raise rank_error(
-                self.exchange,
-                self.operation,
-                f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
-                f" {group.size()}",
-                "to combine parts with data parallelism, give the Exchange a Mesh, and pass axis=",
-            )
-
-    def _check_modules(self) -> None:
-        """Raise if other code treats the local tensors as replicas."""
-        for key, inner in self.module.named_modules():
-            is_global = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
-            if is_global and self._is_named(key) and self.exchange.size > 1:
-                raise rank_error(
-                    self.exchange,
-                    self.operation,
-                    f"{key} differs between ranks, but is a SyncBatchNorm over all of them",
-                    "pass sync_batchnorm=False, and convert only the shared submodules",
-                )
-        if any(is_sharded_by_others(inner) for inner in self.module.modules()):
-            problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
-            raise rank_error(self.exchange, self.operation, problem, "use DDP", kind=ContextError)
-
-    def _check_names(self, run: _Run) -> None:
-        found = [name for name in self._names if any(_matches(key, name) for key in run.names)]
-        by_rank = gather_json(self._companion, self.operation, [found, self._axis])
-        axes = [axis for _, axis in by_rank]
-        if len(set(axes)) > 1:
-            problem = f"the ranks differ in axis=: {axes}"
-            raise rank_error(run.where, self.operation, problem, "pass the same on all of them")
-        missing = set(self._names).difference(*[names for names, _ in by_rank])
-        if missing and not self.independent:
-            children = [name for name, _ in self.module.named_children()]
-            raise rank_error(
-                run.where,
-                self.operation,
-                f"no rank has a parameter or buffer under {sorted(missing)}",
-                f"use the names of named_parameters(); the submodules here are {children}",
-            )
-
-    def _hide_from_ddp(self, run: _Run) -> None:
-        ignored = ignored_by_ddp(self.module)
-        for name in run.names:
-            ignored.add(name)
-            ignored.add(f"_orig_mod.{name}")  # DDP may wrap the result of torch.compile.
-            if "." not in name:
-                ignored.add(f".{name}")  # This is what DDP's reducer calls a parameter of the root.
-        set_ignored_by_ddp(self.module, ignored)
-
-    def _restore_carried(self, own: Origin) -> None:
-        """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
-        origin = self._origin
-        if origin is not None and origin.carried and origin.parts == own.parts:
-            self.module.load_state_dict(origin.local_state(own.part), strict=False)
-            self._origin = own
-        else:
-            self._check_origin(origin, own)
-
-    def _check_origin(self, origin: Origin | None, own: Origin) -> None:
-        if origin is None or (origin.part, origin.parts) == (own.part, own.parts):
-            return
-        if self.independent and (own.parts == 1 or not origin.carried):
-            return  # Any replica is a whole model.
-        raise rank_error(
-            self.exchange,
-            self.operation,
-            f"the weights are part {origin.part} of {origin.parts} of a model, but this rank needs"
-            f" part {own.part} of {own.parts}",
-            "use as many ranks as in training, and give the checkpoint's directory to ckpt_path=,"
-            " fabric.load or local_parts.load. To load these weights anyway, pass"
-            " dict(state_dict) to load_state_dict of a new model",
-            kind=CheckpointError,
+        self.end_run()
+        selection = self._selection
+        world = self._companion
+        selection.check_ranks(world)
+        place = selection.find_place(world)
+        run_on_all_ranks(
+            world, self.operation, partial(selection.check_modules, world), ContextError
         )
+        run_on_all_ranks(world, self.operation, partial(self._take_part, place), CheckpointError)
+        selection.hide_from_ddp()
+        check_same_tensors(shared_tensors(self.module), world)
+        gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
+        if gather_integers(world, self.operation, self._origin is None) == [[1]] * world.size:
+            warn_if_buffers_differ(selection, world)
+            if self.independent:
+                start_replicas(selection, world, init_sync=self._init_sync)
+        self._origin = Origin(place.part, place.parts) if place.parts > 1 else None
+        self._run = Run(selection, place, self.exchange, world)
+        self._has_lost_hooks = False
 
-    def _initialize(self, run: _Run) -> None:
-        """Make the ranks that hold the same part agree, and the replicas if that was requested."""
-        local = self._local_tensors()
-        gradients.copy_from_first(self._companion, local, run.copies.axes)
-        if not self.independent or self._init_sync is False:
-            return
-        is_new = self._origin is None
-        # The seeds that people choose are small, and the one that torch draws has 64 bits.
-        is_seeded = torch.initial_seed() < 2**32
-        by_rank = gather_integers(self._companion, self.operation, is_new, is_seeded)
-        if not all(new for new, _ in by_rank):
-            return
-        if self._init_sync:
-            gradients.copy_from_first(self._companion, local)
-            return
-        if any(seeded for _, seeded in by_rank):
-            return
-        sums = gradients.checksums(run.parameters.values())
-        if not is_equal_everywhere(self._companion, self.operation, sums) and run.where.rank == 0:
-            warnings.warn(
-                "independent_replicas: the replicas start from different random weights, whose"
-                " average is usually a poor model; pass init_sync=True to start all from those of"
-                " rank 0, or init_sync=False if this is intended",
-                stacklevel=1,
-            )
+    def watch(self, ddp: DistributedDataParallel) -> None:
+        """Check the wrapper of the model, and follow its steps. Its first forward pass does too.
 
-    # ---- for adapters: a step --------------------------------------------------------------------
+        :meta private:
+        """
+        self._current_run().watch(ddp, _before_ddp_forward)
 
-    def _install_hooks(self, run: _Run, *, explicit_backward: bool) -> None:
-        communicator = self.exchange._communicator
-        divisor = 1 if self.independent else run.origin.parts
-        finishes = len(run.copies.ranks) > 1 and not explicit_backward
-        if divisor > 1 or finishes:
-            hook = partial(_accumulate, weakref.ref(self), divisor, finishes=finishes)
-            run.handles += gradients.before_accumulation(run.parameters.values(), hook)
-        if finishes:
-            # A joined backward pass ends here, even if it does not reach this rank's parameters.
-            hook = partial(_reach_root, weakref.ref(self))
-            run.handles += gradients.before_accumulation([communicator.order.root_token], hook)
-        if divisor > 1:
-            communicator.loss_observer = partial(_warn_if_placeholder, run.where)
+    def check_optimizers(self, optimizers: Iterable[object]) -> None:
+        """Raise for an optimizer that needs the same parameters on all ranks.
 
-    def _before_forward(self) -> None:
-        if not torch.is_grad_enabled():
-            return
-        self._check_wrapper()
-        run = self._run
-        if run is None:
-            return
-        ddp = active_ddp()
-        run.has_run_forward = True
-        run.is_accumulating = ddp is not None and not ddp.require_backward_grad_sync
-        if ddp is not None and not run.is_accumulating:
-            run.steps += 1
-            if run.steps == _DRIFT_CHECK_STEP:
-                self.warn_if_drifted()
-
-    def _check_wrapper(self) -> None:
-        """Raise if DDP or FSDP treats the local tensors as shared. This runs once per run."""
-        run = self._run
-        if run is not None and run.has_checked_wrapper:
-            return
-        ddp = active_ddp()
-        if ddp is not None:
-            local = {id(x) for x in self._local_tensors().values()}
-            named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
-            names = [name for name, x in named if id(x) in local]
-            copied = [name for name in names if name not in ddp.parameters_to_ignore]
-            if copied:
+        :meta private:
+        """
+        for optimizer in optimizers:
+            is_sharded = hasattr(optimizer, "consolidate_state_dict")
+            is_global = isinstance(optimizer, torch.optim.LBFGS) and not self.independent
+            if (is_sharded or is_global) and self._companion.size > 1:
                 raise rank_error(
-                    self.exchange,
+                    self._companion,
                     self.operation,
-                    f"DDP has overwritten {abbreviate(copied)} with the values of rank 0",
-                    "mark the whole module that DDP wraps, before it does. Under Fabric, pass an"
-                    " Exchange with a FabricAdapter",
+                    f"{type(optimizer).__name__} needs the same parameters on all ranks",
+                    "use an optimizer that updates each parameter by itself, such as Adam",
                     kind=ContextError,
                 )
-            if names and run is None:
-                self._current_run()
-        if run is not None:
-            self._check_modules()
-            run.has_checked_wrapper = ddp is not None or not needs_ddp(self.module)
 
-    def _queue_finish(self) -> None:
-        run = self._current_run()
-        if run.queued_pass != backward_pass_id():
-            run.queued_pass = backward_pass_id()
-            after_backward(self._finish_outermost)
-
-    def _finish_outermost(self) -> None:
-        """Finish now or, after the nested pass of a reentrant checkpoint, after the outer pass."""
-        outer = running_node()
-        following = [] if outer is None else [x for x, _ in outer.next_functions if x is not None]
-        if not following:
-            self.finish_backward()
-            return
-
-        def queue(_gradients: object) -> None:
-            handle.remove()
-            self._queue_finish()
-
-        handle = following[0].register_prehook(queue)
-
-    def finish_backward(self) -> None:
-        """Do for the ranks that hold the same part what DDP does for the shared tensors.
+    def start_backward(self) -> None:
+        """Announce a backward pass after which the caller invokes :meth:`finish_backward`.
 
         :meta private:
         """
-        run = self._current_run()
-        run.has_run_forward = False
-        if len(run.copies.ranks) == 1 or run.is_accumulating:
-            return
-        gradients.average_gradients(self.exchange, run.copies, run.parameters)
-        buffers = {name: self.module.get_buffer(name) for name in run.buffer_names}
-        gradients.copy_from_first(self.exchange, buffers, run.copies.axes)
+        self._current_run().start_backward()
+
+    def finish_backward(self, *, is_accumulating: bool) -> None:
+        """Average the gradients of the ranks that hold the same part, unless more will be added.
+
+        :meta private:
+        """
+        self._current_run().finish_backward(is_accumulating=is_accumulating)
 
     def warn_if_drifted(self) -> None:
         """Warn if the shared parameters differ between ranks. All ranks must call this.
 
         :meta private:
         """
-        trainable = [x for x in shared_parameters(self.module).values() if x.requires_grad]
-        sums = gradients.checksums(trainable)
-        if is_equal_everywhere(self._companion, self.operation, sums) or self._companion.rank > 0:
-            return
-        warnings.warn(
-            f"{self.operation}: the shared parameters differ between ranks, and a checkpoint keeps"
-            " those of rank 0. The usual cause is torch's clip_grad_norm_, which sees only one"
-            " rank's parts; use gradient_clip_val=, clip_gradients() or"
-            " local_parts.clip_grad_norm_. In a plain loop, also wrap the model in DDP, and pass a"
-            " GradScaler to local_parts.sync_scaler",
-            stacklevel=1,
+        warn_if_drifted(self._selection, self._companion)
+
+    def carry_all_parts(self) -> None:
+        """Send every part to rank 0, whose state dict then carries them. All ranks must call this.
+
+        :meta private:
+        """
+        if self._origin is not None:
+            self._origin = gather_parts(self._selection, self._current_run().place, self._companion)
+
+    def end_run(self) -> None:
+        """Remove the hooks of the parameters, which may go on to serve another model.
+
+        :meta private:
+        """
+        if self._run is not None:
+            self._run.close()
+        self._run = None
+
+    def _take_over_from(self, earlier: LocalParts) -> None:
+        """Replace an equal mark of the same module."""
+        previous = earlier._selection
+        if previous != self._selection:
+            raise ArgumentError(
+                f"{self.operation}: the model is already marked, with {previous.names} and"
+                f" axis={previous.axis!r}; pass all names in one call"
+            )
+        self._origin = earlier._origin
+        earlier.end_run()
+
+    def _current_run(self) -> Run:
+        if self._run is None:
+            raise self._not_set_up()
+        return self._run
+
+    def _not_set_up(self) -> ContextError:
+        return ContextError(
+            f"{self.operation}: no Trainer is running this model, or it is a copy of the one that"
+            f" was set up; to train a copy in your own loop, call {self.operation} on the copy"
         )
+
+    def _take_part(self, place: Place) -> None:
+        """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
+        origin = self._origin
+        if origin is not None and origin.carried and origin.parts == place.parts:
+            self.module.load_state_dict(origin.local_state(place.part), strict=False)
+            self._origin = Origin(place.part, place.parts)
+        else:
+            check_origin(origin, place, self._selection, self._companion)
+
+    def _check_forward(self) -> None:
+        """Raise if the running forward pass would give the parts wrong gradients."""
+        ddp = active_ddp()
+        if self._run is not None:
+            self._run.check_model()
+            if ddp is not None:
+                self._run.watch(ddp, _before_ddp_forward)
+            return
+        if ddp is not None:
+            self._selection.check_ddp(ddp, self.exchange)
+        if self._has_lost_hooks and any(
+            x.requires_grad for x in self._selection.tensors().values()
+        ):
+            raise self._not_set_up()
 
     # ---- for adapters: checkpoints ---------------------------------------------------------------
 
@@ -660,18 +480,15 @@ class LocalParts:
         :meta private:
         """
         optimizers = list(optimizers)
-        if any(hasattr(optimizer, "consolidate_state_dict") for optimizer in optimizers):
-            raise ContextError(
-                f"{self.operation}: ZeroRedundancyOptimizer takes the parts for replicas; use the"
-                " optimizer that it wraps"
-            )
+        self.check_optimizers(optimizers)
         meet_despite_failure(self._companion, "save_checkpoint")
         checkpoints.save_parts(
             self._companion,
             path,
             checkpoint,
             shared=checkpoints.with_optimizer_state(shared_parameters(self.module), optimizers),
-            layout=self._layout(),
+            layout=self._selection.find_place(self._companion).layout,
+            local_names=list(self._selection.tensors()),
             write=write,
             common_keys=common_keys,
         )
@@ -685,8 +502,10 @@ class LocalParts:
                 stacklevel=1,
             )
 
-    def read_checkpoint(self, path: Path, read: Reader, *, for_model: bool = True) -> Checkpoint:
-        """Return this rank's checkpoint. As in a save, the path of rank 0 counts.
+    def read_own_checkpoint(
+        self, path: Path, read: Reader, *, for_model: bool = True
+    ) -> Checkpoint:
+        """Return this rank's checkpoint. As in a save, the directory of rank 0 counts.
 
         Args:
             path: A directory of parts, or a single file.
@@ -695,38 +514,36 @@ class LocalParts:
 
         :meta private:
         """
-        companion = self._companion
+        world = self._companion
+        place = self._selection.find_place(world)
         own = str(path), checkpoints.is_directory(path)
-        first_path, is_directory = gather_json(companion, "load_checkpoint", own)[0]
+        first_path, is_directory = gather_json(world, "load_checkpoint", own)[0]
         if is_directory:
-            return checkpoints.load_part(companion, first_path, layout=self._layout(), read=read)
+            shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
+            return checkpoints.load_part(
+                world,
+                first_path,
+                layout=place.layout,
+                shared_names=shared if for_model else (),
+                read=read,
+            )
         checkpoint = read(str(path))
-        origin, _ = self._find_place()
-        is_carrying = any(split_state_dict(value) for value in checkpoint.values())
-        if not for_model or (self.independent and not is_carrying):
+        if not for_model:
             return checkpoint
-        by_part = checkpoints.split_file(path, checkpoint)
-        if self.independent and origin.parts == 1:
-            return by_part[0]
-        if len(by_part) != origin.parts:
+        by_part = checkpoints.split_file(checkpoint)
+        if self.independent and 1 in (len(by_part), place.parts):
+            return by_part[0]  # Any replica is a whole model.
+        checkpoints.check_is_whole(path, checkpoint)
+        if len(by_part) != place.parts:
             raise rank_error(
-                companion,
+                world,
                 "load_checkpoint",
-                f"the model has {origin.parts} parts, but {path} has {len(by_part)}, so it was saved"
-                " by another number of ranks, or without rank_local",
+                f"the model has {place.parts} parts, but {path} has {len(by_part)}, so it was"
+                " saved by another number of ranks, or without rank_local",
                 "use a checkpoint of as many ranks, or load its weights with load_state_dict",
                 kind=CheckpointError,
             )
-        return by_part[origin.part]
-
-    def _layout(self) -> str:
-        size = self._companion.size
-        ranks = "1 rank" if size == 1 else f"{size} ranks"
-        if self._axis is None:
-            return ranks
-        mesh = cast("Cartesian", self._companion.topology)
-        index = mesh.axis_index(self._axis, self.operation)
-        return f"{ranks} as a mesh of shape {mesh.shape} with parts along axis {index}"
+        return by_part[place.part]
 
     def label(self, state_dict: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a state dict that says which part it is, even if a callback has rebuilt it.
@@ -736,88 +553,29 @@ class LocalParts:
         return with_metadata(state_dict, self._metadata())
 
     def _metadata(self) -> dict[str, Any]:
-        if self._origin is None or self._origin.parts == 1:
-            return {}
-        return self._origin.as_metadata()
-
-    def carry_all_parts(self) -> None:
-        """Send every part to rank 0, whose state dict then carries them. All ranks must call this.
-
-        :meta private:
-        """
-        run = self._current_run()
-        buffer = io.BytesIO()
-        if run.copies.position == 0:
-            state_dict = self.module.state_dict()
-            keys = [key for key in state_dict if key in run.names or self._is_named(key)]
-            torch.save((run.origin.part, {key: state_dict[key] for key in keys}), buffer)
-        own = torch.from_numpy(np.frombuffer(buffer.getbuffer(), dtype=np.uint8))
-        sizes = self._companion.gather(len(own), 0)
-        together = self._companion.gather(own, 0)
-        if together is None:
-            return
-        parts = []
-        for serialized in together.split(sizes):
-            if len(serialized):
-                file = io.BytesIO(serialized.numpy().data)
-                parts.append(torch.load(file, map_location="cpu", weights_only=True))
-        carried = tuple(local for _, local in sorted(parts, key=lambda part: part[0]))
-        self._origin = run.origin._replace(carried=carried)
+        return {} if self._origin is None else self._origin.as_metadata()
 
     def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
-        run = self._run
-        if origin is not None and origin.carried:
-            is_known = run is not None and run.origin.parts == origin.parts
-            if is_known or run is None:
-                own_keys = self.module.state_dict()
-                local = origin.local_state(0 if run is None else run.origin.part)
-                state_dict.update({prefix + key: local[key] for key in local if key in own_keys})
-                if run is None:
-                    self._origin = origin.without(own_keys)
-                return
-        names = [key.removeprefix(prefix) for key in state_dict if key.startswith(prefix)]
-        if not any(self._is_named(name) for name in names):
+        place = None
+        if self._run is not None:
+            self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
+            place = self._run.place
+        if origin is not None and origin.carried and (place is None or place.parts == origin.parts):
+            own_keys = self.module.state_dict()
+            local = origin.local_state(0 if place is None else place.part)
+            state_dict.update({prefix + key: local[key] for key in local if key in own_keys})
+            if place is None:
+                self._origin = origin.without(own_keys)
             return
-        if run is None:
+        local_keys = [key for key in self.module.state_dict() if self._selection.includes(key)]
+        is_loaded = [prefix + key in state_dict for key in local_keys]
+        if not any(is_loaded):
+            return
+        if place is not None:
+            check_origin(origin, place, self._selection, self._companion)
+        elif origin is not None or all(is_loaded):
             self._origin = origin
-        else:
-            self._check_origin(origin, run.origin)
-
-
-class _Run:
-    """What :meth:`LocalParts.prepare` has found out, and the state of the current step."""
-
-    def __init__(
-        self, where: RankAndSize, origin: Origin, copies: Group, tensors: Mapping[str, Tensor]
-    ) -> None:
-        self.where = where
-        self.origin = origin
-        self.copies = copies  # The ranks that hold the same part.
-        self.names = set(tensors)
-        self.parameters: dict[str, Tensor] = {}
-        self.parameter_ids: set[int] = set()
-        self.buffer_names = []  # Moving a module replaces its buffers, but not its parameters.
-        for name, x in tensors.items():
-            if not isinstance(x, nn.Parameter):
-                self.buffer_names.append(name)
-            elif id(x) not in self.parameter_ids:
-                self.parameters[name] = x
-                self.parameter_ids.add(id(x))
-        self.handles: list[RemovableHandle] = []
-        self.has_checked_wrapper = False
-        self.has_run_forward = False
-        self.is_accumulating = False
-        self.queued_pass: int | None = None
-        self.steps = 0
-
-
-def _operation(*, independent: bool) -> str:
-    return "independent_replicas" if independent else "rank_local"
-
-
-def _matches(key: str, name: str) -> bool:
-    return fnmatchcase(key, name) or fnmatchcase(key, f"{name}.*")
 
 
 # ---- hooks ---------------------------------------------------------------------------------------
@@ -825,17 +583,28 @@ def _matches(key: str, name: str) -> bool:
 
 def _before_forward(module: nn.Module, _args: object) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
+    if not torch.is_grad_enabled():
+        return
     if torch.compiler.is_dynamo_compiling():
         _check_while_compiling(parts._key)
-    else:
-        parts._before_forward()
+        return
+    parts._check_forward()
+    if parts._run is not None:
+        parts._run.start_forward()
 
 
 @assume_constant_result
 def _check_while_compiling(key: str) -> None:
     """Run the check at trace time instead of tracing it."""
-    if torch.is_grad_enabled():
-        _instances[key]._check_wrapper()
+    _instances[key]._check_forward()
+
+
+def _before_ddp_forward(ddp: DistributedDataParallel, _args: object) -> None:
+    if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
+        return
+    parts = find_parts(ddp)
+    if parts is not None and parts._run is not None:
+        parts._run.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 
 def _after_state_dict(
@@ -854,34 +623,3 @@ def _before_load_state_dict(
 ) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
     parts._before_load(state_dict, prefix, Origin.from_metadata(metadata))
-
-
-def _accumulate(
-    reference: weakref.ref[LocalParts], divisor: int, gradient: Tensor | None, *, finishes: bool
-) -> Tensor | None:
-    """Divide a local gradient by the number of parts, as DDP does with the shared ones."""
-    parts = reference()
-    if finishes and parts is not None:
-        parts._queue_finish()
-    if gradient is None or divisor == 1:
-        return gradient
-    return gradient / divisor
-
-
-def _reach_root(reference: weakref.ref[LocalParts], gradient: Tensor | None) -> Tensor | None:
-    parts = reference()
-    if parts is not None and parts._current_run().has_run_forward:
-        parts._queue_finish()
-    return gradient
-
-
-def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
-    """Warn if the first loss looks like that of a pipeline stage that has none of its own."""
-    if loss.dim() > 0 or (loss.grad_fn is not None and loss.item() != 0):
-        return
-    warnings.warn(
-        f"rank_local: the loss is a placeholder {at_rank(where)}, but gradients are those of the"
-        f" mean over all {where.size} ranks. If one rank has the whole loss, they are"
-        f" {where.size} times too small; return exchange.broadcast(loss, that_rank) on all ranks",
-        stacklevel=1,
-    )

@@ -12,7 +12,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
-from torch import Tensor
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.lightning import LightningAdapter
@@ -194,6 +195,42 @@ def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path
         fit(stream=stream, ckpt_path=saver.best_model_path)
 
 
+@pytest.mark.ranks(2, timeout=100)
+def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -> None:
+    saver = ModelCheckpoint(tmp_path, every_n_train_steps=3)
+    options = {"max_epochs": None, "max_steps": 12, "enable_checkpointing": True}
+    assert fit(stream=True, callbacks=saver, **options) == 12
+    with pytest.raises(ExchangeError, match="even_steps"):  # By default, it saves after each epoch.
+        fit(stream=True, default_root_dir=tmp_path, **options)
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+@pytest.mark.parametrize("setup", ["compat", "adapter of the Trainer", "dataloader_iter"])
+def test_uneven_batches_raise_in_other_setups(setup: str, rank: int) -> None:
+    def initialize(self: Any) -> None:
+        pl.LightningModule.__init__(self)
+        self.layer = linear(0)
+
+    def with_compat(self: Any, x: Tensor) -> Any:
+        return compat.neighbour_exchange_with_grad(1 - rank, 1 - rank, self.layer(x)).sum()
+
+    def with_iterator(self: Any, dataloader_iter: Any) -> Any:
+        return Model.training_step(self, next(dataloader_iter)[0])
+
+    trainer = make_trainer(val_check_interval=3)
+    if setup == "compat":
+        model = make_model(__init__=initialize, training_step=with_compat, validation_step=None)
+    elif setup == "dataloader_iter":
+        model = make_model(training_step=with_iterator)
+    else:
+        model = make_model(__init__=initialize)
+        model.exchange = Exchange(Ring, LightningAdapter(trainer))
+    dataset: Any = list(Stream(4 + rank))
+    with pytest.raises(ExchangeError, match="even_steps"):
+        trainer.fit(model, DataLoader(dataset), DataLoader(Stream(1)))
+
+
 @pytest.mark.ranks(3, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
 def test_adapter_may_be_created_in_setup_and_on_only_some_ranks(rank: int) -> None:
@@ -287,6 +324,60 @@ def test_batch_that_some_or_all_ranks_skip(strategy: str, rank: int, world_size:
                 (expected(batches(other)[index]).square().mean() / world_size).backward()
         optimizer.step()
     assert_same(model.layer.state_dict(), expected.state_dict())
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("has_head", [False, True])
+def test_backward_in_two_parts_is_still_averaged(has_head: bool, rank: int) -> None:
+    """Without a head, the first part reaches no parameter, as in a gradient cache."""
+
+    def training_step(self: Any, x: Tensor) -> None:
+        optimizer = self.optimizers()
+        optimizer.zero_grad()
+        features = self.layer(x)
+        cached = features.detach().requires_grad_()
+        self.manual_backward(self.head(self.exchange.all_gather(cached)).square().mean())
+        features.backward(cached.grad)
+        optimizer.step()
+
+    def make_head() -> nn.Module:
+        return linear(1) if has_head else nn.Identity()
+
+    model = make_model(training_step=training_step)
+    model.head = make_head()
+    model.automatic_optimization = False
+    make_trainer().fit(model, loader(rank))
+    expected = nn.Sequential(linear(0), make_head())
+    optimizer = adam(expected.parameters())
+    for xs in zip(batches(0), batches(1), strict=True):
+        optimizer.zero_grad()
+        expected(torch.cat(xs)).square().mean().backward()
+        optimizer.step()
+    assert_same(list(model.parameters()), list(expected.parameters()))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_may_differ_where_the_strategy_allows_it(rank: int) -> None:
+    class Unwrapped(DDPStrategy):
+        def configure_ddp(self) -> None:
+            pass
+
+    model = Model()
+    model.register_buffer("own", torch.zeros(1 + rank))
+    with own_warnings():  # Some releases of torch deprecate this option.
+        make_trainer(strategy=DDPStrategy(broadcast_buffers=False)).fit(model, loader(rank))
+    model.add_module(f"stage{rank}", linear(0))
+    make_trainer(strategy=Unwrapped()).fit(model, loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_model_that_is_frozen_by_accident_is_noticed(rank: int) -> None:
+    with own_warnings() as messages:
+        make_trainer().fit(Model().requires_grad_(False), loader(rank))
+    assert ["not frozen" in message for message in messages] == [True] * (rank == 0)
+    model = make_model(training_step=lambda self, x: self.layer(x).sum())
+    with pytest.raises(RuntimeError, match="does not require grad"):
+        make_trainer().fit(model.requires_grad_(False), loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -386,6 +477,20 @@ def test_exception_reaches_the_peers_before_a_checkpoint_is_saved(
     with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
         trainer.fit(make_model(training_step=training_step), loader(rank))
     assert [path.name for path in tmp_path.iterdir()] == ["epoch=0-step=2.ckpt"]
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers(
+    rank: int, tmp_path: Path
+) -> None:
+    def on_train_batch_end(*_: object) -> None:
+        if rank == 1:
+            raise ValueError("bad batch")
+
+    saver = ModelCheckpoint(tmp_path, save_on_exception=True)
+    trainer = make_trainer(callbacks=saver, enable_checkpointing=True)
+    with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
+        trainer.fit(make_model(on_train_batch_end=on_train_batch_end), loader(rank))
 
 
 @pytest.mark.ranks(2, 3, timeout=100)

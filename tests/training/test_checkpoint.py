@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import torch
 import torch.distributed as dist
 from fsspec.implementations.local import LocalFileSystem
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
-from lightning.pytorch.plugins.io import AsyncCheckpointIO
+from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch import Tensor, nn
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -244,6 +245,50 @@ def test_interrupted_saves_leave_a_usable_checkpoint(
     simulate(2, save, 40.0)
     assert saved_biases(tmp_path) == [40, 41]
     assert names(tmp_path) == ["rank0.ckpt", "rank1.ckpt"]
+
+
+@pytest.mark.parametrize("previous", [None, b"an ordinary checkpoint"])
+def test_interrupted_first_save_does_not_take_the_name(
+    previous: bytes | None, tmp_path: Path
+) -> None:
+    def save(adapter: Adapter, extra: object) -> None:
+        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
+        parts.save(path, {"model": model, "extra": extra})
+
+    path = tmp_path / "last.ckpt"
+    if previous is not None:
+        path.write_bytes(previous)
+    with pytest.raises(Exception, match="pickle"):
+        simulate(2, save, (x for x in ()))
+    assert (path.read_bytes() if path.exists() else None) == previous
+    simulate(2, save, None)
+    assert names(tmp_path) == ["last.ckpt"]
+
+
+def test_single_file_that_was_saved_onto_a_directory_is_not_overlooked(tmp_path: Path) -> None:
+    def save(adapter: Adapter) -> None:
+        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
+        parts.save(tmp_path, {"model": model})
+
+    simulate(2, save)
+    with suppress(IsADirectoryError):  # Some releases of fsspec raise.
+        TorchCheckpointIO().save_checkpoint({}, tmp_path)
+        with pytest.raises(CheckpointError, match="a single process has since saved"):
+            read_checkpoint(tmp_path)
+    simulate(2, save)
+    assert saved_biases(tmp_path) == [1, 2]
+
+
+def test_part_that_is_now_shared_is_refused(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model, parts = marked_layer(exchange, 1.0)
+        parts.save(tmp_path, {"model": model})
+        other = nn.Linear(1, 1)
+        rank_local(other, exchange, "weight").load(tmp_path, {"model": other})
+
+    with pytest.raises(CheckpointError, match="has a different bias for each rank"):
+        simulate(2, program)
 
 
 @pytest.mark.ranks(2)

@@ -218,7 +218,10 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
     with pytest.raises(ContextError, match="mark the whole module that DDP wraps"):
         DistributedDataParallel(nn.Sequential(marked()))(x)
     with pytest.raises(ContextError, match="call rank_local on the copy"):
-        DistributedDataParallel(copy.deepcopy(marked()))(x)
+        copy.deepcopy(marked())(x)
+    for unready in (nn.LazyLinear(1), nn.Linear(1, 1, device="meta")):
+        with pytest.raises(ArgumentError, match="bias is lazy or on the meta device"):
+            rank_local(unready, exchange, "bias")
     sharded = marked()
     fully_shard(sharded)
     with pytest.raises(ContextError, match="FSDP or DeepSpeed manages the model"):
@@ -312,3 +315,66 @@ def test_copy_of_a_part_that_gets_no_rows_still_takes_part_in_the_average(reentr
         return model.bias.grad
 
     assert simulate(4, program) == [0.25] * 4
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("runtime", ["fabric", "raw"])
+@pytest.mark.parametrize("variant", ["container", "nested marks", "assign"])
+def test_other_ways_to_set_up_a_model(variant: str, runtime: str, rank: int) -> None:
+    job = JOBS["classes"]
+    fabric, model = launch(job)
+    exchange = model.exchange if runtime == "fabric" else Exchange(Ring, RawDDPAdapter())
+    if variant != "container":
+        rank_local(model, exchange, "weight")
+    if variant == "assign":
+        model.load_state_dict(copy.deepcopy(model.state_dict()), assign=True)
+    else:
+        container = nn.ModuleDict({"generator": model})
+        rank_local(container, exchange, "generator.weight")
+    wrapped = fabric.setup(model) if runtime == "fabric" else DistributedDataParallel(model)
+    wrapped(batches(rank)[0]).backward()
+    expected = Reference(job, 2)
+    job.mean_loss(expected.models, expected.steps[0]).backward()
+    gradients = [x.grad for x in expected.models[rank].parameters()]
+    assert_same([x.grad for x in model.parameters()], gradients)
+
+
+@pytest.mark.ranks(2)
+def test_one_optimizer_for_two_marked_models_has_one_norm(rank: int) -> None:
+    fabric, net = launch(EXPERTS)
+    models = [linear(0), linear(0)]
+    for model in models:
+        rank_local(model, net.exchange, "bias")
+        model.bias.grad = torch.full_like(model.bias, rank + 1)
+    optimizer = fabric.setup_optimizers(adam([model.bias for model in models]))
+    norm = fabric.clip_gradients(fabric.setup(models[0]), optimizer, max_norm=1.0)
+    assert norm.item() == pytest.approx((6 * 1 + 6 * 4) ** 0.5)
+
+
+def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
+    def program(adapter: Adapter) -> list[Any]:
+        exchange = Exchange(Mesh((2, 1), axes=("data", "part")), adapter)
+        models = [nn.Linear(1, 1, bias=False) for _ in range(2)]
+        for model in models:
+            rank_local(model, exchange, "weight", axis="part")
+        order = [0, 1] if exchange.rank else [1, 0]
+        torch.cat([models[i](torch.tensor([100.0**i])) for i in order]).sum().backward()
+        return [model.weight.grad for model in models]
+
+    assert simulate(2, program) == [[1, 100]] * 2
+
+
+def test_sparse_gradients_are_averaged_over_the_copies() -> None:
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Mesh((3, 1), axes=("data", "part")), adapter)
+        model = nn.Embedding(4, 1, sparse=True)
+        parts = rank_local(model, exchange, "weight", axis="part")
+        if exchange.rank > 0:
+            model(torch.tensor([0, exchange.rank])).sum().backward()
+        else:
+            parts.finish_backward(is_accumulating=False)
+        assert model.weight.grad is not None
+        assert model.weight.grad.is_sparse
+        return (3 * model.weight.grad.to_dense().flatten()).tolist()
+
+    assert simulate(3, program) == [[2, 1, 1, 0]] * 3

@@ -255,6 +255,78 @@ def test_parameters_that_are_unfrozen_later(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
+def test_ranks_may_call_forward_unequally_often(rank: int) -> None:
+    class Uneven(Module):
+        def forward(self, x: Tensor) -> Tensor:
+            return x
+
+        def training_step(self, x: Tensor) -> Any:
+            return super().training_step(self(x) if rank else x)
+
+    make_trainer(max_epochs=3).fit(Uneven(EXPERTS), loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_buffer_that_a_part_registers_later_is_local(rank: int) -> None:
+    class Pruning(Module):
+        def on_train_start(self) -> None:
+            self.get_submodule("expert").register_buffer("mask", torch.tensor(rank))
+
+    module = Pruning(EXPERTS, part=(rank, 2))
+    module.register_buffer("shared", torch.zeros(1))  # DDP then copies buffers in every step.
+    make_trainer().fit(module, loader(rank))
+    assert module.get_buffer("expert.mask") == rank
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_tensors_that_differ_but_are_not_named_warn(rank: int) -> None:
+    class Teaching(Module):
+        def on_train_start(self) -> None:
+            self.get_parameter("teacher.bias").fill_(rank)
+
+    module = Teaching(EXPERTS, part=(rank, 2))
+    module.register_buffer("classes", torch.tensor(rank))
+    module.teacher = linear(0).requires_grad_(False)
+    with own_warnings() as messages:
+        make_trainer().fit(module, loader(rank))
+    expected = ["the buffers classes differ", "differ between ranks (teacher.bias)"][: 2 - 2 * rank]
+    assert all(text in message for text, message in zip(expected, messages, strict=True))
+
+
+@pytest.mark.ranks(4, timeout=100)
+def test_copies_are_averaged_after_a_backward_pass_that_lightning_does_not_see(rank: int) -> None:
+    class Raw(Module):
+        def training_step(self, x: Tensor) -> None:
+            optimizer: Any = self.optimizers()
+            optimizer.zero_grad()
+            output = self.get_submodule("expert")(x)
+            cached = output.detach().requires_grad_()
+            self.manual_backward(self.get_submodule("trunk")(cached).square().mean())
+            output.backward(cached.grad)
+            optimizer.step()
+
+    module = Raw(MeshExperts())
+    module.automatic_optimization = False
+    make_trainer().fit(module, loader(rank))
+    assert (
+        module.exchange.all_gather(module.get_parameter("expert.0.bias"), axis="data")
+        .unique()
+        .numel()
+        == 3
+    )
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_parts_can_serve_another_model_after_the_run(rank: int) -> None:
+    module = Module(EXPERTS)
+    make_trainer().fit(module, loader(rank))
+    bias = module.get_parameter("expert.0.bias")
+    bias.grad = None
+    bias.sum().backward()
+    assert_same(bias.grad, torch.ones_like(bias))
+
+
+@pytest.mark.ranks(2, timeout=100)
 def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
     class Clipping(Module):
         def on_before_optimizer_step(self, _optimizer: object) -> None:
@@ -333,7 +405,9 @@ def test_refusals(rank: int) -> None:
         rank_local(module, module.exchange, "expert")
     module = Module(EXPERTS, part=(rank, 2))
     module.add_module(f"forgotten{rank}", linear(0))
-    with pytest.raises(ExchangeMismatch, match=r"only some ranks have forgotten0\.bias\[3\]"):
+    with pytest.raises(
+        ExchangeMismatch, match=r"only some ranks have forgotten0\.bias of shape \(3,\)"
+    ):
         fit(module)
     with pytest.raises(ArgumentError, match=r'by its path, such as "model\.expert"'):
         rank_local(module.get_submodule("trunk"), module.exchange, "bias")
@@ -341,6 +415,10 @@ def test_refusals(rank: int) -> None:
         rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert")
     with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
         fit(Module(EXPERTS), sync_batchnorm=True)
+    module = Module(EXPERTS)
+    vars(module)["configure_optimizers"] = lambda: torch.optim.LBFGS(module.parameters())
+    with pytest.raises(ContextError, match="LBFGS needs the same parameters on all ranks"):
+        fit(module)
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
         fit(Module(EXPERTS), strategy=strategy)
@@ -391,6 +469,17 @@ def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: P
         check_main_process("ddp_fork", SpawnedExperts(), (0, 2), tmp_path)
     else:
         check_main_process("ddp_fork", JOBS["stages"], None, tmp_path)
+
+
+@pytest.mark.ranks(1, backend=None, timeout=100)
+def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
+    class Late(Spawned):
+        def setup(self, stage: str) -> None:  # noqa: ARG002
+            rank_local(self, self.exchange, "expert")
+
+    trainer = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp_fork", barebones=True)
+    with pytest.raises(Exception, match="call rank_local in __init__, even if setup creates"):
+        trainer.fit(Late(EXPERTS, marked=False))
 
 
 @pytest.mark.matrix
