@@ -190,7 +190,7 @@ class ExchangeHooks:
         self.safeguards.start_training()
 
     def start_late(self, trainer: Any) -> None:
-        """Start the checks of the batches in mid-run. All ranks must call this in the same batch."""
+        """Start the checks of the batches in mid-run. All ranks call this in the same batch."""
         if self.safeguards.world is None and trainer.state.fn == "fit":
             self.setup(trainer)
             self.safeguards.find_world(on_all_ranks=True)

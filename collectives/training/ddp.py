@@ -12,7 +12,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from ..errors import ContextError, ExchangeMismatch
 from ..utils.reporting import RankAndSize, rank_error
-from ..utils.torch_internals import ignored_by_ddp, uses_ddp_reducer
+from ..utils.torch_internals import expect_another_backward, ignored_by_ddp, uses_ddp_reducer
 from .agreement import counters, gather_json, missing_somewhere
 from .gradients import before_accumulation, copy_from_first
 
@@ -190,7 +190,7 @@ class ReductionGuard:
             torch.accelerator.current_stream(device).synchronize()
         with_accumulated, idle_ranks = divmod(store.add(key, 0), _ACCUMULATED)
         if idle_ranks == group.size():
-            self._ddp.reducer.prepare_for_backward([])  # The gradients may yet come.
+            expect_another_backward(self._ddp)  # The gradients may yet come.
             if with_accumulated == 0:
                 for parameter in parameters:
                     parameter.grad = None  # DDP has written zeros, on which Adam would step.

@@ -174,7 +174,7 @@ class Run:
     # ---- backward --------------------------------------------------------------------------------
 
     def start_backward(self) -> None:
-        """Leave :meth:`finish_backward` of the next pass to the caller. Otherwise, hooks call it."""
+        """Leave :meth:`finish_backward` of the next pass to the caller, instead of the hooks."""
         self._caller_finishes = True
 
     def _queue_finish(self) -> None:

@@ -402,6 +402,12 @@ def uses_ddp_reducer(ddp: DistributedDataParallel) -> bool:
     return not (ddp.static_graph or ddp._use_python_reducer)
 
 
+def expect_another_backward(ddp: DistributedDataParallel) -> None:
+    """Make DDP reduce the next backward pass too, as its forward would. This is collective."""
+    ddp.reducer._rebuild_buckets()
+    ddp.reducer.prepare_for_backward([])
+
+
 def is_sharded_by_others(module: torch.nn.Module) -> bool:
     """Return whether FSDP or DeepSpeed ZeRO manages a module. Neither has a public marker."""
     if hasattr(module, "_get_fsdp_state"):
