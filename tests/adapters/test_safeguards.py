@@ -198,7 +198,7 @@ def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path
 @pytest.mark.ranks(2, timeout=100)
 def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -> None:
     saver = ModelCheckpoint(tmp_path, every_n_train_steps=3)
-    options = {"max_epochs": None, "max_steps": 12, "enable_checkpointing": True}
+    options: dict[str, Any] = {"max_epochs": None, "max_steps": 12, "enable_checkpointing": True}
     assert fit(stream=True, callbacks=saver, **options) == 12
     with pytest.raises(ExchangeError, match="even_steps"):  # By default, it saves after each epoch.
         fit(stream=True, default_root_dir=tmp_path, **options)

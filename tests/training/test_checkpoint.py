@@ -259,7 +259,7 @@ def test_interrupted_first_save_does_not_take_the_name(
     if previous is not None:
         path.write_bytes(previous)
     with pytest.raises(Exception, match="pickle"):
-        simulate(2, save, (x for x in ()))
+        simulate(2, save, (x for x in range(1)))
     assert (path.read_bytes() if path.exists() else None) == previous
     simulate(2, save, None)
     assert names(tmp_path) == ["last.ckpt"]
