@@ -222,7 +222,10 @@ class LightningAdapter:
             )
         trainer = self._running_trainer()
         if trainer is None:
-            return  # The next run finds the parts.
+            # The next run finds the parts. After a run, a loop of the user's may come first.
+            if self._find_trainer() is not None and default_group() is not None:
+                parts.prepare(is_final=False)
+            return
         if current_hook(trainer) not in ("setup", "configure_model"):
             raise ContextError(
                 f"{parts.operation}: the Trainer has already overwritten the weights with those of"

@@ -158,11 +158,21 @@ def ignores_epochs(trainer: Any) -> bool:
         return False
     if trainer.enable_validation and trainer.check_val_every_n_epoch is not None:
         return False
-    if trainer.early_stopping_callbacks and not trainer.enable_validation:
+    if any(is_instance(x, "GradientAccumulationScheduler") for x in trainer.callbacks):
         return False
+    for callback in trainer.early_stopping_callbacks:
+        if callback._check_on_train_epoch_end:  # private Lightning API
+            return False
     if any(config.interval == "epoch" for config in trainer.lr_scheduler_configs):
         return False
     return not any(getattr(x, "every_n_epochs", 0) for x in trainer.checkpoint_callbacks)
+
+
+def check_epoch_was_not_empty(trainer: Any, world: Exchange) -> None:
+    """Raise on a rank without batches, which would start one epoch after another forever."""
+    if trainer.fit_loop.batch_idx < 0:
+        remedy = "give every rank data, for example at least one shard of a stream"
+        raise rank_error(world, "fit", "this rank has no training batch", remedy)
 
 
 def _finite(count: float | None) -> int:

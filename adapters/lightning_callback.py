@@ -221,8 +221,7 @@ class ExchangeHooks:
     def on_train_epoch_end(self, *_: object) -> None:
         """Check that the epoch has ended on the other ranks too."""
         self._figures.pause()
-        if self.safeguards.batches is not None:
-            self.safeguards.batches.end_epoch()
+        self.safeguards.end_epoch()
 
     def on_validation_start(self, *_: object) -> None:
         """Leave validation out of the figures."""

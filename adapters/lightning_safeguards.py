@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from adapters.lightning_batches import EvenBatches, ignores_epochs
+from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from adapters.lightning_strategy import is_instance
 from collectives import Exchange, Ring
 from collectives.runtime.bind import GroupAdapter, default_group
@@ -192,6 +192,13 @@ class Safeguards:
         self._borrowed_steps = most - own
 
     # ---- after training --------------------------------------------------------------------------
+
+    def end_epoch(self) -> None:
+        """Call this after each training epoch, before the checkpoint callbacks."""
+        if self.batches is not None:
+            self.batches.end_epoch()
+        elif self.world is not None:
+            check_epoch_was_not_empty(self._trainer, self.world)
 
     def end_training(self) -> None:
         """Call this when training has ended without an exception."""

@@ -15,6 +15,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives.errors import ContextError
+from collectives.runtime.bind import default_group
 from collectives.training.ddp import needs_ddp
 from collectives.training.gradients import share_overflows
 from collectives.training.parts import find_parts
@@ -152,13 +153,15 @@ def extend_fabric(fabric: Any, parts: LocalParts) -> None:
     """Prepare the parts, and extend Fabric's strategy for them."""
     strategy = fabric.strategy
     _check_supported(strategy, parts)
-    parts.prepare()
+    is_launched = default_group() is not None or fabric.world_size == 1
+    if is_launched:  # The model may never be set up as a whole.
+        parts.prepare(is_final=False)
     scaler = getattr(strategy.precision, "scaler", None)
     if scaler is not None:
         parts.sync_scaler(scaler)
     override(fabric, "no_backward_sync", _no_backward_sync)
-    override(strategy, "setup_module", _setup_module)
     # An optimizer, a submodule or a state dict does not lead to its parts, so use the latest.
+    override(strategy, "setup_module", partial(_setup_module, parts))
     override(strategy, "setup_optimizer", partial(_setup_optimizer, parts))
     override(strategy, "save_checkpoint", partial(_save_state, parts))
     override(strategy, "load_checkpoint", partial(_load_state, parts))
@@ -172,10 +175,14 @@ def _is_all_local(module: nn.Module) -> bool:
     return is_marked and not needs_ddp(module)
 
 
-def _setup_module(_strategy: Any, setup_module: Method, module: nn.Module) -> Any:
+def _setup_module(
+    latest: LocalParts, _strategy: Any, setup_module: Method, module: nn.Module
+) -> Any:
     parts = find_parts(module)
     if parts is not None:
         parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
+    elif not latest.is_prepared:
+        latest.prepare()
     if _is_all_local(module):
         return module
     wrapped = setup_module(module)

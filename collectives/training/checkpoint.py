@@ -186,7 +186,11 @@ def save_parts(
     header["local_names"] = list(local_names)
     files = _Directory(directory, stamp, rank, exists=exists)
     together = partial(run_on_all_ranks, exchange, operation, kind=CheckpointError)
-    together(partial(files.write, write, {**checkpoint, _HEADER: header}))
+    try:
+        together(partial(files.write, write, {**checkpoint, _HEADER: header}))
+    except Exception:
+        files.discard()
+        raise
     if not exists:
         together(files.move_file_aside)
         together(files.move_in)
@@ -222,6 +226,14 @@ class _Directory:
         else:
             self._filesystem.makedirs(self._staging_path, exist_ok=True)
             write(checkpoint, _file(self._staging_url, self._rank))
+
+    def discard(self) -> None:
+        """Free the space of a save that has failed on some rank."""
+        with suppress(OSError):
+            if self._exists:
+                self._filesystem.rm(_file(self._path, self._rank, self._stamp))
+            else:
+                self._filesystem.rm(self._staging_path, recursive=True)
 
     def move_in(self) -> None:
         self._filesystem.makedirs(self._path, exist_ok=True)
@@ -371,9 +383,11 @@ def check_is_whole(path: Path, checkpoint: Mapping[str, Any]) -> None:
 
 def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
     if not _exists(_file(path, 0)):
+        previous = f"{path}.previous"
+        earlier = previous if _exists(previous) else "an earlier checkpoint"
         raise CheckpointError(
             f"{path} has no rank0.ckpt, so its save was interrupted, or it is on a file system"
-            " that the hosts do not share; use an earlier checkpoint, or copy the file here"
+            f" that the hosts do not share; use {earlier}, or copy the file here"
         )
     filesystem, plain_path = url_to_fs(str(path))
     for file in filesystem.ls(plain_path, detail=False):

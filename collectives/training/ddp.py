@@ -12,7 +12,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from ..errors import ContextError, ExchangeMismatch
 from ..utils.reporting import RankAndSize, rank_error
-from ..utils.torch_internals import expect_another_backward, ignored_by_ddp, uses_ddp_reducer
+from ..utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
 from .agreement import counters, gather_json, missing_somewhere
 from .gradients import before_accumulation, copy_from_first
 
@@ -114,7 +114,7 @@ class ReductionGuard:
         self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
         self._reached: set[str] = set()
         self._run = gather_json(exchange, "start_training", secrets.token_hex(8))[0]
-        self._is_in_backward = False
+        self._has_reduced_nothing = False
         self._splits_backward = False
         self._must_complete = False
         self._reductions = 0
@@ -122,19 +122,23 @@ class ReductionGuard:
         self._handles = []
         for name, parameter in self._parameters.items():
             accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
-            self._handles.append(accumulator.register_hook(partial(self._record, name)))
+            self._handles.append(accumulator.register_prehook(partial(self._record, name)))
 
-    def _record(self, name: str, _outputs: object, gradients: tuple[Tensor | None]) -> None:
+    def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)
         if gradients[0] is not None:
             self.has_seen_gradient = True
-        if not self._is_in_backward:
-            self._splits_backward = True  # As a gradient cache does, with Tensor.backward.
+        if self._has_reduced_nothing:
+            # The gradients come in a second pass after all, as with a gradient cache. DDP's own
+            # hook runs next, and would ignore them.
+            self._has_reduced_nothing = False
+            self._splits_backward = True
+            self._ddp.reducer.prepare_for_backward([])
 
     def start_backward(self) -> None:
         """Forget the previous backward pass."""
         self._reached.clear()
-        self._is_in_backward = True
+        self._has_reduced_nothing = False
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
         """Take part in DDP's reduction if this rank's backward pass has not.
@@ -149,12 +153,12 @@ class ReductionGuard:
             if not self._reached and not self._splits_backward:
                 self._reduce_without_gradients()
                 self._reached.clear()
-        self._is_in_backward = False
 
     def check_complete(self) -> None:
         """Raise if DDP still waits for some gradients. Call this before they are used."""
         must_complete = self._must_complete
         self._must_complete = False
+        self._has_reduced_nothing = False
         is_partial = 0 < len(self._reached) < len(self._parameters)
         if not must_complete or not is_partial or self._ddp.find_unused_parameters:
             return
@@ -190,7 +194,8 @@ class ReductionGuard:
             torch.accelerator.current_stream(device).synchronize()
         with_accumulated, idle_ranks = divmod(store.add(key, 0), _ACCUMULATED)
         if idle_ranks == group.size():
-            expect_another_backward(self._ddp)  # The gradients may yet come.
+            self._has_reduced_nothing = True
+            rebuild_ddp_buckets(self._ddp)
             if with_accumulated == 0:
                 for parameter in parameters:
                     parameter.grad = None  # DDP has written zeros, on which Adam would step.

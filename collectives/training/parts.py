@@ -216,6 +216,7 @@ class LocalParts:
         self._companion = companion(exchange)
         self._origin: Origin | None = None  # Which part the weights are, once that is known.
         self._run: Run | None = None
+        self._is_new = True  # Whether the weights have been neither used in a run nor resumed.
         self._has_lost_hooks = False
         self._register()
 
@@ -322,8 +323,19 @@ class LocalParts:
 
     # ---- for adapters: runs ----------------------------------------------------------------------
 
-    def prepare(self) -> None:
+    @property
+    def is_prepared(self) -> bool:
+        """Whether a run has been started, and has not ended.
+
+        :meta private:
+        """
+        return self._run is not None
+
+    def prepare(self, *, is_final: bool = True) -> None:
         """Start a run. All ranks call this before DDP sees the model.
+
+        Args:
+            is_final: If False, the weights may still be initialized before a further call.
 
         :meta private:
         """
@@ -339,12 +351,13 @@ class LocalParts:
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
         gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
-        if gather_integers(world, self.operation, self._origin is None) == [[1]] * world.size:
+        if gather_integers(world, self.operation, self._is_new) == [[1]] * world.size:
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 start_replicas(selection, world, init_sync=self._init_sync)
         self._origin = Origin(place.part, place.parts) if place.parts > 1 else None
         self._run = Run(selection, place, self.exchange, world)
+        self._is_new = self._is_new and not is_final
         self._has_lost_hooks = False
 
     def watch(self, ddp: DistributedDataParallel) -> None:
@@ -418,6 +431,7 @@ class LocalParts:
                 f" axis={previous.axis!r}; pass all names in one call"
             )
         self._origin = earlier._origin
+        self._is_new = earlier._is_new
         earlier.end_run()
 
     def _current_run(self) -> Run:
@@ -428,7 +442,7 @@ class LocalParts:
     def _not_set_up(self) -> ContextError:
         return ContextError(
             f"{self.operation}: no Trainer is running this model, or it is a copy of the one that"
-            f" was set up; to train a copy in your own loop, call {self.operation} on the copy"
+            f" was set up; to train it in your own loop, call {self.operation} on it again"
         )
 
     def _take_part(self, place: Place) -> None:
@@ -448,12 +462,13 @@ class LocalParts:
             if ddp is not None:
                 self._run.watch(ddp, _before_ddp_forward)
             return
+        is_wrapped = ddp is not None and any(inner is self.module for inner in ddp.modules())
         if ddp is not None:
             self._selection.check_ddp(ddp, self.exchange)
-        if self._has_lost_hooks and any(
-            x.requires_grad for x in self._selection.tensors().values()
-        ):
-            raise self._not_set_up()
+        if is_wrapped or self._has_lost_hooks:
+            tensors = self._selection.tensors().values()
+            if any(x.requires_grad for x in tensors):
+                raise self._not_set_up()
 
     # ---- for adapters: checkpoints ---------------------------------------------------------------
 
@@ -519,6 +534,7 @@ class LocalParts:
         own = str(path), checkpoints.is_directory(path)
         first_path, is_directory = gather_json(world, "load_checkpoint", own)[0]
         if is_directory:
+            self._is_new = self._is_new and not for_model
             shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
             return checkpoints.load_part(
                 world,
@@ -557,6 +573,7 @@ class LocalParts:
 
     def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
+        self._is_new = self._is_new and origin is None
         place = None
         if self._run is not None:
             self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.

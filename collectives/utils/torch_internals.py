@@ -402,10 +402,9 @@ def uses_ddp_reducer(ddp: DistributedDataParallel) -> bool:
     return not (ddp.static_graph or ddp._use_python_reducer)
 
 
-def expect_another_backward(ddp: DistributedDataParallel) -> None:
-    """Make DDP reduce the next backward pass too, as its forward would. This is collective."""
+def rebuild_ddp_buckets(ddp: DistributedDataParallel) -> None:
+    """Do on all ranks what DDP's forward pass does between its first and second reduction."""
     ddp.reducer._rebuild_buckets()
-    ddp.reducer.prepare_for_backward([])
 
 
 def is_sharded_by_others(module: torch.nn.Module) -> bool:

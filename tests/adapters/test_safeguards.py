@@ -11,14 +11,26 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
+from lightning.pytorch.callbacks import (
+    EarlyStopping,
+    GradientAccumulationScheduler,
+    LambdaCallback,
+    ModelCheckpoint,
+    Timer,
+)
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, compat, even_steps
-from collectives.errors import ContextError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.errors import (
+    CollectivesError,
+    ContextError,
+    ExchangeError,
+    ExchangeMismatch,
+    PeerLost,
+)
 from tests.support import accelerator
 from tests.support.parts import (
     CLIPPED,
@@ -202,6 +214,14 @@ def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -
     assert fit(stream=True, callbacks=saver, **options) == 12
     with pytest.raises(ExchangeError, match="even_steps"):  # By default, it saves after each epoch.
         fit(stream=True, default_root_dir=tmp_path, **options)
+    options["enable_checkpointing"] = False
+    with pytest.raises(ExchangeError, match="even_steps"):
+        fit(stream=True, callbacks=GradientAccumulationScheduler({0: 2}), **options)
+    stopping = EarlyStopping("constant", check_on_train_epoch_end=True, strict=False)
+    with pytest.raises(ExchangeError, match="even_steps"):
+        fit(stream=True, callbacks=stopping, **options)
+    with pytest.raises(CollectivesError, match="this rank has no training batch"):
+        fit(stream=True, first=0, **options)
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -302,7 +322,10 @@ def test_idle_rank_on_an_accelerator(rank: int) -> None:
 
 @pytest.mark.ranks(2, 3, timeout=100)
 @pytest.mark.parametrize("strategy", ["ddp", "ddp_find_unused_parameters_true"])
-def test_batch_that_some_or_all_ranks_skip(strategy: str, rank: int, world_size: int) -> None:
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_batch_that_some_or_all_ranks_skip(
+    accumulate: int, strategy: str, rank: int, world_size: int
+) -> None:
     """If all ranks skip it, Adam must not take a step with zeros."""
 
     def is_skipped(rank: int, index: int) -> bool:
@@ -313,16 +336,22 @@ def test_batch_that_some_or_all_ranks_skip(strategy: str, rank: int, world_size:
             return torch.zeros((), requires_grad=True)
         return self.layer(x).square().mean()
 
-    model = make_model(training_step=training_step)
-    make_trainer(strategy=strategy).fit(model, loader(rank))
+    def on_train_start(self: Any) -> None:
+        self.layer(batches(0)[0]).sum().backward()  # A warm-up, which the adapter does not see.
+        self.zero_grad()
+
+    model = make_model(training_step=training_step, on_train_start=on_train_start)
+    make_trainer(strategy=strategy, accumulate_grad_batches=accumulate).fit(model, loader(rank))
     expected = linear(0)
     optimizer = adam(expected.parameters())
     for index in range(4):
-        optimizer.zero_grad()
         for other in range(world_size):
             if not is_skipped(other, index):
-                (expected(batches(other)[index]).square().mean() / world_size).backward()
-        optimizer.step()
+                loss = expected(batches(other)[index]).square().mean()
+                (loss / world_size / accumulate).backward()
+        if (index + 1) % accumulate == 0:
+            optimizer.step()
+            optimizer.zero_grad()
     assert_same(model.layer.state_dict(), expected.state_dict())
 
 

@@ -261,6 +261,7 @@ def test_interrupted_first_save_does_not_take_the_name(
     with pytest.raises(Exception, match="pickle"):
         simulate(2, save, (x for x in range(1)))
     assert (path.read_bytes() if path.exists() else None) == previous
+    assert len(names(tmp_path)) == (previous is not None)
     simulate(2, save, None)
     assert names(tmp_path) == ["last.ckpt"]
 

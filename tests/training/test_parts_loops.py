@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
 from lightning.fabric.strategies.model_parallel import ModelParallelStrategy
 from torch import Tensor, nn
@@ -19,7 +20,15 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.fabric import FabricAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring, rank_local, read_checkpoint
+from collectives import (
+    Adapter,
+    Exchange,
+    Mesh,
+    Ring,
+    independent_replicas,
+    rank_local,
+    read_checkpoint,
+)
 from collectives.errors import ArgumentError, CheckpointError, ContextError, ExchangeError
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -217,7 +226,7 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
             late(x)
     with pytest.raises(ContextError, match="mark the whole module that DDP wraps"):
         DistributedDataParallel(nn.Sequential(marked()))(x)
-    with pytest.raises(ContextError, match="call rank_local on the copy"):
+    with pytest.raises(ContextError, match="call rank_local on it again"):
         copy.deepcopy(marked())(x)
     for unready in (nn.LazyLinear(1), nn.Linear(1, 1, device="meta")):
         with pytest.raises(ArgumentError, match="bias is lazy or on the meta device"):
@@ -378,3 +387,27 @@ def test_sparse_gradients_are_averaged_over_the_copies() -> None:
         return (3 * model.weight.grad.to_dense().flatten()).tolist()
 
     assert simulate(3, program) == [[2, 1, 1, 0]] * 3
+
+
+@pytest.mark.ranks(2)
+def test_replicas_that_are_initialized_before_fabric_setup_start_equal(rank: int) -> None:
+    fabric, net = launch(EXPERTS)
+    model = linear(0)
+    independent_replicas(model, net.exchange, init_sync=True)
+    nn.init.constant_(model.bias, 1 + rank)
+    fabric.setup(model)
+    assert model.bias.tolist() == [1, 1, 1]
+
+
+def _gradient_after_launch(fabric: Any, model: nn.Linear) -> Any:
+    fabric.backward(fabric.setup(model)(torch.zeros(1)).sum())
+    return model.get_parameter("bias").grad.item()  # type: ignore[union-attr]
+
+
+@pytest.mark.ranks(1, backend=None, timeout=100)
+def test_model_may_be_marked_before_fabric_is_launched() -> None:
+    fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp_fork")
+    model = nn.Linear(1, 1)
+    rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias")
+    gradient: Any = fabric.launch(_gradient_after_launch, model)  # type: ignore[arg-type]
+    assert gradient == 0.5

@@ -327,6 +327,37 @@ def test_parts_can_serve_another_model_after_the_run(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
+def test_own_loop_after_fit_needs_the_mark_again(rank: int) -> None:
+    class Callable(Module):
+        forward = Module.training_step
+
+    job = JOBS["classes"]
+    module = Callable(job)
+    make_trainer(limit_train_batches=0).fit(module, loader(rank))
+    with pytest.raises(ContextError, match="call rank_local on it again"):
+        nn.parallel.DistributedDataParallel(module)(batches(rank)[0])
+    job.mark(module, module.exchange)
+    wrapped = nn.parallel.DistributedDataParallel(module)
+    wrapped(batches(rank)[0]).backward()
+    expected = Reference(job, 2)
+    job.mean_loss(expected.models, expected.steps[0]).backward()
+    assert_same(
+        module.get_parameter("weight").grad, expected.models[rank].get_parameter("weight").grad
+    )
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_trained_replicas_are_not_synchronized_again(rank: int) -> None:
+    module = Module(JOBS["gossip"], marked=False, part=(rank, 2))
+    independent_replicas(module, module.exchange, init_sync=True)
+    make_trainer().fit(module, loader(rank))
+    best = {key: x.clone() for key, x in module.state_dict().items()}
+    module.load_state_dict(best)
+    make_trainer().validate(module, loader(rank))
+    assert_same(module.state_dict(), best)
+
+
+@pytest.mark.ranks(2, timeout=100)
 def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
     class Clipping(Module):
         def on_before_optimizer_step(self, _optimizer: object) -> None:
