@@ -92,8 +92,8 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
     Use it at the end of validation, test or prediction. All ranks must call it, and all get the
     result. The ranks may have different numbers of batches, or none. A sample that was loaded more
     than once, as a sampler's padding or by the ranks that split it, gets the row of the lowest
-    rank. A sample that no rank has evaluated, because of a batch limit, ``drop_last=True`` or
-    ``even_steps``, has no row.
+    rank. A sample that no rank has evaluated, because of a batch limit or ``drop_last=True``, has
+    no row.
 
     The rows are matched with their samples by replaying a copy of the sampler, which changes no
     random state. Therefore, call this before the next ``set_epoch`` of a shuffling sampler, and do
@@ -119,7 +119,8 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
     Raises:
         ArgumentError: On all ranks, if the outputs of any rank do not match its batches, differ in
             structure, dtype or the shape of a row, or contain a ``ShardedTensor``; if the order of
-            a loader cannot be replayed; or if the ranks do not divide one dataset.
+            a loader cannot be replayed; if ``even_steps`` has dropped batches; or if the ranks do
+            not divide one dataset.
         ExchangeError: Communication failed.
 
     Example:
@@ -178,6 +179,7 @@ def _prepare(outputs: Sequence[Any], loader: Any, exchange: Exchange) -> tuple[_
     limit = max(len(loader.dataset), len(outputs)) + 1
     steps = replay(sampler, loader.dataset, limit, exchange.device)
     _check_count(outputs, len(steps), loader, exchange)
+    _check_nothing_dropped(outputs, len(steps), loader)
     forms, rows = _concatenate(outputs, steps, exchange)
     report = _Report(dataset=describe_dataset(loader.dataset), forms=forms)
     if is_value([rows.skeleton]):
@@ -207,6 +209,24 @@ def _check_count(outputs: Sequence[Any], count: int, loader: Any, exchange: Exch
     has_too_many = any(output is not None for output in outputs[count:])
     if has_too_few or has_too_many:
         raise SampleError(f"there are {len(outputs)} outputs for {count} batches", _ONE_PER_BATCH)
+
+
+def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> None:
+    """Raise if ``even_steps`` has ended the loop before the sampler's ``count`` batches."""
+    # Before its first loop, the len() of such a loader would communicate.
+    if outputs and len(outputs) < count and len(outputs) == _length(loader):
+        raise SampleError(
+            f"even_steps has dropped {count - len(outputs)} of {count} batches",
+            'pass when="last" to it, and answer a batch that is None by making the same exchanges'
+            " with no rows",
+        )
+
+
+def _length(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except TypeError:
+        return None
 
 
 def _concatenate(

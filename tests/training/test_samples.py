@@ -159,7 +159,7 @@ def test_a_million_file_names() -> None:
     [
         (None, [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
         ("last", [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
-        ("first", [[6], [4, 0, 1, 5], [3, 2]], [0, 2, 3, 4, 6]),
+        ("first", [[6], [4, 0], [3, 2]], [0, 2, 3, 4, 6]),
     ],
 )
 def test_uneven_loaders(when: Literal["last"] | None, parts: Any, evaluated: Any) -> None:
@@ -457,8 +457,8 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         trainer.test(module, loader, verbose=False)
         expect(module.results.pop(), range(7))
     trainer = make_trainer(namespace, use_distributed_sampler=False)
-    trainer.test(module, even_steps(uneven, exchange), verbose=False)
-    expect(module.results.pop(), [0, 6])
+    outputs = trainer.predict(module, even_steps(uneven, exchange))
+    refused('dropped 5 of 6 batches.*when="last"', outputs, trainer.predict_dataloaders, exchange)
     idle = DataLoader(dataset, sampler=[[], range(7)][rank])
     trainer.test(module, even_steps(idle, exchange, when="last"), verbose=False)
     expect(module.results.pop(), range(7))
