@@ -277,6 +277,8 @@ class ExchangeHooks:
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
         parts = find_parts(module)
         if parts is not None:
+            if module.automatic_optimization:  # The parts must not wait for a rank that is in DDP.
+                self.safeguards.check_gradients()
             is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
             parts.finish_backward(is_accumulating=not is_synced)
 

@@ -70,8 +70,8 @@ def rank_local(
             ``fabric.setup`` or ``DistributedDataParallel``.
         exchange: An Exchange over all ranks, with the adapter of the runtime.
         names: Submodules, parameters or buffers, such as ``"head"`` or ``"blocks.*.expert"``. They
-            may have different shapes, and may exist on only some ranks. Under a Trainer,
-            they may be created later, such as in ``setup``.
+            may have different shapes, and may exist on only some ranks. Under a Trainer, they may
+            be created later, such as in ``setup``.
         axis: The mesh axis along which the parts differ. Along the other axes, they are data
             parallel. By default, every rank has a part of its own.
 

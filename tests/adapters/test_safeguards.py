@@ -37,6 +37,7 @@ from tests.support.parts import (
     EXPERTS,
     JOBS,
     Experts,
+    MeshExperts,
     Module,
     Reference,
     adam,
@@ -427,6 +428,19 @@ def test_head_that_only_one_rank_uses_names_the_strategy(rank: int) -> None:
     message = r'did not use the parameters head\.weight, head\.bias.*"ddp_find_unused_parameters_t'
     with pytest.raises(PeerLost if rank == 0 else ContextError, match=message):
         make_trainer().fit(make(), loader(rank))
+
+
+@pytest.mark.ranks(4, timeout=60)
+def test_unused_parameter_is_reported_before_the_parts_are_averaged(rank: int) -> None:
+    class Partial(MeshExperts):
+        def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
+            loss = super().loss(model, x, exchange)
+            return loss if rank == 3 else loss + model.extra.sum()
+
+    module = Module(Partial(), part=(rank, 4))
+    module.extra = nn.Parameter(torch.zeros(1).double())
+    with pytest.raises(CollectivesError, match="did not use the parameters extra"):
+        make_trainer(gradient_clip_val=1.0).fit(module, loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
