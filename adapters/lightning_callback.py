@@ -132,6 +132,7 @@ class ExchangeHooks:
         self.safeguards = Safeguards(trainer)
         self._figures = Figures(trainer, self.tracker)
         self._overridden: list[tuple[object, str]] = []
+        self._parts = find_parts(trainer.lightning_module)
         self._has_joined = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -178,9 +179,9 @@ class ExchangeHooks:
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Start the safeguards, if the strategy has not yet done so for DDP."""
         self.safeguards.find_world()
-        parts = find_parts(module)
-        if parts is not None:
-            parts.check_optimizers(trainer.optimizers)
+        self._parts = find_parts(module)  # The module may have been marked in setup().
+        if self._parts is not None:
+            self._parts.check_optimizers(trainer.optimizers)
         is_automatic = module.automatic_optimization
         if is_automatic and is_plain_ddp(trainer.strategy) and not optimizes_something(trainer):
             self._override(trainer.strategy, "training_step", lightning_safeguards.training_step)
@@ -239,12 +240,11 @@ class ExchangeHooks:
 
     # ---- backward --------------------------------------------------------------------------------
 
-    def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:
+    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
         self.safeguards.start_backward()
-        parts = find_parts(module)
-        if parts is not None:
-            parts.start_backward()
+        if self._parts is not None:
+            self._parts.start_backward()
         joined = self.tracker.join(loss)
         self._has_joined = joined is not loss
         if not self._has_joined:
@@ -275,12 +275,11 @@ class ExchangeHooks:
         # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
         on_all_ranks = module.automatic_optimization or self._has_joined
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
-        parts = find_parts(module)
-        if parts is not None:
+        if self._parts is not None:
             if module.automatic_optimization:  # The parts must not wait for a rank that is in DDP.
                 self.safeguards.check_gradients()
             is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
-            parts.finish_backward(is_accumulating=not is_synced)
+            self._parts.finish_backward(is_accumulating=not is_synced)
 
     def on_before_optimizer_step(self, *_: object) -> None:
         """Raise if DDP has not averaged the gradients."""
@@ -294,12 +293,11 @@ class ExchangeHooks:
 
     # ---- the end of a run ------------------------------------------------------------------------
 
-    def on_train_end(self, _trainer: Any, module: Any) -> None:
+    def on_train_end(self, *_: object) -> None:
         """Warn if nothing was trained, or if the shared parameters have drifted apart."""
         self.safeguards.end_training()
-        parts = find_parts(module)
-        if parts is not None:
-            parts.warn_if_drifted()
+        if self._parts is not None:
+            self._parts.warn_if_drifted()
 
     def on_fit_end(self, *_: object) -> None:
         """Print the table of the operations."""

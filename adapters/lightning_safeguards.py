@@ -52,6 +52,7 @@ class Safeguards:
         self.ignores_epochs = False
         self._trainer = trainer
         self._has_answered = False
+        self._saves_on_exception = False
         self._guard: ReductionGuard | None = None
         self._handles: list[RemovableHandle] = []
         self._batch_count = 0
@@ -95,6 +96,7 @@ class Safeguards:
     def start_training(self) -> None:
         """Start to compare the batches, if all ranks take part. This may be repeated."""
         self.end_roll_call()
+        self._saves_on_exception = _saves_on_exception(self._trainer)
         if self.world is not None and self.batches is None:
             self.ignores_epochs = ignores_epochs(self._trainer)
             if not self.ignores_epochs:
@@ -170,7 +172,7 @@ class Safeguards:
         """Run the validation that may follow a batch, after all hooks of that batch."""
         # If no rank starts a batch before all have ended the previous one, an exception finds the
         # ranks at the same step, and in an exchange, where they learn of it in time to save.
-        if self.world is not None and _saves_on_exception(self._trainer):
+        if self.world is not None and self._saves_on_exception:
             gather_integers(self.world, "end_batch")
         if self.batches is None:
             validate(fetcher)

@@ -18,8 +18,8 @@ from examples.exchange_lightning import Model
 
 from .harness import Times, format_ratio, format_table, run_ranks
 
-ROUNDS = 15
-EPOCHS = 8
+ROUNDS = 60
+EPOCHS = 3
 VARIANTS = ("without", "without, again", "with")
 
 
