@@ -82,7 +82,7 @@ def train_with_fabric(job: Experts, rank: int, size: int, path: Path, **options:
         wrapped, optimizer = fabric.setup(model, make_optimizer(model))
         state = {"model": wrapped, "optimizer": optimizer, "epoch": epoch}
         if epoch == 1:
-            fabric.load(path, state, weights_only=True)
+            fabric.load(path, state)
             assert state["epoch"] == 0
         for index, x in enumerate(batches(rank), 1):
             accumulates = index % ACCUMULATE != 0
