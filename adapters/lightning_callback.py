@@ -276,8 +276,8 @@ class ExchangeHooks:
         on_all_ranks = module.automatic_optimization or self._has_joined
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
         if self._parts is not None:
-            if module.automatic_optimization:  # The parts must not wait for a rank that is in DDP.
-                self.safeguards.check_gradients()
+            if module.automatic_optimization and self._parts.has_copies:
+                self.safeguards.check_reduction()
             is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
             self._parts.finish_backward(is_accumulating=not is_synced)
 

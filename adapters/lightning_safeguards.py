@@ -142,6 +142,11 @@ class Safeguards:
         """Call this before the gradients are used."""
         self._look_for_gradient()
         if self._guard is not None:
+            self._guard.end_step()
+
+    def check_reduction(self) -> None:
+        """Call this before an exchange with ranks that may be waiting in DDP for this one."""
+        if self._guard is not None:
             self._guard.check_complete()
 
     def _look_for_gradient(self) -> None:

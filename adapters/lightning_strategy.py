@@ -181,7 +181,7 @@ def _setup_module(
     parts = find_parts(module)
     if parts is not None:
         parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
-    elif not latest.is_prepared:
+    elif not latest.is_prepared or module in latest.module.modules():
         latest.prepare()
     if _is_all_local(module):
         return module

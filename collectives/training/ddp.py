@@ -154,13 +154,16 @@ class ReductionGuard:
                 self._reduce_without_gradients()
                 self._reached.clear()
 
-    def check_complete(self) -> None:
-        """Raise if DDP still waits for some gradients. Call this before they are used."""
-        must_complete = self._must_complete
+    def end_step(self) -> None:
+        """Call this before the gradients are used, after which no further pass can add to them."""
+        self.check_complete()
         self._must_complete = False
         self._has_reduced_nothing = False
+
+    def check_complete(self) -> None:
+        """Raise if DDP still waits for some gradients."""
         is_partial = 0 < len(self._reached) < len(self._parameters)
-        if not must_complete or not is_partial or self._ddp.find_unused_parameters:
+        if not self._must_complete or not is_partial or self._ddp.find_unused_parameters:
             return
         unused = [name for name in self._parameters if name not in self._reached]
         # The ranks that have used them would otherwise never learn of this error.

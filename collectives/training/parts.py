@@ -332,6 +332,14 @@ class LocalParts:
         """
         return self._run is not None
 
+    @property
+    def has_copies(self) -> bool:
+        """Whether other ranks hold the same part, so that :meth:`finish_backward` communicates.
+
+        :meta private:
+        """
+        return len(self._current_run().place.copies.ranks) > 1
+
     def prepare(self, *, is_final: bool = True) -> None:
         """Start a run. All ranks call this before DDP sees the model.
 
@@ -535,7 +543,7 @@ class LocalParts:
         own = str(path), checkpoints.is_directory(path)
         first_path, is_directory = gather_json(world, "load_checkpoint", own)[0]
         if is_directory:
-            self._is_new = self._is_new and not for_model
+            self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
             shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
             return checkpoints.load_part(
                 world,

@@ -399,6 +399,23 @@ def test_replicas_that_are_initialized_before_fabric_setup_start_equal(rank: int
     assert model.bias.tolist() == [1, 1, 1]
 
 
+@pytest.mark.ranks(2)
+def test_replicas_that_were_trained_or_resumed_by_submodule_are_kept(
+    rank: int, tmp_path: Path
+) -> None:
+    fabric, net = launch(EXPERTS)
+    trained, resumed = (nn.Sequential(linear(0)) for _ in range(2))
+    independent_replicas(trained, net.exchange, init_sync=True)
+    fabric.setup(trained[0])
+    nn.init.constant_(trained.get_parameter("0.bias"), rank)
+    fabric.save(tmp_path, {"layer": trained[0]})
+    independent_replicas(resumed, net.exchange, init_sync=True)
+    fabric.load(tmp_path, {"layer": resumed[0]})
+    for model in (trained, resumed):
+        fabric.setup(model)
+        assert model.get_parameter("0.bias").tolist() == [rank] * 3
+
+
 def _gradient_after_launch(fabric: Any, model: nn.Linear) -> Any:
     fabric.backward(fabric.setup(model)(torch.zeros(1)).sum())
     return model.get_parameter("bias").grad.item()  # type: ignore[union-attr]

@@ -316,6 +316,23 @@ def test_copies_are_averaged_after_a_backward_pass_that_lightning_does_not_see(r
     )
 
 
+@pytest.mark.ranks(2, 4, timeout=100)
+def test_second_backward_pass_in_a_hook_is_averaged(rank: int, world_size: int) -> None:
+    class Caching(Module):
+        def training_step(self, x: Tensor) -> Any:
+            self.features = self.get_submodule("trunk")(x)
+            self.cached = self.features.detach().requires_grad_()
+            return self.get_submodule("expert")(self.cached).square().mean()
+
+        def on_after_backward(self) -> None:
+            self.features.backward(self.cached.grad)
+
+    module = Caching(jobs_for(world_size)[0])
+    make_trainer().fit(module, loader(rank))
+    assert module.exchange.consensus_distance(module.get_submodule("trunk")) == 0
+    assert not torch.equal(module.get_parameter("trunk.weight"), linear(0).weight)
+
+
 @pytest.mark.ranks(2, timeout=100)
 def test_parts_can_serve_another_model_after_the_run(rank: int) -> None:
     module = Module(EXPERTS)
