@@ -83,6 +83,50 @@ def test_gradients_have_the_right_scale_without_clipping(rank: int, world_size: 
         assert_same(module.state_dict(), Reference(job, world_size).fit().state(rank))
 
 
+@pytest.mark.ranks(5, timeout=200)
+def test_life_cycle_on_five_ranks(rank: int, tmp_path: Path) -> None:
+    for name in ("experts", "classes", "gossip"):  # The pipeline has only three stages.
+        check_life_cycle(JOBS[name], rank, 5, tmp_path)
+
+
+class FloatExperts(MeshExperts):
+    """Experts in float32, because autocast leaves float64 alone."""
+
+    def build(self, model: Any, rank: int, size: int) -> None:
+        super().build(model, rank, size)
+        model.float()
+
+    def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
+        return super().loss(model, x.float(), exchange)
+
+
+def check_bf16_on_a_mesh(rank: int, folder: Path, **options: Any) -> None:
+    """Train an epoch with clipping, resume for another, and compare with one float64 process."""
+    options |= {"precision": "bf16-mixed", **CLIPPED}
+    trainer = make_trainer(**options)
+    trainer.fit(Module(FloatExperts()), loader(rank))
+    trainer.save_checkpoint(folder)
+    module = Module(FloatExperts())
+    make_trainer(max_epochs=2, **options).fit(module, loader(rank), ckpt_path=folder)
+    initial = clipped_reference(MeshExperts(), 4).state(rank)
+    expected = clipped_reference(MeshExperts(), 4).fit(2).state(rank)
+    for name in ("trunk.weight", "expert.0.weight"):
+        error = module.get_parameter(name).double() - expected[name]
+        update = expected[name] - initial[name]
+        assert 0 < error.norm() < 0.05 * update.norm(), name
+
+
+@pytest.mark.ranks(4, timeout=100)
+def test_bf16_on_a_mesh(rank: int, tmp_path: Path) -> None:
+    check_bf16_on_a_mesh(rank, tmp_path)
+
+
+@accelerator.ranks(4)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_bf16_on_a_mesh_of_accelerators(rank: int, tmp_path: Path) -> None:
+    check_bf16_on_a_mesh(rank, tmp_path, accelerator="gpu")
+
+
 class Pairs(MeshExperts):
     """Two independent replicas, each trained by two data-parallel ranks without any exchange."""
 
