@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -272,10 +271,12 @@ def test_single_file_that_was_saved_onto_a_directory_is_not_overlooked(tmp_path:
         parts.save(tmp_path, {"model": model})
 
     simulate(2, save)
-    with suppress(IsADirectoryError):  # Some releases of fsspec raise.
+    try:
         TorchCheckpointIO().save_checkpoint({}, tmp_path)
-        with pytest.raises(CheckpointError, match="a single process has since saved"):
-            read_checkpoint(tmp_path)
+    except IsADirectoryError:  # This release of fsspec raises, so leave what the others do.
+        (tmp_path / "tmpab12cd34").touch()
+    with pytest.raises(CheckpointError, match="a single process has since saved"):
+        read_checkpoint(tmp_path)
     simulate(2, save)
     assert saved_biases(tmp_path) == [1, 2]
 
