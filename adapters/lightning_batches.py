@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import IterableDataset
 
-from adapters.lightning_strategy import is_instance
 from collectives.errors import ExchangeMismatch
 from collectives.training.agreement import gather_integers
+from collectives.utils.classes import is_instance
 from collectives.utils.reporting import rank_error
 from collectives.utils.torch_internals import pytree
 

@@ -10,9 +10,10 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters import lightning_safeguards
 from adapters.lightning_figures import Figures
 from adapters.lightning_safeguards import Safeguards, optimizes_something
-from adapters.lightning_strategy import extend_trainer, is_instance, is_plain_ddp
+from adapters.lightning_strategy import extend_trainer, is_plain_ddp
 from collectives.integration import Tracker
 from collectives.training.parts import find_parts
+from collectives.utils.classes import is_instance
 from collectives.utils.overrides import override, restore
 from collectives.utils.torch_internals import is_view, preserve_version_counter, swap_tensors
 

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch import distributed as dist
 
 from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
-from adapters.lightning_strategy import is_instance
 from collectives import Exchange, Ring
 from collectives.runtime.bind import GroupAdapter, default_group
 from collectives.training.agreement import PATIENCE, counters, gather_integers
@@ -23,6 +22,7 @@ from collectives.training.ddp import (
     shared_parameters,
 )
 from collectives.training.parts import find_parts
+from collectives.utils.classes import is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable

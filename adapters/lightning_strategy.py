@@ -19,6 +19,7 @@ from collectives.runtime.bind import default_group
 from collectives.training.ddp import needs_ddp
 from collectives.training.gradients import share_overflows
 from collectives.training.parts import find_parts
+from collectives.utils.classes import is_instance
 from collectives.utils.overrides import override, restore
 from collectives.utils.torch_internals import ignored_by_ddp
 
@@ -33,11 +34,6 @@ if TYPE_CHECKING:
 
 # After an exception, the ranks may have got different distances into a batch.
 _PROGRESS_KEYS = ("epoch", "global_step", "loops")
-
-
-def is_instance(candidate: object, *class_names: str) -> bool:
-    """Return whether an object is of one of Lightning's classes, in either package."""
-    return any(base.__name__ in class_names for base in type(candidate).__mro__)
 
 
 def is_plain_ddp(strategy: object) -> bool:

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ..errors import ArgumentError, ExchangeError
 from ..topology.group import whole_group
+from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
 from .metadata import Subject, all_reduce_max
@@ -103,7 +104,7 @@ def even_steps(
         )
     if when not in ("first", "last"):
         raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
-    if any(base.__name__ == "CombinedLoader" for base in type(loader).__mro__):
+    if is_instance(loader, "CombinedLoader"):
         raise ArgumentError(
             "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
             " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
@@ -228,7 +229,7 @@ class _EvenSteps:
     def _agree_on_length(self) -> int:
         # Lightning stops after len() batches, which must not drop samples if that is an estimate.
         hide_length = self._is_stream and self._when == "last"
-        return self._agree("lengths", _UNSIZED if hide_length else _length(self.__wrapped__))
+        return self._agree("lengths", _UNSIZED if hide_length else loader_length(self.__wrapped__))
 
     @disable_compile
     def _agree(self, topic: str, count: int) -> int:
@@ -256,7 +257,8 @@ class _EvenSteps:
         return int(largest)
 
 
-def _length(loader: Any) -> int:
+def loader_length(loader: Any) -> int:
+    """Return the number of batches of a loader, or a negative number if it has no length."""
     if isinstance(loader, Iterator):  # len(iter(DataLoader(...))) includes consumed batches.
         return _UNSIZED
     try:

@@ -16,6 +16,7 @@ import torch
 from torch import distributed as dist
 
 from ..errors import ArgumentError, ContextError
+from ..utils.classes import is_instance
 from ..utils.reporting import RankAndSize, at_rank, rank_error
 from .context import Context
 from .device import accelerator_kind, with_index
@@ -156,7 +157,7 @@ def has_attributes(candidate: object, *names: str) -> bool:
 
 def is_lightning_module(candidate: object) -> bool:
     """Return whether an object is a LightningModule of either package."""
-    return any(base.__name__ == "LightningModule" for base in type(candidate).__mro__)
+    return is_instance(candidate, "LightningModule")
 
 
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:

@@ -20,8 +20,10 @@ from torch import Tensor
 from ..autograd.arguments import checked
 from ..operations.discovery import decode_values, encode_values
 from ..operations.metadata import Subject, gather_bytes
+from ..operations.steps import loader_length
 from ..operations.trees import is_value
 from ..topology.group import whole_group
+from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import pytree
@@ -214,19 +216,12 @@ def _check_count(outputs: Sequence[Any], count: int, loader: Any, exchange: Exch
 def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> None:
     """Raise if ``even_steps`` has ended the loop before the sampler's ``count`` batches."""
     # Before its first loop, the len() of such a loader would communicate.
-    if outputs and len(outputs) < count and len(outputs) == _length(loader):
+    if outputs and len(outputs) < count and len(outputs) == loader_length(loader):
         raise SampleError(
             f"even_steps has dropped {count - len(outputs)} of {count} batches",
             'pass when="last" to it, and answer a batch that is None by making the same exchanges'
             " with no rows",
         )
-
-
-def _length(loader: Any) -> int | None:
-    try:
-        return len(loader)
-    except TypeError:
-        return None
 
 
 def _concatenate(
@@ -283,7 +278,7 @@ def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
 
 def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tuple[_Form, _Column]:
     """Return the form and the rows of a leaf for ``size`` samples, or for an unbatched one."""
-    if any(base.__name__ == "ShardedTensor" for base in type(leaf).__mro__):
+    if is_instance(leaf, "ShardedTensor"):
         remedy = "call collectives.parallel.gather on the output before you append it"
         raise SampleError(f"{name} is a ShardedTensor", remedy)
     is_array = isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biufc"
