@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 _MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
 _MAX_DERIVED_CALLS = 16  # A call has one for each set of tensors that has required grad.
-# On gloo, posting sends first is 20% faster at 1 MiB, but 10% slower at 64 MiB.
-_MAX_SEND_FIRST_BYTES = 2**23
 
 
 class Statistics:
@@ -123,9 +121,10 @@ class Call:
 
     Attributes:
         peers: What is sent to each peer and what is received from it, in the order of their ranks.
-        buckets: The messages that follow the envelopes, in posting order.
+        buckets: The messages that follow the envelopes.
         copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
         fills: The indices of the results that have no sender.
+        on_device_backend: Whether the payloads travel over NCCL or its like.
         has_envelopes: False only for tensors on an accelerator with ``verify=False``.
 
     Raises:
@@ -159,9 +158,9 @@ class Call:
         self.is_backward = self.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
         self.statistics = exchange._statistics[plan.name]
-        on_device_backend = communicator.has_device_backend and device == communicator.device
-        self.has_envelopes = exchange._verify or not on_device_backend
-        self.is_connected = not on_device_backend  # NCCL connects in the first use of a call.
+        self.on_device_backend = communicator.has_device_backend and device == communicator.device
+        self.has_envelopes = exchange._verify or not self.on_device_backend
+        self.is_connected = not self.on_device_backend  # NCCL connects in the first use of a call.
         self.peers: dict[int, tuple[Payload, Payload]] = {}
         self.buckets: list[Bucket] = []
         self.copies: Sequence[tuple[int, int]] = ()
@@ -240,8 +239,7 @@ class Call:
         self.messages_sent = len(sends) + sum(bool(payload.inline) for payload in outgoing.values())
         self.bytes_sent = sum(payload.nbytes for payload in outgoing.values())
         self.bytes_received = sum(payload.nbytes for payload in incoming.values())
-        sends_first = self.bytes_sent < _MAX_SEND_FIRST_BYTES
-        self.buckets = sends + receives if sends_first else receives + sends
+        self.buckets = sends + receives
         self.copies = local_copies(plan, rank)
         self.fills = [i for i, transfer in enumerate(plan.receives) if transfer.peer is None]
         for i, j in self.copies:

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
 
 from ..errors import CollectivesError, ExchangeError, ExchangeTimeout, PeerLost, PendingDropped
+from ..transport import ConnectionLostError, TransportTimeoutError
 from ..transport.device import DeviceTransport, StagedTransport, bind_to_current_stream
 from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
@@ -23,9 +24,12 @@ from ..utils.reporting import at_rank, rank_error
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import inside_backward
 from .description import Description, Label, describe, format_ranks
+from .heartbeat import Heartbeat
 from .order import BackwardOrder
+from .progress import Cause, Progress, Wait
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
-from .watchdog import Cause, Progress, Wait, Watchdog
+from .store import default_store_health
+from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -69,11 +73,13 @@ class Communicator:
         loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
+        busy_with: The exchange whose messages are being posted or waited for.
     """
 
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
-        self.rank, self.size = (transport.rank, transport.size) if transport else (0, 1)
+        self.rank = 0 if transport is None else transport.rank
+        self.size = 1 if transport is None else transport.size
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.order = BackwardOrder()
@@ -84,6 +90,7 @@ class Communicator:
         self.loss_observer: Callable[[torch.Tensor], None] | None = None
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
+        self.busy_with: Label | None = None
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
         self.global_ranks = list(range(self.size))
@@ -98,25 +105,29 @@ class Communicator:
         self._device_transport: PayloadTransport | None = None
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None
+        self._heartbeat: Heartbeat | None = None
+        self._shared_failure: Cause | None = None  # The failure that all ranks are to report.
         self._deferred: list[tuple[Callable[[], object], str]] = []
         self._was_initialized = dist.is_initialized()
-        self._release_lock = threading.Lock()
+        self._release_lock = threading.RLock()
 
     def check_ready(self) -> None:
         """Raise any error left behind by an earlier exchange.
 
         Raises:
-            ExchangeError: An earlier exchange failed, or another thread uses this group.
+            ExchangeError: An earlier exchange failed, or another thread or another exchange is
+                using this group.
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure is not None:
-            reason = self.failure.text.splitlines()[0].removesuffix(".")
+            reason = self.failure.text.partition("\n")[0].removesuffix(".")
             raise self.failure.exception_type(
                 f"{reason}.\nAfter that failure, this group can no longer be used for exchanges"
                 f" {at_rank(self)}. Restart from the last checkpoint, or create a new process group"
                 " and a new Exchange."
             )
-        thread, owner = threading.current_thread(), self.thread
+        thread = threading.current_thread()
+        owner = self.thread
         if owner is not thread and not inside_backward():
             if owner is not None and owner.is_alive():
                 raise rank_error(
@@ -127,7 +138,19 @@ class Communicator:
                     kind=ExchangeError,
                 )
             self.thread = thread
+        self.check_not_busy()
         self.run_deferred()
+
+    def check_not_busy(self) -> None:
+        """Raise if the caller has interrupted an exchange, whose messages it would take."""
+        if self.busy_with is not None:
+            raise rank_error(
+                self,
+                "exchange in a signal handler",
+                f"the signal has interrupted {self.busy_with}",
+                "let the handler only set a flag that the training loop reads",
+                kind=ExchangeError,
+            )
 
     def defer(self, function: Callable[[], object], dropped: str = "") -> None:
         """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
@@ -147,7 +170,8 @@ class Communicator:
         """Call the functions that were passed to :meth:`defer`."""
         if not self._deferred or self.failure is not None:
             return
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         for function, _ in deferred:
             function()
         if dropped := next((label for _, label in deferred if label), ""):
@@ -229,16 +253,16 @@ class Communicator:
             PeerLost: A peer exited, or another rank failed.
             ExchangeTimeout: The ``time.monotonic()`` value ``deadline`` passed.
         """
-        host, watchdog = self._host, self._watchdog
+        host = self._host
+        heartbeat = self._heartbeat
         assert host is not None
-        assert watchdog is not None
+        assert heartbeat is not None
 
         def check() -> None:
             self._check_failure(earlier=None)
-            for peer in filter(host.is_disconnected, peers):
-                if cause := watchdog.read_cause():
-                    raise PeerLost(cause.text)
-                if not watchdog.exit_reason(peer):
+            for peer in filter(host.links.is_closed, peers):
+                if not heartbeat.exit_reason(peer):
+                    # If the peer has failed, explain() finds its cause.
                     raise PeerLost(f"rank {peer} exited before NCCL had connected; check its logs")
 
         function = bind_to_current_stream(function, self.device)
@@ -266,7 +290,10 @@ class Communicator:
         purpose = f"the first exchange of this group ({find_call_site()})"
         result = self._wait_for_ranks(host, "start", settings, purpose, timeout)
         store = PrefixStore(result.run, group_store(host.group))
-        self._watchdog = Watchdog(self.rank, self.size, self.progress, store, self._abort)
+        health = default_store_health()
+        self._watchdog = Watchdog(self.rank, self.size, self.progress, store, self._abort, health)
+        self._heartbeat = Heartbeat(host, self.progress, self._watchdog, self._abort)
+        self._heartbeat.start()
         self._watchdog.start(host.alive, partial(self.release, "destroyed its process group"))
         return result
 
@@ -278,7 +305,8 @@ class Communicator:
         purpose: str,
         timeout: float,
     ) -> RendezvousResult:
-        store, has_exited = group_store(host.group, stage), partial(peer_has_exited, host.group)
+        store = group_store(host.group, stage)
+        has_exited = partial(peer_has_exited, host.group)
         name = host.group.group_name
         rendezvous = Rendezvous(store, self.rank, self.size, settings, name, has_exited)
         try:
@@ -350,17 +378,16 @@ class Communicator:
         self, error: BaseException, label: Label, started: float, timeout: float
     ) -> BaseException:
         """Fail the group because of an error in an exchange, and return the exception to raise."""
-        wait, watchdog = self.progress.wait, self._watchdog
+        wait = self.progress.wait
+        heartbeat = self._heartbeat
         try:
             if not isinstance(error, Exception):  # KeyboardInterrupt and SystemExit propagate.
                 self.leave(f"was interrupted: {type(error).__name__}", failed=True)
                 return error
-            if watchdog is None:
+            if heartbeat is None:
                 self._abort(Cause.from_error(error, self.rank))
                 return error
-            cause = self.failure or watchdog.read_cause() or watchdog.classify(error, timeout)
-            cause = watchdog.share(cause)
-            self._abort(cause)
+            cause = self._fail(self.failure or self._classify(error, wait, heartbeat))
         finally:
             self.progress.wait = None
         elapsed = time.monotonic() - (started if wait is None else wait.since)
@@ -372,6 +399,27 @@ class Communicator:
             f" {at_rank(self)}{reporter}."
         )
 
+    def _classify(self, error: Exception, wait: Wait | None, heartbeat: Heartbeat) -> Cause:
+        """Derive a cause from the error that ended this rank's wait."""
+        if isinstance(error, ConnectionLostError):
+            heartbeat.wait_for_notice(error.peer)
+        if cause := heartbeat.received_cause():
+            return cause
+        if isinstance(error, TransportTimeoutError) and wait is not None:
+            return heartbeat.explain_timeout(wait, error)
+        if not isinstance(error, ConnectionLostError):
+            return Cause.from_error(error, self.rank)
+        text = f"rank {error.peer} exited or closed its connection; check its logs"
+        if reason := heartbeat.exit_reason(error.peer):
+            status = self.progress.status(wait)._replace(peer=error.peer)
+            text = status.describe_abandonment(self.rank, reason)
+        return Cause("PeerLost", self.rank, text)
+
+    def wait_for_last_envelopes(self, peers: Collection[int]) -> None:
+        """After a failure, wait until every envelope that these peers will ever send is here."""
+        if self._heartbeat is not None and self._shared_failure is not None:
+            self._heartbeat.wait_for_answers(peers, self._shared_failure)
+
     def leave(self, reason: str, *, failed: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
 
@@ -379,17 +427,35 @@ class Communicator:
             reason: The predicate of a sentence about this rank, such as "raised ValueError".
             failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
         """
-        cause, watchdog = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"), self._watchdog
+        cause = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}")
+        watchdog = self._watchdog
         if watchdog is None and self._host is not None and self.failure is None and self.usable():
             announce_exit([self._host.group], reason)
+        self.progress.leave(reason)
         if failed:
-            self._abort(cause if watchdog is None else watchdog.share(cause))
+            self._fail(cause)
         self._set_failure(cause)
-        if watchdog is not None:
-            watchdog.announce_exit(reason)
+        if watchdog is not None and self._shared_failure is None:
+            watchdog.announce_exit()
+
+    def _fail(self, cause: Cause) -> Cause:
+        """Abort, and return the cause that all ranks report, which is the first that any has."""
+        heartbeat = self._heartbeat
+        watchdog = self._watchdog
+        known = self._shared_failure
+        if known is None and heartbeat is not None:
+            known = heartbeat.received_cause()
+        if known is None and watchdog is not None:
+            known = watchdog.share(cause)
+        self._abort(known or cause)
+        return known or cause
 
     def _abort(self, cause: Cause) -> None:
-        """Fail the waits of this rank and of its peers, which then look for the cause."""
+        """Fail the waits of this rank and of its peers, with a cause that needs no more sharing."""
+        heartbeat = self._heartbeat
+        if heartbeat is not None:
+            heartbeat.notify(cause)
+        self._shared_failure = self._shared_failure or cause
         self._set_failure(cause)
         if self._transport is not None:
             self._transport.abort(cause.exception_type(cause.text))
@@ -407,16 +473,22 @@ class Communicator:
         """
         if (host := self._host) is None:
             return
+        heartbeat = self._heartbeat
+
+        def check() -> None:
+            assert heartbeat is not None
+            if cause := heartbeat.received_cause():
+                raise PeerLost(cause.text)
+
         try:
             if host.is_open:
-                call_with_timeout(partial(host.barrier, timeout), timeout)
+                host.barrier(timeout, check)
             else:
                 self._wait_for_ranks(host, "exit", {}, "shutdown", timeout)
-        except (RuntimeError, CallTimeoutError) as error:
-            cause = self._watchdog.read_cause() if self._watchdog is not None else None
-            host.abort(error)  # Other ranks may be waiting for this one.
-            reason = cause.text if cause else str(error)
-            reason = reason or f"a rank is still running after {timeout:g} s, or has exited."
+        except RuntimeError as error:
+            reason = str(error) or f"a rank is still running after {timeout:g} s, or has exited."
+            # Other ranks may be waiting for this one.
+            reason = self._fail(Cause("PeerLost", self.rank, reason)).text
             raise PeerLost(
                 f"{reason}\nAs a result, not all ranks reached the exit barrier {at_rank(self)}."
             ) from None
@@ -425,18 +497,35 @@ class Communicator:
         """Free all threads and sockets. The next exchange on the group gets a new communicator."""
         if at_exit and isinstance(self._device_transport, DeviceTransport):
             self._device_transport.wait_for_last()
-        if not self._release_lock.acquire(blocking=False):
+        with self._release_lock:  # The process must not exit while another thread is in here.
+            if self.state is State.CLOSED:
+                return
+            self.state = State.CLOSED
+            self._set_failure(Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"))
+            self.progress.leave(reason)
+            self._say_goodbye()
+            if self._host is not None:
+                self._host.close()
+            self._deferred.clear()
+            self.order = BackwardOrder()  # The last token's graph refers back to this object.
+
+    def _say_goodbye(self) -> None:
+        """Tell the other ranks why this one closes its connections, and stop the threads."""
+        watchdog = self._watchdog
+        heartbeat = self._heartbeat
+        if self._host is None or watchdog is None or heartbeat is None:
             return
-        self.state = State.CLOSED
-        self._set_failure(Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"))
-        if self._watchdog is not None:
-            self._watchdog.announce_exit(reason)
-            self._watchdog.stop(at_exit=at_exit)
-        if self._host is not None:
-            self._host.close()
+        cause = self._shared_failure
+        heartbeat.notify(cause)
+        if cause is None:
+            watchdog.announce_exit()  # This is for the ranks that have yet to connect to this one.
+        elif not self._host.is_open:
+            watchdog.wait_for_readers()
+        heartbeat.wait_for_answers(self._host.links.peers, cause)
+        heartbeat.stop()
+        watchdog.stop()
+        self._heartbeat = None
         self._watchdog = None
-        self._deferred.clear()
-        self.order = BackwardOrder()  # The last token's graph refers back to this object.
 
     def usable(self) -> bool:
         """Return whether this communicator still represents the caller's group."""

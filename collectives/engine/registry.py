@@ -17,13 +17,11 @@ import torch.distributed as dist
 from ..errors import ContextError
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
-from ..utils.timeouts import join_threads
 from ..utils.torch_internals import process_groups
 from .communicator import Communicator, State
 from .description import describe
 from .rendezvous import announce_exit
 from .signals import SignalListener
-from .watchdog import WATCHDOG_THREAD
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -114,7 +112,13 @@ class Registry:
         groups = self._shared_groups()
         announce_exit([group for group in groups if not self._of_group(group)], reason)
         if failed:
-            announce_exit(groups, reason, "exit")
+            # A connected group meets in a barrier instead, which the notice of the failure ends.
+            unconnected = [group for group in groups if not self._is_connected(group)]
+            announce_exit(unconnected, reason, "exit")
+
+    def _is_connected(self, group: ProcessGroup) -> bool:
+        communicators = self._of_group(group)
+        return bool(communicators) and all(c.is_connected for c in communicators)
 
     def _shared_groups(self) -> list[ProcessGroup]:
         """Return the groups in which this process, and not its parent, has peers."""
@@ -144,7 +148,8 @@ class Registry:
         its threads while holding the GIL, which can deadlock (pytorch/pytorch#56297).
         """
         assert dist.group.WORLD is not None
-        groups, self._destroyed_groups = [*self._destroyed_groups, dist.group.WORLD], []
+        groups = [*self._destroyed_groups, dist.group.WORLD]
+        self._destroyed_groups = []
         dist.destroy_process_group()
         self.release_destroyed()
         while groups:
@@ -167,8 +172,9 @@ class Registry:
     def _on_signal(self, number: signal.Signals) -> None:
         """Abort a wait that keeps the main thread from raising ``KeyboardInterrupt``.
 
-        Any other handler may just set a flag, so it runs when the wait is over, as it would after
-        ``dist.barrier()``. The signal is only noted, in case that handler then blocks.
+        Handlers can run during a wait, except in the backward pass on an accelerator, for which the
+        main thread is blocked in autograd's engine. Any other handler may just set a flag, so its
+        signal is only noted, in case that handler then blocks.
         """
         for communicator in list(self._communicators.values()):
             communicator.progress.signal = number.name, communicator.progress.count
@@ -193,7 +199,6 @@ class Registry:
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)
             communicator.release("exited", at_exit=True)
-        join_threads(WATCHDOG_THREAD, 3.0)  # one may still be releasing a destroyed group
         self._signals.stop()
 
     def _after_fork(self) -> None:

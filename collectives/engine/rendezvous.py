@@ -22,6 +22,7 @@ import socket
 import time
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -35,9 +36,9 @@ from ..errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
 from ..runtime.launch import find_launch
 from ..transport.same_host import host_identity
 from ..utils.reporting import RankAndSize, at_rank
-from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import process_groups
 from .description import digest, format_ranks
+from .store import default_store_health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -55,6 +56,7 @@ _PROBE_INTERVAL = 0.5  # The interval between checks for ranks that have exited.
 # Rank 0 usually hosts the store, so it stays alive for the others to read the outcome.
 _LINGER = 1.0
 _MAX_LINGER_AFTER_SUCCESS = 5.0
+_REQUESTS_TO_FAIL = 4  # The requests to the store in Rendezvous.fail that wait for a reply.
 
 # The settings that all ranks must agree on, each with the remedy for a mismatch.
 _SETTINGS = {
@@ -422,13 +424,15 @@ def group_store(group: ProcessGroup, stage: str = "start") -> Store:
 
 
 def announce_exit(groups: Iterable[ProcessGroup], reason: str, stage: str = "start") -> None:
-    """Tell the other ranks not to wait for this one at a rendezvous. Blocks for at most 1 s."""
+    """Tell the other ranks not to wait for this one at a rendezvous, unless the store is silent."""
 
-    def announce() -> None:
-        for group in groups:
-            store, rank = group_store(group, stage), group.rank()
-            rendezvous = Rendezvous(store, rank, group.size(), group_name=group.group_name)
-            rendezvous.fail(PeerLost(f"rank {rank} {reason}"))
+    def announce(group: ProcessGroup) -> None:
+        store = group_store(group, stage)
+        health.read(store, "leader")  # This measures the round trip, and extends the patience.
+        rendezvous = Rendezvous(store, group.rank(), group.size(), group_name=group.group_name)
+        with health.waiting(_REQUESTS_TO_FAIL):
+            rendezvous.fail(PeerLost(f"rank {group.rank()} {reason}"))
 
-    with suppress(CallTimeoutError, RuntimeError):  # The store may be gone.
-        call_with_timeout(announce, 1.0)
+    for group in groups:
+        health = default_store_health()
+        health.attempt(partial(announce, group))

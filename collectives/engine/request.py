@@ -35,7 +35,7 @@ from .communicator import State
 from .description import Label, at_step, describe, in_step
 from .envelope import REPEATED, Envelopes
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
-from .watchdog import Wait
+from .progress import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -130,12 +130,15 @@ class Request:
                 communicator.leave(f"raised {describe(error)}", failed=True)
             raise
         try:
+            communicator.busy_with = self.label
             if call.peers and call.plan.native:
                 self._post_native_collective(tensors)
             elif call.peers:
                 self._post_messages(tensors)
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
+        finally:
+            communicator.busy_with = None
         self._posting_seconds = time.monotonic() - self._started
 
     def _make_label(self) -> Label:
@@ -213,16 +216,26 @@ class Request:
 
     def _post_messages(self, tensors: Sequence[Tensor | None]) -> None:
         call = self._call
+        messages = self._messages
         if call.has_envelopes:
             for peer in call.peers:
                 self._send_envelope(peer, self._own_bits(peer, tensors))
+            if messages and not call.on_device_backend:
+                # gloo sends a payload only to a buffer that has been announced, and this news now
+                # travels with the envelope. Nothing arrives unless the envelopes match.
+                self._post_payload([message for message in messages if message.receive])
+                messages = [message for message in messages if not message.receive]
             for peer, bits in self._receive_envelopes().items():
                 self._apply_bits(peer, bits)
-        if self._messages:
-            transport = self._communicator.payload_transport(call.device)
-            self._post(partial(transport.post, self._messages, self.label))
+        self._post_payload(messages)
+        if self._works:
             # Deferring these would gain no overlap, and would block the peer until our wait().
             self._wait_for([work for work in self._works if not work.in_background], self._started)
+
+    def _post_payload(self, messages: Sequence[Message]) -> None:
+        if messages:
+            transport = self._communicator.payload_transport(self._call.device)
+            self._post(partial(transport.post, messages, self.label))
 
     def _post_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
         """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
@@ -297,8 +310,9 @@ class Request:
         previous = progress.envelopes.get(peer, 0)
         label.sequence_numbers[peer] = progress.envelopes[peer] = previous + 1
         if not previous:
-            self._begin_wait(peer, self._started)
+            self._begin_wait(peer, self._started, is_connecting=True)
             communicator.control.connect(peer, self._started + self._timeout)
+            progress.wait = None
         header = self._envelopes.header(peer, outgoing.digest, incoming.digest, bits)
         inline = [self._inputs[i] for i in outgoing.inline]
         communicator.control.send_envelope(peer, header, inline, label)
@@ -347,12 +361,14 @@ class Request:
         self._works += communicator.connect_device(post, call.peers, deadline)
         call.is_connected = True
 
-    def _begin_wait(self, peer: int, since: float, *, payload: bool = False) -> None:
+    def _begin_wait(
+        self, peer: int, since: float, *, payload: bool = False, is_connecting: bool = False
+    ) -> None:
         """Record what this rank is blocked on, for the watchdog."""
         label = self.label
         previous = self._exchange._sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
-        wait = Wait(label, since, peer, number, payload, previous, self._timeout)
+        wait = Wait(label, since, peer, number, payload, previous, self._timeout, is_connecting)
         self._communicator.progress.wait = wait
 
     # ---- completion ------------------------------------------------------------------------------
@@ -363,6 +379,7 @@ class Request:
         Raises:
             ExchangeError: The exchange timed out, or lost a peer.
         """
+        self._communicator.check_not_busy()
         with _profiling_context(self._call, "wait"):
             if self._stream is not None:
                 take_over_from(self._stream, [*self.results, *(m.tensor for m in self._messages)])
@@ -380,13 +397,17 @@ class Request:
         results = self.results
         # The timeout covers the time in which the host is blocked, and not computation in between.
         since = time.monotonic() - self._posting_seconds
+        communicator = self._communicator
         try:
+            communicator.busy_with = self.label
             self._wait_for(self._works, since)
             for bucket, buffer in self._unpack:
                 for i, piece in zip(bucket.indices, buffer.split(bucket.sizes), strict=True):
                     results[i].copy_(piece.view_as(results[i]))
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
+        finally:
+            communicator.busy_with = None
         for i in self._absent:
             results[i] = cast("Tensor", None)
         now = time.monotonic()
@@ -426,8 +447,9 @@ class Request:
 
         A peer whose envelope matched posts its payload regardless of this rank's other peers.
         """
+        self._communicator.wait_for_last_envelopes(self._unverified)
         for peer in list(self._unverified):
-            with suppress(RuntimeError, OSError):  # It may have arrived before the failure.
+            with suppress(RuntimeError, OSError):
                 self._receive_envelope(peer, deadline=0)
         if messages := [message for message in self._messages if message.peer in self._matched]:
             with suppress(RuntimeError):

@@ -7,17 +7,24 @@ import signal
 import socket
 import threading
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
+
+from ..utils.timeouts import start_daemon
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+# Users, launchers and schedulers end a job with these, or announce its end. Windows has only two.
+_NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
+_SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
 
 
 class SignalListener:
     """Observes signals through ``signal.set_wakeup_fd``, without replacing any handler.
 
     Args:
-        on_signal: Called on a background thread for each SIGINT or SIGTERM that Python will handle.
+        on_signal: Called on a background thread for each of those signals that Python will handle.
     """
 
     def __init__(self, on_signal: Callable[[signal.Signals], None]) -> None:
@@ -33,17 +40,15 @@ class SignalListener:
         if self._writer is None:
             reader, self._writer = socket.socketpair()
             self._writer.settimeout(0)
-            self._thread = threading.Thread(
-                target=self._run, args=(reader,), name="collectives-signals", daemon=True
-            )
-            self._thread.start()
+            self._thread = start_daemon(partial(self._run, reader), "collectives-signals")
         previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         if previous != self._writer.fileno():
             self._previous_fd = previous
 
     def stop(self) -> None:
         """Restore the previous wakeup descriptor and stop the thread."""
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is None:
             return
         with suppress(ValueError):  # Only the main thread can set the wakeup descriptor.
@@ -58,6 +63,6 @@ class SignalListener:
                 if self._previous_fd >= 0:
                     with suppress(OSError):
                         os.write(self._previous_fd, numbers)
-                for number in (signal.SIGINT, signal.SIGTERM):
+                for number in _SIGNALS:
                     if number in numbers:
                         self._on_signal(number)

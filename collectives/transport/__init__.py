@@ -4,6 +4,8 @@
 ``same_host``  the same between ranks on one Linux host, over Unix sockets
 ``device``     accelerator tensors, over the user's process group (NCCL)
 ``simulator``  many ranks in one process
+
+``host`` is built from the messages of ``gloo`` and the connections of ``links``.
 """
 
 from __future__ import annotations
@@ -18,14 +20,16 @@ if TYPE_CHECKING:
 
 MAX_HEADER_BYTES = 4 << 10  # The part of an envelope that precedes its payload.
 MAX_EAGER_BYTES = 256 << 10
-# A rank keeps a receive posted for each peer that it has had, and these share a budget.
-_EAGER_BUDGET_BYTES = 32 << 20
+# A rank keeps receives posted for each peer that it has had, and these share a budget. With two,
+# the buffer for the next envelope is announced to the peer before the current one has arrived.
+POSTED_ENVELOPES = 2
+_EAGER_BUDGET_BYTES = 64 << 20
 _Memory = ctypes.c_char * (1 << 40)
 
 
 def eager_limit(size: int) -> int:
     """Return the size of the largest payload inside an envelope, in a group of ``size`` ranks."""
-    return min(MAX_EAGER_BYTES, _EAGER_BUDGET_BYTES // size)
+    return min(MAX_EAGER_BYTES, _EAGER_BUDGET_BYTES // (POSTED_ENVELOPES * size))
 
 
 def memory_of(tensor: Tensor) -> memoryview:

@@ -8,12 +8,12 @@ checkpoint after a failure.
 from __future__ import annotations
 
 import os
-import struct
 import time
 import weakref
-from contextlib import suppress
+from collections import defaultdict
 from datetime import timedelta
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -27,17 +27,20 @@ from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import new_gloo_backend, process_groups
 from . import (
     MAX_HEADER_BYTES,
+    POSTED_ENVELOPES,
     ConnectionLostError,
     Message,
     TransportTimeoutError,
     Work,
     eager_limit,
+    gloo,
     memory_of,
     same_host,
 )
+from .links import Links
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from torch import Tensor
     from torch.distributed import ProcessGroup
@@ -46,32 +49,35 @@ if TYPE_CHECKING:
 # network problems at startup and keeps working if the store goes away later.
 MAX_FULL_MESH_SIZE = 32
 
-# Seconds between the closing notice and the close. This must cover a round trip on a busy host, and
-# it delays every error, including Ctrl-C.
-_CLOSE_DELAY = 0.2
-
-# Messages with the same tag are matched by order. No message is ever sent with the last one.
-_ENVELOPE_TAG, _PAYLOAD_TAG, _BARRIER_TAG, _NOTICE_TAG, _PROBE_TAG = range(0x7FFFFFF0, 0x7FFFFFF5)
-_LENGTH = struct.Struct("<I")  # gloo accepts a short message, but does not report its length.
+# Waking the waiter's thread costs more than looking for an envelope for this many seconds.
+_SPIN_SECONDS = 2e-4
+_CHECK_INTERVAL = 0.02  # Seconds between the checks that can end a wait early.
+_CHECKS_PER_PROBE = 25
+# gloo hands a message of this size to the kernel at once, so its sender need not wait.
+_MAX_UNWAITED_BYTES = 8 << 10
 
 
 class HostTransport:
-    """The :class:`~collectives.transport.Transport` between the members of a process group."""
+    """The :class:`~collectives.transport.Transport` between the members of a process group.
+
+    Attributes:
+        links: The connections, once :meth:`open` has succeeded.
+    """
 
     def __init__(self, group: ProcessGroup) -> None:
-        self.rank, self.size = group.rank(), group.size()
+        self.rank = group.rank()
+        self.size = group.size()
+        self.links = Links(None)
         # A strong reference would keep the sockets of a destroyed group open.
         self._group = weakref.ref(group)
         self._backend: Any = None
         self._same_host: same_host.SameHost | None = None
-        self._unconnected = set(range(self.size)) - {self.rank}
-        self._mailboxes: dict[int, _Mailbox] = {}
-        # gloo's thread sets a peer's byte when its closing notice arrives, so no wait is needed.
-        self._notices = bytearray(self.size)
-        self._notice_receives: list[_GlooWork] = []
-        self._connecting = False
-        self._aborted = False
-        self._close_at: float | None = None
+        self._waiter: gloo.Waiter | None = None
+        self._envelopes: dict[int, gloo.Channel] = {}
+        # For each peer whose envelope is due, the send of ours if that still has to be waited for.
+        self._outgoing: dict[int, gloo.Handle | None] = {}
+        self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
+        self._is_aborted = False
 
     @property
     def group(self) -> ProcessGroup:
@@ -110,11 +116,15 @@ class HostTransport:
             )
         except (RuntimeError, ValueError) as error:
             raise self.connection_error(error) from error
+        links = Links(backend)
         if not lazy:
-            for peer in sorted(self._unconnected):
-                self._mark_connected(backend, peer)
+            for peer in range(self.size):
+                if peer != self.rank:
+                    links.add(peer)
         if len(local_ranks) > 1:
             self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
+        self._waiter = gloo.Waiter()
+        self.links = links
         self._backend = backend
 
     def connection_error(self, error: Exception) -> ContextError:
@@ -130,39 +140,28 @@ class HostTransport:
 
         gloo would connect inside the first send or receive, where it cannot be interrupted.
         """
-        if peer not in self._unconnected:
+        if peer in self.links:
             return
-        self._connecting = True
         try:
-            call_with_timeout(
-                partial(_post_probe, self._backend, peer),
-                deadline - time.monotonic(),
-                partial(self._check_aborted, peer),
-            )
+            with self.links.connecting():
+                call_with_timeout(
+                    partial(gloo.post_probe, self._backend, peer),
+                    deadline - time.monotonic(),
+                    partial(self._check_aborted, peer),
+                )
         except CallTimeoutError as error:
             raise TransportTimeoutError from self.connection_error(error)
         except ConnectionLostError:
             raise
         except RuntimeError as error:
             raise self.connection_error(error) from error
-        self._connecting = False
-        self._mark_connected(self._backend, peer)
-
-    def _mark_connected(self, backend: Any, peer: int) -> None:
-        """Record the connection to ``peer``, and post the receive for its closing notice."""
-        notice = torch.frombuffer(self._notices, dtype=torch.uint8, count=1, offset=peer)
-        message = Message(notice, peer, receive=True)
-        self._notice_receives.append(_GlooWork(backend, message, _NOTICE_TAG))
-        self._unconnected.remove(peer)
-
-    def is_disconnected(self, peer: int) -> bool:
-        """Return whether the connection to ``peer`` was open and has been closed."""
-        backend = self._backend
-        return backend is not None and peer not in self._unconnected and _is_closed(backend, peer)
+        self.links.add(peer)
 
     def _check_aborted(self, peer: int) -> None:
-        if self._aborted:
+        if self._is_aborted:
             raise ConnectionLostError(peer)
+
+    # ---- envelopes -------------------------------------------------------------------------------
 
     def send_envelope(
         self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
@@ -173,24 +172,45 @@ class HostTransport:
         if self._same_host is not None and peer in self._same_host.connections:
             self._same_host.send_envelope(peer, parts)
             return
-        if peer not in self._mailboxes:
+        if self._is_aborted:
+            return
+        if peer not in self._envelopes:
             capacity = MAX_HEADER_BYTES + eager_limit(self.size)
-            self._mailboxes[peer] = _Mailbox(self._backend, peer, capacity)
-        if not (self._aborted or self._notices[peer]):
-            self._mailboxes[peer].send(parts)
+            self._envelopes[peer] = gloo.Channel(
+                self._backend, peer, gloo.ENVELOPE_TAG, capacity, depth=POSTED_ENVELOPES
+            )
+        handle = self.links.send_unless_leaving(peer, self._envelopes[peer], parts)
+        if handle is not None and not handle.is_lost:
+            is_small = sum(map(len, parts)) <= _MAX_UNWAITED_BYTES
+            self._outgoing[peer] = None if is_small else handle
 
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
         """Return the next envelope from ``peer``."""
         del label
         if self._same_host is not None and peer in self._same_host.connections:
             return self._same_host.receive_envelope(peer, deadline)
-        if (mailbox := self._mailboxes.get(peer)) is None:  # Another thread has called close().
+        channel = self._envelopes.get(peer)
+        # Both ranks get each other's envelope, or neither does.
+        if channel is None or peer not in self._outgoing:
             raise ConnectionLostError(peer)
-        return mailbox.receive(deadline)
+        if not _arrives_soon(channel):
+            check = partial(self._check_envelope_may_come, peer, channel)
+            self.wait(peer, channel.receiving, deadline, check)
+        outgoing = self._outgoing.pop(peer)
+        if outgoing is not None:
+            self.wait(peer, outgoing, deadline)
+        return channel.take()
+
+    def _check_envelope_may_come(self, peer: int, channel: gloo.Channel) -> None:
+        # The notice is read first, because an envelope that precedes it has arrived by then.
+        if self.links.notice_from(peer) is not None and not channel.has_arrived():
+            raise ConnectionLostError(peer)
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
         """Put the peers on this host first, because a gloo wait does not serve their sockets."""
-        return sorted(peers, key=self._mailboxes.__contains__)
+        return sorted(peers, key=self._envelopes.__contains__)
+
+    # ---- payloads --------------------------------------------------------------------------------
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages. A closed connection is reported by ``wait``, not here."""
@@ -198,142 +218,143 @@ class HostTransport:
         works: list[Work] = []
         if self._same_host is not None:
             works, messages = self._same_host.post(messages)
-        works += [_GlooWork(self._backend, message, _PAYLOAD_TAG) for message in messages]
+        by_peer = defaultdict(list)
+        for message in messages:
+            by_peer[message.peer].append(message)
+        for peer, own in by_peer.items():
+            self._check_open(peer)
+            handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
+            works.append(_GlooWork(self, peer, handle))
         return works
 
-    def barrier(self, timeout: float) -> None:
+    def _check_open(self, peer: int) -> None:
+        if self._backend is None:  # Another thread has called close().
+            raise ConnectionLostError(peer)
+
+    def barrier(self, timeout: float, check: Callable[[], None] | None = None) -> None:
         """Block until all ranks have called this, using the dissemination algorithm.
 
         gloo's own barrier takes the GIL on a worker thread after it returns, which aborts the
         process if the interpreter is shutting down by then.
+
+        Args:
+            timeout: The timeout in seconds.
+            check: Called regularly while waiting. It may raise to end the wait.
         """
         deadline = time.monotonic() + timeout
         for peers in dissemination(self.rank, self.size):
-            messages = []
+            handles = self._barrier_handles = {}
             for peer in peers:
                 self.connect(peer, deadline)
-                messages.append(Message(torch.zeros(1, device="cpu"), peer, receive=True))
-                messages.append(Message(torch.zeros(1, device="cpu"), peer, receive=False))
-            works = [_GlooWork(self._backend, message, _BARRIER_TAG) for message in messages]
-            for work in works:
-                work.wait(deadline)
+                incoming = Message(torch.zeros(1, device="cpu"), peer, receive=True)
+                outgoing = Message(torch.zeros(1, device="cpu"), peer, receive=False)
+                handles[peer] = gloo.Handle(self._backend, [incoming, outgoing], gloo.BARRIER_TAG)
+            for peer, handle in handles.items():
+                self.wait(peer, handle, deadline, check)
+
+    def wait(
+        self,
+        peer: int,
+        handle: gloo.Handle,
+        deadline: float,
+        check: Callable[[], None] | None = None,
+    ) -> None:
+        """Wait for messages in a way that lets signal handlers run, and that closes nothing.
+
+        Args:
+            peer: The rank at the other end.
+            handle: The messages.
+            deadline: The ``time.monotonic()`` value at which to give up.
+            check: Called regularly while waiting. It may raise to end the wait.
+
+        Raises:
+            TransportTimeoutError: The deadline passed.
+            ConnectionLostError: The connection was closed, or this rank has aborted.
+        """
+        waiter = self._waiter
+        if waiter is None or self._is_aborted:
+            raise ConnectionLostError(peer)
+        waiter.submit(handle)
+        was_closed = False
+        for checks in count(1):
+            if handle.join(_CHECK_INTERVAL):
+                break
+            self._check_aborted(peer)
+            if check is not None:
+                check()
+            if time.monotonic() > deadline:
+                raise TransportTimeoutError
+            # gloo does not end the wait for a message that the close has cut in two.
+            if checks % _CHECKS_PER_PROBE == 0:
+                if was_closed:
+                    raise ConnectionLostError(peer)
+                was_closed = self.links.is_closed(peer)
+        if handle.is_lost:
+            raise ConnectionLostError(peer)
+
+    # ---- the end ---------------------------------------------------------------------------------
 
     def alive(self) -> bool:
         """Return whether the user's process group has not been destroyed."""
         return self._group() in process_groups()
 
     def abort(self, error: Exception) -> None:
-        """Close all connections, which fails the waits on both ends.
+        """Fail the waits of this rank and of its peers on this host.
 
-        gloo completes a send once the kernel has the data, and discards unread data when it closes.
-        Only one rank of a pair would then have both envelopes, and post a payload that the other
-        never posts. The peers are therefore told to send no more envelopes, and those in flight get
-        time to arrive. The same-host sockets need neither, because they lose nothing.
+        The gloo connections stay open until :meth:`close`. The peers on other hosts stop waiting
+        when they get this rank's notice.
         """
-        del error  # The peers read it from the store.
-        self._aborted = True
-        backend, sockets = self._backend, self._same_host
+        del error  # It travels in the notice.
+        self._is_aborted = True
+        sockets = self._same_host
         if sockets is not None:
             sockets.abort()
-        if backend is None or self._connecting:  # gloo holds a lock while it connects
-            return
-        notice = torch.ones(1, dtype=torch.uint8, device="cpu")
-        sends = [
-            _GlooWork(backend, Message(notice, peer, receive=False), _NOTICE_TAG)
-            for peer in list(self._mailboxes)
-        ]
-        try:
-            if any(send.is_posted for send in sends):
-                # A thread that another one's abort has woken must not wait all over again.
-                self._close_at = self._close_at or time.monotonic() + _CLOSE_DELAY
-                time.sleep(max(0.0, self._close_at - time.monotonic()))
-        finally:  # A signal handler may raise.
-            self._disconnect(backend)
-
-    def _disconnect(self, backend: Any) -> None:
-        # gloo's abort() does not wake waiting threads, but a timed-out receive closes every pair.
-        for peer in set(range(self.size)) - self._unconnected - {self.rank}:
-            with suppress(RuntimeError):
-                _post_probe(backend, peer).wait(timedelta(milliseconds=1))
 
     def close(self) -> None:
         """Release all sockets and threads."""
-        self._backend = self._same_host = None
-        # A posted receive keeps gloo's connections open, and gloo may write to its buffer until
-        # they are closed. The buffers are therefore freed last.
-        buffers = [mailbox.inbox for mailbox in self._mailboxes.values()]
-        self._mailboxes, self._notice_receives = {}, []
-        buffers.clear()
-
-
-class _Mailbox:
-    """The envelopes to and from one peer over gloo.
-
-    gloo sends nothing until the receiver has announced a buffer. The receive for the next envelope
-    is therefore always posted in advance, which saves that round trip.
-    """
-
-    def __init__(self, backend: Any, peer: int, capacity: int) -> None:
-        self.inbox = bytearray(_LENGTH.size + capacity)
-        self._backend = backend
-        self._message = Message(torch.frombuffer(self.inbox, dtype=torch.uint8), peer, receive=True)
-        self._receiving = _GlooWork(backend, self._message, _ENVELOPE_TAG)
-        self._works: list[_GlooWork] = []
-
-    def send(self, parts: Sequence[bytes | memoryview]) -> None:
-        """Post the concatenation of ``parts``."""
-        data = bytearray().join([_LENGTH.pack(sum(map(len, parts))), *parts])
-        tensor = torch.frombuffer(data, dtype=torch.uint8)
-        message = Message(tensor, self._message.peer, receive=False)
-        self._works = [self._receiving, _GlooWork(self._backend, message, _ENVELOPE_TAG)]
-
-    def receive(self, deadline: float) -> bytes:
-        """Wait for both envelopes, and return the incoming one."""
-        if not self._works:  # The outgoing one was withheld, because one end is about to close.
-            raise ConnectionLostError(self._message.peer)
-        for work in self._works:
-            work.wait(deadline)
-        (length,) = _LENGTH.unpack_from(self.inbox)
-        envelope = bytes(memoryview(self.inbox)[_LENGTH.size : _LENGTH.size + length])
-        self._works, self._receiving = [], _GlooWork(self._backend, self._message, _ENVELOPE_TAG)
-        return envelope
+        self._is_aborted = True
+        self.links.close()
+        if self._waiter is not None:
+            self._waiter.close()
+        self._waiter = None
+        self._backend = None
+        self._same_host = None
+        self._envelopes = {}
+        self._outgoing = {}
+        self._barrier_handles = {}
 
 
 class _GlooWork:
-    """A message over gloo, with gloo's errors translated to those of ``Work``."""
+    """The :class:`~collectives.transport.Work` of the messages to and from one peer over gloo."""
 
-    __slots__ = ("_done", "_work", "peer")
+    __slots__ = ("_handle", "_transport", "peer")
     in_background = True
 
-    def __init__(self, backend: Any, message: Message, tag: int) -> None:
-        self.peer, self._done = message.peer, False
-        post = backend.recv if message.receive else backend.send
-        try:
-            self._work: Any = post([message.tensor], message.peer, tag)
-        except RuntimeError:
-            self._work = None
-
-    @property
-    def is_posted(self) -> bool:
-        """Whether gloo has accepted the message, which it does unless the connection is closed."""
-        return self._work is not None
+    def __init__(self, transport: HostTransport, peer: int, handle: gloo.Handle) -> None:
+        self._transport = transport
+        self._handle = handle
+        self.peer = peer
 
     def wait(self, deadline: float) -> None:
-        if self._done:  # gloo would block in a second wait.
-            return
-        if not self.is_posted:
-            raise ConnectionLostError(self.peer)
-        seconds = max(0.001, deadline - time.monotonic())  # gloo treats 0 as no timeout.
-        try:
-            self._work.wait(timedelta(0, seconds))
-        except RuntimeError as error:
-            if "Timed out waiting" in str(error):  # gloo uses one exception type for all failures
-                raise TransportTimeoutError from error
-            raise ConnectionLostError(self.peer) from error
-        except BaseException:  # A signal handler has raised, which it can only once gloo returns.
-            self._done = True
-            raise
-        self._done = True
+        self._transport.wait(self.peer, self._handle, deadline)
+
+
+def _arrives_soon(channel: gloo.Channel) -> bool:
+    """Return whether the next message is there, or arrives while this thread spins briefly."""
+    deadline = time.perf_counter() + _SPIN_SECONDS
+    while not channel.has_arrived():
+        if time.perf_counter() > deadline:
+            return False
+        _yield_core()
+    return True
+
+
+def _yield_core() -> None:
+    """Let gloo's thread run, in case it shares a core with this one."""
+    if hasattr(os, "sched_yield"):
+        os.sched_yield()
+    else:
+        time.sleep(0)
 
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:
@@ -350,26 +371,11 @@ def peer_has_exited(group: ProcessGroup, peer: int) -> bool:
     """
     if backend_name(group, "cpu") != "gloo" or os.environ.get("TORCH_GLOO_LAZY_INIT"):
         return False
-    return _is_closed(group, peer)
-
-
-def _is_closed(backend: Any, peer: int) -> bool:
-    """Probe a gloo connection, which rejects new receives once it is closed."""
-    try:
-        _post_probe(backend, peer)
-    except RuntimeError:
-        return True
-    return False
-
-
-def _post_probe(backend: Any, peer: int) -> Any:
-    """Post a receive that no send will ever match."""
-    return backend.recv([torch.empty(1, device="cpu")], peer, _PROBE_TAG)
+    return gloo.is_closed(group, peer)
 
 
 def _gloo_device(*, lazy: bool) -> object:
     """Choose the network interface in the same way as ``init_process_group``."""
-    gloo = dist.ProcessGroupGloo
     if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:
-        return gloo.create_device(interface=interface, lazy_init=lazy)
-    return gloo.create_default_device(lazy_init=lazy)
+        return dist.ProcessGroupGloo.create_device(interface=interface, lazy_init=lazy)
+    return dist.ProcessGroupGloo.create_default_device(lazy_init=lazy)

@@ -1,22 +1,68 @@
-"""Timeouts for blocking calls that cannot be interrupted."""
+"""Threads and timeouts for blocking calls that cannot be interrupted."""
 
 from __future__ import annotations
 
-import atexit
+import ctypes
+import sys
 import threading
 import time
-from collections.abc import Callable
-from typing import TypeVar
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
 
 T = TypeVar("T")
+
+_CHECK_INTERVAL = 0.05  # In seconds.
+_THREAD_NAME = "collectives-call"
+_CLEANUP_BUFFER_BYTES = 64  # This holds a struct _pthread_cleanup_buffer.
 
 
 class CallTimeoutError(Exception):
     """A call timed out. It keeps running on its daemon thread."""
 
 
-_EXIT_TIMEOUT = 1.0  # Seconds to wait for abandoned calls at interpreter exit.
-_THREAD_NAME = "collectives-call"
+def patience(round_trip: float) -> float:
+    """Return the seconds after which an answer that takes no work is overdue.
+
+    A busy machine may leave the answering thread without a core for a moment, and a request may
+    have to wait for the one before it.
+    """
+    return 1.0 + 2 * round_trip
+
+
+def start_daemon(function: Callable[[], object], name: str) -> threading.Thread:
+    """Call ``function`` on a thread that neither delays the exit of the process nor crashes it."""
+
+    def run() -> None:
+        with _parked_at_exit():
+            function()
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+@contextmanager
+def _parked_at_exit() -> Iterator[None]:
+    """Put this thread to sleep if it returns from C++ while the interpreter shuts down.
+
+    Python would end it with ``pthread_exit``. On Linux, that unwinds the stack through torch's
+    bindings, which aborts the process (python/cpython#87135). Python 3.14 lets such a thread sleep
+    instead, and a cleanup handler does the same here: its buffer is not on the thread's stack, so
+    it runs before the first frame is unwound.
+    """
+    libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+    if libc is None or not hasattr(libc, "_pthread_cleanup_push"):
+        yield
+        return
+    buffer = ctypes.create_string_buffer(_CLEANUP_BUFFER_BYTES)
+    libc._pthread_cleanup_push(buffer, libc.pause, None)
+    try:
+        yield
+    finally:
+        libc._pthread_cleanup_pop(buffer, 0)
 
 
 def call_with_timeout(
@@ -44,29 +90,17 @@ def call_with_timeout(
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
             errors.append(error)
 
-    thread = threading.Thread(target=run, name=_THREAD_NAME, daemon=True)
-    thread.start()
-    end = time.monotonic() + seconds
-    while thread.is_alive():
-        thread.join(min(0.05, max(0.0, end - time.monotonic())))
-        if thread.is_alive() and time.monotonic() > end:
+    thread = start_daemon(run, _THREAD_NAME)
+    deadline = time.monotonic() + seconds
+    while True:
+        remaining = max(0.0, deadline - time.monotonic())
+        thread.join(min(_CHECK_INTERVAL, remaining))
+        if not thread.is_alive():
+            break
+        if time.monotonic() > deadline:
             raise CallTimeoutError(f"no response within {seconds:g} s")
-        if check is not None and thread.is_alive():
+        if check is not None:
             check()
     if errors:
         raise errors[0]
     return results[0]
-
-
-def join_threads(name: str, timeout: float) -> None:
-    """Wait up to ``timeout`` seconds for all threads with the given name.
-
-    A daemon thread that returns from C++ during interpreter shutdown aborts the process.
-    """
-    deadline = time.monotonic() + timeout
-    for thread in threading.enumerate():
-        if thread.name == name and thread.is_alive():
-            thread.join(max(0.0, deadline - time.monotonic()))
-
-
-atexit.register(join_threads, _THREAD_NAME, _EXIT_TIMEOUT)

@@ -15,7 +15,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh
 from collectives.engine import communicator
-from collectives.engine.watchdog import Progress
+from collectives.engine.progress import Progress
 from collectives.testing import simulate
 
 STALL = 0.02

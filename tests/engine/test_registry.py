@@ -21,7 +21,6 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine.registry import registry
 from collectives.engine.signals import SignalListener
-from collectives.engine.watchdog import WATCHDOG_THREAD
 from collectives.errors import ExchangeMismatch, PeerLost, PendingDropped
 from collectives.testing import simulate
 from collectives.transport.host import HostTransport
@@ -58,17 +57,19 @@ def test_destroyed_groups_leak_no_descriptors_or_threads(rank: int, mismatch: bo
 @pytest.mark.ranks(2)
 def test_exit_waits_for_a_release_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     closing = threading.Event()
+    closed = threading.Event()
 
     def slow_close(_: HostTransport) -> None:
         closing.set()
         time.sleep(0.5)
+        closed.set()
 
     monkeypatch.setattr(HostTransport, "close", slow_close)
     Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
     dist.destroy_process_group()
     assert closing.wait(20)
     registry._at_exit()
-    assert WATCHDOG_THREAD not in [thread.name for thread in threading.enumerate()]
+    assert closed.is_set()
 
 
 @pytest.mark.parametrize("backend", [None, "gloo"])

@@ -13,7 +13,8 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine import communicator
 from collectives.engine.description import Description, Label
-from collectives.engine.watchdog import Cause, Progress, Wait, Watchdog
+from collectives.engine.progress import Cause, Progress, Wait
+from collectives.engine.watchdog import Watchdog
 from tests.support.stores import CountingStore
 
 POLL_INTERVAL = 0.25
@@ -38,6 +39,10 @@ class Job:
         progress = self.progress[rank]
         progress.envelopes[peer] = number
         progress.latest, progress.wait = label, Wait(label, self.now, peer, number)
+
+    def leave(self, rank: int, reason: str) -> None:
+        self.progress[rank].leave(reason)
+        self.watchdogs[rank].announce_exit()
 
     def run(self, seconds: float, frozen: int | None = None) -> None:
         for _ in range(round(seconds / POLL_INTERVAL)):
@@ -81,7 +86,7 @@ def test_status_has_a_fixed_size() -> None:
     progress.closed.extend([label.sequence_numbers] * 1000)
     progress.latest, progress.wait = label, Wait(label, START, 1, 64)
     job.watchdogs[0].poll(START + 2)
-    job.watchdogs[0].announce_exit(long)
+    job.leave(0, long)
     assert 0 < job.store.largest_value < 8000
 
 
@@ -152,18 +157,28 @@ def test_rank_that_has_left_fails_only_the_waits_that_it_has_not_served(sent: bo
     job = Job(2)
     job.block(0, 1)
     job.progress[1].envelopes[0] = int(sent)
-    job.watchdogs[1].announce_exit("finished")
+    job.leave(1, "finished")
     job.run(3)
     assert [cause.error_type for cause in job.causes.values()] == ([] if sent else ["PeerLost"] * 2)
 
 
-def test_rank_that_has_left_and_does_not_answer_is_named() -> None:
-    """Its connections stay open if it has never connected, or if a forked child holds them."""
+def test_rank_that_has_left_before_it_connected_is_named() -> None:
     job = Job(2)
     job.block(0, 1)
-    job.watchdogs[1].announce_exit("exited")
-    job.run(8, frozen=1)
+    assert job.progress[0].wait is not None
+    job.progress[0].wait = job.progress[0].wait._replace(is_connecting=True)
+    job.leave(1, "exited")
+    job.run(2, frozen=1)
     assert "rank 1 exited after 0 exchanges, but rank 0 waits" in job.causes[0].text
+
+
+def test_last_message_of_a_rank_that_has_left_may_take_any_time() -> None:
+    """Only the connection can tell that it will not come."""
+    job = Job(2)
+    job.block(0, 1)
+    job.leave(1, "exited")
+    job.run(60, frozen=1)
+    assert job.causes == {}
 
 
 @pytest.mark.ranks(4)
@@ -172,8 +187,8 @@ def test_late_rank_in_real_processes(rank: int, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("COLLECTIVES_STALL", "0.2")
     store = CountingStore()
 
-    def counted(rank: int, size: int, progress: Progress, _: object, on_failure: Any) -> Watchdog:
-        return Watchdog(rank, size, progress, store, on_failure)
+    def counted(rank: int, size: int, progress: Progress, _: object, *others: Any) -> Watchdog:
+        return Watchdog(rank, size, progress, store, *others)
 
     monkeypatch.setattr(communicator, "Watchdog", counted)
     exchange = Exchange(Ring, RawDDPAdapter())

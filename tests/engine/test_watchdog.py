@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Received, Ring
-from collectives.engine import watchdog
+from collectives.engine import heartbeat
 from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,
@@ -27,7 +27,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("collectives").addHandler(handler)
-    monkeypatch.setattr(watchdog, "_WARN_AFTER", (1.2,))
+    monkeypatch.setattr(heartbeat, "_WARN_AFTER", (1.2,))
     monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -16,14 +18,22 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.engine import rendezvous
 from collectives.engine.rendezvous import group_store
-from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
+from collectives.errors import (
+    ContextError,
+    ExchangeError,
+    ExchangeMismatch,
+    ExchangeTimeout,
+    PeerLost,
+)
 from collectives.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
+    POSTED_ENVELOPES,
     ConnectionLostError,
     Message,
     TransportTimeoutError,
     eager_limit,
+    gloo,
     host,
     same_host,
 )
@@ -84,8 +94,8 @@ def test_envelopes_of_any_size_arrive_in_order(rank: int, world_size: int) -> No
 
 @pytest.mark.parametrize("size", [2, 128, 129, 4096])
 def test_posted_receives_have_bounded_memory(size: int) -> None:
-    """Even a rank that has exchanged with every other rank holds at most 48 MiB."""
-    assert (size - 1) * (MAX_HEADER_BYTES + eager_limit(size)) <= 48 << 20
+    """Even a rank that has exchanged with every other rank holds at most 96 MiB."""
+    assert (size - 1) * POSTED_ENVELOPES * (MAX_HEADER_BYTES + eager_limit(size)) <= 96 << 20
 
 
 @pytest.mark.ranks(4)
@@ -107,16 +117,33 @@ def test_exchanges_across_hosts_start_no_threads(
     start.assert_not_called()
 
 
-@pytest.mark.parametrize("ranks_per_host", [1, 2])
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.parametrize("moment", ["envelope", "payload"])
 @pytest.mark.ranks(2)
-def test_abort_fails_both_ends_and_spares_the_user_group(rank: int, ranks_per_host: int) -> None:
-    transport = open_transport(ranks_per_host)
+def test_abort_fails_both_ends_and_spares_the_user_group(
+    rank: int, moment: str, same_host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=60)
+    x = torch.ones(100_000)
+    exchange.shift(x)
     dist.barrier()
-    if rank == 0:
-        threading.Timer(0.2, transport.abort, [PeerLost()]).start()
-    with pytest.raises(ConnectionLostError) as caught:
-        wait_for_unsent_message(transport, 20)
-    assert caught.value.peer == 1 - rank
+    post = HostTransport.post
+
+    def abort_instead_of_sending(
+        self: HostTransport, messages: list[Message], label: object
+    ) -> Any:
+        if messages[0].receive:
+            return post(self, messages, label)
+        exchange.abort("enough")
+        raise ConnectionLostError(1)
+
+    if rank == 0 and moment == "envelope":
+        exchange.abort("enough")
+    elif rank == 0:
+        monkeypatch.setattr(HostTransport, "post", abort_instead_of_sending)
+    with pytest.raises(PeerLost, match="rank 0 aborted: enough"):
+        exchange.shift(x)
     total = torch.ones(1)
     dist.all_reduce(total)
     assert total == 2
@@ -124,69 +151,133 @@ def test_abort_fails_both_ends_and_spares_the_user_group(rank: int, ranks_per_ho
 
 @pytest.mark.parametrize("max_full_mesh_size", [2, 1], ids=["eager", "lazy"])
 @pytest.mark.ranks(2)
-def test_no_envelope_is_sent_to_a_rank_that_is_about_to_close(
+def test_no_envelope_is_sent_to_a_rank_that_has_sent_its_notice(
     rank: int, max_full_mesh_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rank 0 could discard it unread, while rank 1 would have both and post its payload."""
+    """Rank 0 may no longer look for it, while rank 1 would have both and post its payload."""
     monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", max_full_mesh_size)
-    transport, post_probe = open_transport(1), host._post_probe
+    transport = open_transport(1)
     transport.barrier(20)
-
-    def close_after_rank_1(backend: object, peer: int) -> object:
-        transport.barrier(20)  # This shares the connection, so it cannot overtake the notice.
-        transport.barrier(20)
-        return post_probe(backend, peer)
-
     if rank == 0:
         transport.send_envelope(1, b"0", [], "")
-        monkeypatch.setattr(host, "_post_probe", close_after_rank_1)
-        transport.abort(PeerLost())
-    else:
-        transport.barrier(20)
+        transport.links.send_notices(b"failed")
+    transport.barrier(20)  # This shares the connection, so it cannot overtake the notice.
+    if rank == 1:
         transport.send_envelope(0, b"1", [], "")
+        assert transport.links.receive_notices() == {0: b"failed"}
     with pytest.raises(ConnectionLostError):
         transport.receive_envelope(1 - rank, after(), "")
-    if rank == 1:
-        with suppress(ConnectionLostError):  # Rank 0 closes as soon as it has passed this.
-            transport.barrier(20)
+    dist.barrier()
 
 
 @pytest.mark.ranks(2)
-def test_envelope_in_flight_arrives_before_the_close(
+def test_envelope_that_crosses_a_notice_arrives_before_the_answer(
     rank: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rank 1 sends before rank 0 aborts, but the network delivers only while rank 0 lingers."""
-    transport, send = open_transport(1), host._Mailbox.send
+    """Rank 1 sends before rank 0 aborts, but the network takes longer than any fixed wait."""
+    transport = open_transport(1)
+    send = gloo.Channel.send
 
-    def send_slowly(mailbox: host._Mailbox, parts: list[bytes]) -> None:
-        transport.barrier(20)
-        transport.barrier(20)
-        send(mailbox, parts)
-
-    def linger(_: float) -> None:
-        transport.barrier(20)
-        transport.barrier(20)  # This cannot overtake the envelope.
+    def send_slowly(channel: gloo.Channel, parts: list[bytes]) -> gloo.Handle:
+        monkeypatch.setattr(gloo.Channel, "send", send)
+        dist.barrier()
+        time.sleep(1)
+        return send(channel, parts)
 
     if rank == 0:
         transport.send_envelope(1, b"0", [], "")
-        transport.barrier(20)
-        monkeypatch.setattr(host, "time", mock.Mock(wraps=time, sleep=linger))
+        dist.barrier()
+        transport.links.send_notices(b"failed")
         transport.abort(PeerLost())
+        transport.links.wait_for_notices([1], after())
         assert transport.receive_envelope(1, 0, "") == b"1"
     else:
-        monkeypatch.setattr(host._Mailbox, "send", send_slowly)
+        monkeypatch.setattr(gloo.Channel, "send", send_slowly)
         transport.send_envelope(0, b"1", [], "")
         assert transport.receive_envelope(0, after(), "") == b"0"
-        with suppress(ConnectionLostError):  # Rank 0 closes as soon as it has passed this.
-            transport.barrier(20)
+        transport.links.wait_for_notices([0], after())
+        transport.links.receive_notices()
+    dist.barrier()
 
 
 @pytest.mark.ranks(2)
-def test_gloo_timeout_closes_the_connection(rank: int) -> None:
+def test_timeout_leaves_the_connection_open_for_the_cause(rank: int) -> None:
     transport = open_transport(1)
+    if rank == 0:
+        with pytest.raises(TransportTimeoutError):
+            wait_for_unsent_message(transport, 0.3)
+        transport.links.send_notices(b"timed out")
+    else:
+        transport.links.wait_for_notices([0], after())
+        assert transport.links.receive_notices() == {0: b"timed out"}
     dist.barrier()
-    with pytest.raises(ConnectionLostError if rank else TransportTimeoutError):
-        wait_for_unsent_message(transport, 20 if rank else 0.3)
+
+
+@pytest.mark.parametrize("missing", [1, 8, 9, 500])
+@pytest.mark.ranks(2)
+def test_message_that_is_shorter_than_it_claims_is_refused(rank: int, missing: int) -> None:
+    """gloo accepts it, and the end of the buffer still holds an earlier envelope."""
+    transport = open_transport(1)
+    for _ in range(POSTED_ENVELOPES):
+        transport.send_envelope(1 - rank, b"old" * 300, [], "")
+        transport.receive_envelope(1 - rank, after(), "")
+    frombuffer = torch.frombuffer
+
+    def cut(buffer: bytearray, dtype: torch.dtype) -> torch.Tensor:
+        return frombuffer(buffer, dtype=dtype)[:-missing]
+
+    with mock.patch.object(torch, "frombuffer", cut):
+        transport.send_envelope(1 - rank, b"new" * 300, [], "")
+    if missing == 1:  # The end of a trailer is the same in every message, so nothing is lost.
+        assert transport.receive_envelope(1 - rank, after(), "") == b"new" * 300
+    else:
+        with pytest.raises(ExchangeError, match="shorter than its header says"):
+            transport.receive_envelope(1 - rank, after(), "")
+    dist.barrier()
+
+
+@pytest.mark.parametrize("length", [1, 100_000])
+@pytest.mark.ranks(2)
+def test_signal_handler_runs_during_a_wait(
+    rank: int, length: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 1 comes to the exchange only after the handler of rank 0 has met it elsewhere."""
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    x = torch.full((length,), float(rank))
+    exchange.shift(x)
+    if rank == 0:
+        signal.signal(signal.SIGTERM, lambda *_: dist.barrier())
+        signal_once_waiting(exchange)
+    else:
+        dist.barrier()
+    assert (exchange.shift(x) == 1 - rank).all()
+
+
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2)
+def test_signal_handler_cannot_exchange_inside_an_exchange(
+    rank: int, same_host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    exchange.shift(torch.ones(1))
+    if rank == 0:
+        signal.signal(signal.SIGTERM, lambda *_: exchange.all_reduce(torch.ones(1)))
+        signal_once_waiting(exchange)
+        with pytest.raises(ExchangeError, match=r"has interrupted exchange #2 shift.*set a flag"):
+            exchange.shift(torch.ones(1))
+    dist.barrier()
+
+
+def signal_once_waiting(exchange: Exchange) -> None:
+    def send() -> None:
+        while exchange._communicator.progress.wait is None:
+            time.sleep(0.01)
+        time.sleep(0.1)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=send).start()
 
 
 @pytest.mark.ranks(2, 3)

@@ -1,0 +1,385 @@
+"""Finds out which rank a stalled exchange is waiting for, and carries failures between peers.
+
+A rank that has stalled asks its peer, over their own connection, who is holding things up. A thread
+of the peer answers, whatever the peer is doing. If the peer is waiting too, it passes on the answer
+that it has got. So the name of the *straggler* travels back along the chain of waits::
+
+    rank 0  --asks-->  rank 1  --asks-->  rank 2, which does not answer
+            <-- "rank 1 cannot reach rank 2"
+
+This is how a rank that is slow or elsewhere differs from one that cannot be reached. The answers
+only choose the words of a warning or of a timeout. They never end a wait.
+
+A notice does. It carries the cause of a failure, or the reason why its sender has left, and thus
+explains a closed connection without the store (see ``transport/links.py``).
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from ..errors import CollectivesError
+from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
+from ..utils.records import MalformedRecord, encode, parse
+from ..utils.settings import stall_seconds
+from ..utils.timeouts import patience, start_daemon
+from .diagnosis import remedy_for_absence
+from .progress import USUAL_TIMEOUT, Cause, Status
+from .watchdog import poll_interval
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from ..transport.host import HostTransport
+    from .progress import Progress, Wait
+    from .watchdog import Watchdog
+
+_log = logging.getLogger("collectives")
+
+_QUESTION = b""
+_RECORD_OVERHEAD_BYTES = 256  # A record needs less than this besides its one long text.
+
+# All durations are in seconds.
+_POLL_INTERVAL = 0.05
+_MIN_QUESTION_INTERVAL = 0.2
+# A wait is logged after these times. They grow in proportion to a timeout above the usual one.
+_WARN_AFTER = (10.0, 60.0)
+# How long a rank that leaves without a failure waits for its last messages to be delivered.
+_DELIVERY_TIMEOUT = 10.0
+
+_LONGER_TIMEOUT = "pass a longer timeout, as in Exchange(..., timeout=)."
+
+
+class Straggler(NamedTuple):
+    """The rank at the end of a chain of waits.
+
+    Args:
+        state: What is known about it.
+        rank: Its rank.
+        text: A clause that says so.
+        asker: If it is unreachable, the rank that it does not answer.
+    """
+
+    state: Literal["unreachable", "left", "signaled", "elsewhere", "waiting", "unknown"]
+    rank: int
+    text: str
+    asker: int | None = None
+
+    @property
+    def broken_link(self) -> tuple[int, int] | None:
+        """The asker and the rank, if it is unreachable."""
+        return None if self.asker is None else (self.asker, self.rank)
+
+    @classmethod
+    def from_status(cls, rank: int, status: Status) -> Straggler:
+        """Describe a rank by its own status."""
+        if status.exit_reason:
+            return cls("left", rank, f"rank {rank} {status.exit_reason}")
+        if status.signal:
+            text = f"rank {rank} has received {status.signal}, and its handler may be blocked"
+            return cls("signaled", rank, text)
+        if status.peer is not None and not status.in_stream:
+            text = f"rank {rank} is waiting too, for rank {status.peer} in {status.exchange}"
+            return cls("waiting", rank, text)
+        if not status.exchange:
+            return cls("unknown", rank, f"rank {rank} has not published its status")
+        text = f"rank {rank} is not in an exchange of this group; its last was {status.exchange}"
+        return cls("elsewhere", rank, text)
+
+
+class Notice(NamedTuple):
+    """The last message of a rank to its peers.
+
+    Args:
+        cause: Why the group has failed, or ``None`` if it has not.
+        exit_reason: Otherwise, why the rank has left.
+    """
+
+    cause: Cause | None
+    exit_reason: str = ""
+
+
+class _Answer(NamedTuple):
+    """What a peer has said, and the ``time.monotonic()`` value at which it was asked."""
+
+    straggler: Straggler
+    asked: float
+
+
+class Heartbeat:
+    """Asks and answers on behalf of one communicator, on a thread that never blocks.
+
+    Args:
+        host: The transport. Until it is open, there is no one to ask.
+        progress: The progress of this rank.
+        watchdog: The source of what the store knows.
+        on_failure: Called by :meth:`poll` with a cause from a peer, to end this rank's wait.
+    """
+
+    def __init__(
+        self,
+        host: HostTransport,
+        progress: Progress,
+        watchdog: Watchdog,
+        on_failure: Callable[[Cause], None],
+    ) -> None:
+        self._rank = host.rank
+        self._host = host
+        self._progress = progress
+        self._watchdog = watchdog
+        self._on_failure = on_failure
+        self._lock = threading.RLock()
+        self._open_questions: dict[int, float] = {}  # When each was asked, by peer.
+        self._answers: dict[int, _Answer] = {}
+        self._round_trips: dict[int, float] = {}
+        self._notices: dict[int, Notice] = {}
+        self._notified_at: float | None = None
+        self._warned: tuple[float, int] = (0.0, 0)  # The start of a wait, and its warnings so far.
+        self._stopped = threading.Event()
+
+    def start(self) -> None:
+        """Poll on a thread."""
+
+        def beat() -> None:
+            while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
+                self.poll(time.monotonic())
+
+        start_daemon(beat, "collectives-heartbeat")
+
+    def stop(self) -> None:
+        """Let the thread end."""
+        self._stopped.set()
+
+    def poll(self, now: float) -> None:
+        """Answer the peers and, if this rank has stalled, ask the one that it waits for."""
+        cause = self.received_cause()
+        wait = self._progress.wait
+        with self._lock:
+            self._receive_heartbeats(wait, now)
+            if wait is None:
+                self._progress.broken_link = None
+                return
+            # A short timeout would otherwise expire before anything is known.
+            if now - wait.since > min(stall_seconds(), wait.timeout / 4):
+                self._ask(wait, now)
+            straggler = self._find_straggler(wait, now)
+        self._progress.broken_link = None if straggler is None else straggler.broken_link
+        if cause is None:
+            self._warn(wait, straggler, now)
+        elif now - wait.since > stall_seconds() and self._progress.wait is wait:
+            self._on_failure(cause)
+
+    # ---- questions and answers -------------------------------------------------------------------
+
+    def _ask(self, wait: Wait, now: float) -> None:
+        peer = wait.peer
+        if peer is None or peer in self._open_questions:
+            return
+        answer = self._answer_about(wait)
+        interval = max(_MIN_QUESTION_INTERVAL, poll_interval(now - wait.since))
+        if answer is not None and now < answer.asked + interval:
+            return
+        if self._host.links.send_heartbeat(peer, _QUESTION):
+            self._open_questions[peer] = now
+
+    def _receive_heartbeats(self, wait: Wait | None, now: float) -> None:
+        for peer, data in self._host.links.receive_heartbeats():
+            if data == _QUESTION:
+                straggler = self._describe_self(wait, now)
+                text = _shorten(straggler.text, MAX_HEARTBEAT_BYTES)
+                self._host.links.send_heartbeat(peer, encode(straggler._replace(text=text)))
+            elif peer in self._open_questions:
+                asked = self._open_questions.pop(peer)
+                self._answers[peer] = _Answer(_parse_answer(peer, data), asked)
+                seconds = now - asked
+                self._round_trips[peer] = min(seconds, self._round_trips.get(peer, seconds))
+
+    def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
+        """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
+        own = Straggler.from_status(self._rank, self._progress.status(wait))
+        further = None if wait is None else self._find_straggler(wait, now)
+        if further is None or further.state == "unknown":
+            return own
+        # While a handler blocks this rank, its wait may long be over. Only a lost rank is certain.
+        if own.state == "signaled" and further.state not in ("unreachable", "left"):
+            return own
+        return further
+
+    def _answer_about(self, wait: Wait) -> _Answer | None:
+        """Return the peer's latest answer, unless it is about an earlier wait."""
+        answer = None if wait.peer is None else self._answers.get(wait.peer)
+        return answer if answer is not None and answer.asked >= wait.since else None
+
+    def _patience(self, peer: int) -> float:
+        return patience(self._round_trips.get(peer, self._watchdog.health.round_trip))
+
+    def _find_straggler(self, wait: Wait, now: float) -> Straggler | None:
+        """Return what is known about a wait, or ``None`` while the first answer may still come."""
+        peer = wait.peer
+        if peer is None:
+            return Straggler("unknown", self._rank, "the ranks are connecting")
+        published = self._watchdog.peer_status(wait)
+        # gloo sends nothing while it connects, so only the store knows about such a rank.
+        if wait.is_connecting or published.is_connecting:
+            return Straggler.from_status(peer, published)
+        silence = now - self._open_questions.get(peer, now)
+        # In a long wait, a peer that holds the GIL for a moment does not count as lost.
+        if silence > max(self._patience(peer), (now - wait.since) / 10):
+            return self._describe_silence(wait, published, silence)
+        answer = self._answer_about(wait)
+        return None if answer is None else answer.straggler
+
+    def _describe_silence(self, wait: Wait, published: Status, seconds: float) -> Straggler:
+        peer = wait.peer
+        assert peer is not None
+        text = f"rank {self._rank} cannot reach rank {peer}"
+        if published.broken_link in ((self._rank, peer), (peer, self._rank)):
+            text += ", although both are running, so the network between their hosts is broken"
+        else:
+            text += f", which has not answered for {seconds:.0f} s"
+            if self._watchdog.health.is_silent:
+                text += ", and neither has the store"
+        if wait.payload:
+            text += " (a large transfer also delays the answers)"
+        return Straggler("unreachable", peer, text, asker=self._rank)
+
+    # ---- warnings and timeouts -------------------------------------------------------------------
+
+    def _warn(self, wait: Wait, straggler: Straggler | None, now: float) -> None:
+        if straggler is None:
+            return
+        seconds = now - wait.since
+        scale = max(1.0, wait.timeout / USUAL_TIMEOUT)
+        due = sum(seconds > scale * after for after in _WARN_AFTER)
+        if straggler.state == "signaled":  # The job may have only seconds left.
+            due = max(due, 1)
+        since, count = self._warned
+        if due > (count if since == wait.since else 0):
+            self._warned = (wait.since, due)
+            remedy = _remedy(wait, straggler)
+            _log.warning(
+                "%s has waited %.0f s: %s. %s", wait.label, seconds, straggler.text, remedy
+            )
+
+    def explain_timeout(self, wait: Wait, error: Exception) -> Cause:
+        """Return the cause for a wait that has timed out."""
+        straggler = self._wait_for_straggler(wait)
+        text = (
+            f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s;"
+            f" {straggler.text}."
+        )
+        if isinstance(error.__cause__, CollectivesError):
+            text += f" It also {error.__cause__}."
+        text += f"\n{_remedy(wait, straggler)}"
+        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link)
+
+    def _wait_for_straggler(self, wait: Wait) -> Straggler:
+        """Return the straggler, which is known by now unless the timeout was very short."""
+        while True:
+            now = time.monotonic()
+            with self._lock:
+                self._receive_heartbeats(wait, now)
+                self._ask(wait, now)
+                straggler = self._find_straggler(wait, now)
+                is_asking = wait.peer in self._open_questions
+            if straggler is not None:
+                return straggler
+            if not is_asking:  # Another thread has closed the transport.
+                return Straggler("unknown", self._rank, "this rank has closed its connections")
+            time.sleep(_POLL_INTERVAL / 5)
+
+    # ---- notices ---------------------------------------------------------------------------------
+
+    def notify(self, cause: Cause | None) -> None:
+        """Tell all peers why the group has failed or, without a cause, why this rank has left.
+
+        Only the first call has an effect.
+        """
+        if cause is None:
+            notice = Notice(None, self._progress.exit_reason)
+        else:
+            notice = Notice(cause._replace(text=_shorten(cause.text, MAX_NOTICE_BYTES)))
+        self._host.links.send_notices(encode(notice))
+        self._notified_at = self._notified_at or time.monotonic()
+
+    def wait_for_answers(self, peers: Iterable[int], cause: Cause | None) -> None:
+        """Wait until these peers have answered :meth:`notify`, or the answers are overdue."""
+        assert self._notified_at is not None
+        if cause is None:
+            seconds = _DELIVERY_TIMEOUT
+        else:
+            peers = [peer for peer in peers if not self._is_unreachable(peer, cause)]
+            seconds = max(map(self._patience, peers), default=0.0)
+        self._host.links.wait_for_notices(peers, self._notified_at + seconds)
+
+    def _is_unreachable(self, peer: int, cause: Cause) -> bool:
+        if cause.broken_link is None:
+            return False
+        asker, silent = cause.broken_link
+        return peer == (asker if silent == self._rank else silent)
+
+    def received_cause(self) -> Cause | None:
+        """Return the first cause of a failure that a peer has sent."""
+        causes = (notice.cause for notice in self._receive_notices().values())
+        return next(filter(None, causes), None)
+
+    def exit_reason(self, peer: int) -> str:
+        """Return why a peer has left in an orderly way, or "" if it has not said so."""
+        return self._receive_notices().get(peer, Notice(None)).exit_reason
+
+    def wait_for_notice(self, peer: int) -> None:
+        """Wait for the last word of a peer that has closed a socket, or for its death.
+
+        Over gloo, the notice precedes the close. A Unix socket can overtake it.
+        """
+        self._host.links.wait_for_notices([peer], time.monotonic() + self._patience(peer))
+
+    def _receive_notices(self) -> dict[int, Notice]:
+        with self._lock:
+            for peer, data in self._host.links.receive_notices().items():
+                if peer not in self._notices:
+                    self._notices[peer] = self._parse_notice(peer, data)
+            return dict(self._notices)
+
+    def _parse_notice(self, peer: int, data: bytes) -> Notice:
+        try:
+            return parse(Notice, data, f"the notice from rank {peer} to rank {self._rank}")
+        except MalformedRecord as error:
+            return Notice(Cause.from_error(error, self._rank))
+
+
+def _parse_answer(peer: int, data: bytes) -> Straggler:
+    try:
+        return parse(Straggler, data, f"the answer of rank {peer}")
+    except MalformedRecord as error:
+        return Straggler("unknown", peer, str(error).removesuffix("."))
+
+
+def _shorten(text: str, capacity: int) -> str:
+    """Cut a text so that a record that holds it fits into ``capacity`` bytes."""
+    while len(encode(text)) > capacity - _RECORD_OVERHEAD_BYTES:
+        text = text[: len(text) * 7 // 8] + "..."
+    return text
+
+
+def _remedy(wait: Wait, straggler: Straggler) -> str:
+    if straggler.state == "unreachable":
+        return (
+            f"Check whether the host of rank {straggler.rank} is up, whether the host of rank"
+            f" {straggler.asker} can reach it, and whether its process is suspended. To outlast an"
+            f" outage or a slow transfer, {_LONGER_TIMEOUT}"
+        )
+    if straggler.state == "signaled":
+        return "Let the handler only set a flag that the training loop reads."
+    if wait.payload:
+        return f"Check the logs of that rank. If the transfer is only slow, {_LONGER_TIMEOUT}"
+    description = wait.label.description
+    remedy = remedy_for_absence(description)
+    if description.is_backward:
+        # Unless it has left, the peer may just as well be stuck before its backward pass.
+        stuck = "Check whether that rank is blocked in a call that only some ranks make."
+        remedy = f"{remedy} {stuck}" if description.unjoined else f"{stuck} {remedy}"
+    return f"{remedy} If a rank is only slow, {_LONGER_TIMEOUT}"

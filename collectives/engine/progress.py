@@ -1,0 +1,180 @@
+"""What a rank knows about its own exchanges, and the records in which it tells others."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..errors import CollectivesError
+from ..utils.records import error_class
+from .description import Description, Label, describe
+from .diagnosis import remedy_for_absence
+from .envelope import truncate
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+USUAL_TIMEOUT = 300.0  # In seconds.
+
+_MAX_TEXT_LENGTH = 300
+_MAX_CLOSED = 64
+# The reasons to leave that are causes in themselves, so that advice about the calls would mislead.
+_FAILURES = ("raised", "aborted", "was interrupted")
+
+
+class Cause(NamedTuple):
+    """The root cause of a group's failure.
+
+    Args:
+        error_type: The name of the exception class to raise.
+        rank: The rank that found the cause.
+        text: The message that all ranks report.
+        broken_link: A rank that has asked another in vain, and that other.
+    """
+
+    error_type: str
+    rank: int
+    text: str
+    broken_link: tuple[int, int] | None = None
+
+    @classmethod
+    def from_error(cls, error: Exception, rank: int) -> Cause:
+        """Return the cause for an exception that an exchange has raised on ``rank``."""
+        if isinstance(error, CollectivesError):
+            return cls(type(error).__name__, rank, str(error))
+        return cls("ExchangeError", rank, describe(error))
+
+    @property
+    def exception_type(self) -> type[CollectivesError]:
+        """The exception class to raise."""
+        return error_class(self.error_type)
+
+
+class Wait(NamedTuple):
+    """What a rank is blocked on.
+
+    Args:
+        label: The exchange.
+        since: The ``time.monotonic()`` value at which the exchange began to block.
+        peer: The rank that it waits for, or ``None`` while a transport is being set up.
+        sequence_number: The sequence number of the exchange with that peer.
+        payload: Whether it waits for the payload, as opposed to the envelope.
+        previous: The sequence number of the same Exchange's previous use with that peer.
+        timeout: The timeout of the exchange in seconds.
+        is_connecting: Whether it waits for the connection, and has not sent an envelope yet.
+    """
+
+    label: Label
+    since: float
+    peer: int | None = None
+    sequence_number: int = 0
+    payload: bool = False
+    previous: int = 0
+    timeout: float = USUAL_TIMEOUT
+    is_connecting: bool = False
+
+
+class Status(NamedTuple):
+    """What a rank publishes about itself. Its size is bounded, whatever the number of peers.
+
+    Args:
+        exchange: The exchange that the rank is blocked in or, if it is not, its latest one.
+        description: The description of that exchange.
+        peer: The rank that it waits for, if any. The next four fields are those of ``Wait``.
+        in_stream: Whether it is only the rank's stream that waits for the peer.
+        blocks: The :meth:`edge` of a rank whose wait cannot end before this rank's does.
+        exit_reason: Why the rank has left the group, or "".
+        has_closed: Whether the rank has closed an Exchange.
+        signal: A signal that the rank has just received. Its handler may be what blocks it.
+        broken_link: The same as in :class:`Cause`, if that is what this rank waits for.
+    """
+
+    exchange: str = ""
+    description: Description = Description()
+    peer: int | None = None
+    sequence_number: int = 0
+    payload: bool = False
+    previous: int = 0
+    is_connecting: bool = False
+    in_stream: bool = False
+    blocks: str = ""
+    exit_reason: str = ""
+    has_closed: bool = False
+    signal: str = ""
+    broken_link: tuple[int, int] | None = None
+
+    def edge(self, rank: int) -> str:
+        """Return a name for this wait of ``rank`` that no other wait has."""
+        return f"{rank} {self.peer} {self.sequence_number} {self.payload}"
+
+    def describe_abandonment(self, rank: int, reason: str) -> str:
+        """Explain why this wait of ``rank`` is in vain, given why its peer has left."""
+        text = f"rank {self.peer} {reason}, but rank {rank} waits for it in {self.exchange}"
+        if reason.startswith(_FAILURES):
+            return text
+        return f"{text}.\n{remedy_for_absence(self.description)}"
+
+
+class Progress:
+    """How far a rank has come. The exchanging thread writes this, and other threads read it.
+
+    Args:
+        has_streams: Whether streams wait for payloads, and can block the host outside an exchange.
+
+    Attributes:
+        count: The number of exchanges so far, without those that return their gradients.
+        latest: The exchange that was started last.
+        wait: What the rank is blocked on.
+        envelopes: For each peer, the sequence number of the last envelope sent to it.
+        payloads: For each peer, that of the last exchange that has received all its envelopes.
+        closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
+            counterpart of an Exchange is the one that has the same number.
+        signal: The name of the last signal that the process has received, and ``count`` then.
+        exit_reason: Why the rank has left the group, or "".
+        broken_link: See :class:`Status`. The heartbeat writes this.
+    """
+
+    def __init__(self, *, has_streams: bool = False) -> None:
+        self.has_streams = has_streams
+        self.count = 0
+        self.latest: Label | None = None
+        self.wait: Wait | None = None
+        self.envelopes: dict[int, int] = {}
+        self.payloads: dict[int, int] = {}
+        self.closed: deque[Mapping[int, int]] = deque(maxlen=_MAX_CLOSED)
+        self.signal = ("", 0)
+        self.exit_reason = ""
+        self.broken_link: tuple[int, int] | None = None
+
+    def leave(self, reason: str) -> None:
+        """Record why this rank will post no more exchanges. The first reason is kept."""
+        if not self.exit_reason:
+            self.exit_reason = self.after_count(reason[:_MAX_TEXT_LENGTH])
+
+    def after_count(self, event: str) -> str:
+        """Return a phrase such as ``exited after 3 exchanges``."""
+        plural = "" if self.count == 1 else "s"
+        return f"{event} after {self.count} exchange{plural}"
+
+    def status(self, wait: Wait | None) -> Status:
+        """Return the status of this rank in a wait, or outside of one."""
+        status = Status(exit_reason=self.exit_reason, has_closed=bool(self.closed))
+        signal, count_at_signal = self.signal
+        if count_at_signal == self.count:  # No exchange has begun since then.
+            status = status._replace(signal=signal)
+        label = self.latest if wait is None else wait.label
+        if label is not None:
+            description = truncate(label.description)
+            call_site = str(label.call_site)[-_MAX_TEXT_LENGTH:]
+            text = str(label._replace(description=description, call_site=call_site))
+            status = status._replace(exchange=text, description=description)
+        if wait is None:
+            return status
+        return status._replace(
+            peer=wait.peer,
+            sequence_number=wait.sequence_number,
+            payload=wait.payload,
+            previous=wait.previous,
+            is_connecting=wait.is_connecting,
+            broken_link=self.broken_link,
+        )
