@@ -5,13 +5,14 @@ PYTHON_OLDEST ?= $(firstword $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/pytho
 BIN := .venv/bin
 PYTEST := -m pytest -n 3 --dist loadgroup
 EMULATED := -m tests.support.cuda_emulator python
-CUDA_TESTS := $(EMULATED) $(PYTEST) -m "accelerator and not matrix"
+CUDA_TESTS := $(EMULATED) $(PYTEST) -m "accelerator and not matrix and not hosts"
+HOSTS_MARKER ?= hosts
 # Where a target runs pytest twice, ARGS may select the tests of only one run.
 OR_NONE_SELECTED = $(if $(ARGS),|| test $$? = 5)
 # Without cached bytecode, every worker process would recompile torch.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help .venv demo examples test test-cuda test-gpu test-oldest test-newest matrix faults lint docs bench
+.PHONY: help .venv demo examples test test-cuda test-gpu test-hosts test-oldest test-newest matrix faults lint docs bench
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[.a-z-]+:.*## / { printf "make %-12s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -43,7 +44,13 @@ test-cuda: .venv-cuda/installed ## Run the accelerator tests on emulated GPUs (n
 
 test-gpu: .venv-cuda/installed ## Run the accelerator tests on the visible GPUs, and report the versions
 	NVIDIA_TF32_OVERRIDE=0 OMP_NUM_THREADS=1 \
-		.venv-cuda/bin/python -m pytest -q -rfE -m "accelerator and not emulator" $(ARGS)
+		.venv-cuda/bin/python -m pytest -q -rfE -m "accelerator and not emulator and not hosts" $(ARGS)
+
+# These tests run one at a time, because a busy machine would add to the delays of their networks.
+test-hosts: .venv .venv-cuda/installed ## Run the tests between emulated hosts (needs root, iproute2 and nftables)
+	@$(BIN)/python -m tests.support.hosts
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "$(HOSTS_MARKER) and not accelerator" $(or $(ARGS),tests/hosts) $(OR_NONE_SELECTED)
+	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(EMULATED) -m pytest -m "$(HOSTS_MARKER) and accelerator" $(or $(ARGS),tests/hosts) $(OR_NONE_SELECTED)
 
 # The oldest versions are the minimums that pyproject.toml declares.
 .venv-oldest/installed: INTERPRETER = $(PYTHON_OLDEST)
@@ -85,9 +92,9 @@ PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
 	touch $@
 
 matrix: .venv .venv/matrix .venv-mpi/installed .venv-cuda/third-party ## Run the slow tests: launchers, other libraries and sweeps (ARGS="-k elastic" selects tests)
-	OMP_NUM_THREADS=1 MPI_BIN=$(CURDIR)/.venv-mpi/bin $(BIN)/python -m pytest -m "(matrix or cell) and not accelerator and not third_party" $(ARGS) $(OR_NONE_SELECTED)
+	OMP_NUM_THREADS=1 MPI_BIN=$(CURDIR)/.venv-mpi/bin $(BIN)/python -m pytest -m "(matrix or cell) and not accelerator and not third_party and not hosts" $(ARGS) $(OR_NONE_SELECTED)
 	OMP_NUM_THREADS=1 .venv-cuda/bin/python -m pytest -m third_party $(ARGS) $(OR_NONE_SELECTED)
-	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(EMULATED) -m pytest -m "(matrix or cell) and accelerator" $(ARGS) $(OR_NONE_SELECTED)
+	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(EMULATED) -m pytest -m "(matrix or cell) and accelerator and not hosts" $(ARGS) $(OR_NONE_SELECTED)
 
 faults: .venv .venv-cuda/installed ## Run the fault-injection tests and print a report (ARGS=SIGKILL selects faults)
 	$(BIN)/python -m tests.faults $(ARGS)

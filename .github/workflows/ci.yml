@@ -12,6 +12,17 @@ jobs:
         with:
           python-version: "3.11"
       - run: bash .ci/run
+  hosts: # The gate skips its sample of these tests, because it does not run as root.
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables
+      - run: make .venv .venv-cuda/installed
+      - run: sudo make test-hosts
   versions:
     name: ${{ matrix.target }}
     runs-on: ubuntu-latest

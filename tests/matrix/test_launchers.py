@@ -22,8 +22,7 @@ import pytest
 import torch
 
 from tests.support.cells import RUNTIMES
-from tests.support.hosts import INTERFACE, Hosts
-from tests.support.hosts import hosts as hosts
+from tests.support.hosts import Cluster, missing_requirement
 from tests.support.recipe import Recipe, assert_weights_close, reference
 
 ROOT = Path(__file__).parents[2]
@@ -227,20 +226,19 @@ def test_launch_from_a_jupyter_kernel(tmp_path: Path) -> None:
 # ---- two hosts -----------------------------------------------------------------------------------
 
 
-def on_both_hosts(hosts: Hosts, *command: str, **variables: object) -> list[Command]:
-    """Start torchrun with two ranks on each host."""
-    given = {"HOSTS": 2, "GLOO_SOCKET_IFNAME": INTERFACE, **variables}
-    starts: list[Command] = []
-    for host, name in enumerate(hosts.names):
-        rendezvous = [f"--node-rank={host}", f"--master-addr={hosts.address(0)}"]
-        if "--max-restarts=1" in command:  # Restarts require a dynamic rendezvous.
-            is_host = str(host == 0).lower()
-            rendezvous = ["--rdzv-backend=c10d", f"--rdzv-endpoint={hosts.address(0)}:29400"]
-            rendezvous += ["--rdzv-id=job", f"--rdzv-conf=is_host={is_host}"]
-        local = f"--local-addr={hosts.address(host)}"
-        launcher = ["ip", "netns", "exec", name, *TORCHRUN, "--nnodes=2", *rendezvous, local]
-        starts.append(([*launcher, *command], given))
-    return starts
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    if reason := missing_requirement():
+        pytest.skip(reason)
+    with Cluster(2) as hosts:
+        yield hosts
+
+
+def run_on_both_hosts(cluster: Cluster, *arguments: str, options: Sequence[str] = ()) -> str:
+    """Run torchrun with two ranks on each host, assert that it succeeds, and return its output."""
+    variables = {"HOSTS": 2, "TMPDIR": cluster.directory}
+    job = cluster.torchrun(arguments, ranks_per_host=2, env=variables, options=options)
+    return job.check(TIMEOUT)
 
 
 @pytest.mark.matrix
@@ -251,22 +249,24 @@ def on_both_hosts(hosts: Hosts, *command: str, **variables: object) -> list[Comm
         for r in RUNTIMES
     ],
 )
-def test_training_on_two_hosts(runtime: str, hosts: Hosts, tmp_path: Path) -> None:
-    run(tmp_path, *on_both_hosts(hosts, *TRAIN, runtime, str(tmp_path)))
+def test_training_on_two_hosts(runtime: str, cluster: Cluster, tmp_path: Path) -> None:
+    run_on_both_hosts(cluster, *TRAIN, runtime, str(tmp_path))
     check(tmp_path, size=4)
 
 
 @pytest.mark.matrix
 @pytest.mark.cell("rank_local on two hosts (emulated)", "lightning")
-def test_experts_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
-    run(tmp_path, *on_both_hosts(hosts, "-m", "tests.support.parts_script", str(tmp_path)))
+def test_experts_on_two_hosts(cluster: Cluster, tmp_path: Path) -> None:
+    run_on_both_hosts(cluster, "-m", "tests.support.parts_script", str(tmp_path))
     assert len(list(tmp_path.glob("*.ckpt/rank*.ckpt"))) == 4
 
 
 @pytest.mark.matrix
 @pytest.mark.cell(ELASTIC, "raw")
-def test_two_hosts_restart_after_a_rank_is_killed(hosts: Hosts, tmp_path: Path) -> None:
-    run(tmp_path, *on_both_hosts(hosts, "--max-restarts=1", *TRAIN, "raw", str(tmp_path)))
+def test_two_hosts_restart_after_a_rank_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+    # Restarts require a dynamic rendezvous.
+    options = ["--max-restarts=1", "--rdzv-backend=c10d", "--rdzv-endpoint=host0", "--rdzv-id=job"]
+    run_on_both_hosts(cluster, *TRAIN, "raw", str(tmp_path), options=options)
     check(tmp_path, size=4, epochs=2)
 
 
@@ -283,5 +283,5 @@ def test_doctor_under_torchrun(tmp_path: Path) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.cell("doctor", "raw")
-def test_doctor_on_two_hosts(hosts: Hosts, tmp_path: Path) -> None:
-    assert "doctor: no problems" in run(tmp_path, *on_both_hosts(hosts, *DOCTOR))
+def test_doctor_on_two_hosts(cluster: Cluster) -> None:
+    assert "doctor: no problems" in run_on_both_hosts(cluster, *DOCTOR)

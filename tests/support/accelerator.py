@@ -139,17 +139,25 @@ def host_syncs() -> Iterator[list[str]]:
 
 
 @pytest.fixture
-def accelerator_job(
-    world_size: int,
+def job_directory(
     request: pytest.FixtureRequest,
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
+) -> Path:
+    """Give the test its own directory for the emulator, whose reports are checked afterwards."""
+    directory = tmp_path_factory.mktemp("job")
+    request.node.stash[_JOB_DIRECTORY] = directory
+    monkeypatch.setenv(cuda_emulator.DIRECTORY_VARIABLE, str(directory))
+    return directory
+
+
+@pytest.fixture
+def accelerator_job(
+    world_size: int, job_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[None]:
     """Set the environment variables that all processes of an accelerator test share."""
     require(world_size)
-    directory = request.node.stash[_JOB_DIRECTORY] = tmp_path_factory.mktemp("job")
-    monkeypatch.setenv(cuda_emulator.DIRECTORY_VARIABLE, str(directory))
-    monkeypatch.setenv(_STORE_VARIABLE, (directory / "store").as_uri())
+    monkeypatch.setenv(_STORE_VARIABLE, (job_directory / "store").as_uri())
     # While this socket is bound, the kernel gives its port to no other test. The store can still
     # listen on it, because both sockets set SO_REUSEADDR.
     with socket.socket() as reservation:

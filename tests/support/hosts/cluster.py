@@ -1,0 +1,361 @@
+"""The test hosts, their launchers and their faults."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from .namespaces import (
+    Namespace,
+    missing_requirement,
+    new_prefix,
+    remove_leftovers,
+    tool_environment,
+)
+from .processes import Job, Process, open_descriptors
+
+MASTER_PORT = 29500
+
+Arguments = Sequence[str | Path]
+Program = Arguments | Callable[[], object]
+Variables = Mapping[str, object]
+
+_ROOT = Path(__file__).parents[3]
+_INPUT_HOOK = "{ type filter hook input priority 0; }"
+# These describe the machine or the job in which the tests run, so the hosts do not inherit them.
+_FOREIGN_VARIABLES = (
+    *("RANK", "WORLD_SIZE", "LOCAL_", "NODE_RANK", "GROUP_", "MASTER_", "TORCHELASTIC_", "PET_"),
+    *("SLURM_", "OMPI_", "PMI", "MPI_", "KUBERNETES_", "GLOO_SOCKET_", "NCCL_SOCKET_"),
+)
+
+
+class Cluster:
+    """Hosts named host0, host1 and so on, which exist inside a ``with`` block.
+
+    Leaving the block kills their processes and deletes :attr:`directory`, which holds the output.
+
+    Args:
+        size: The number of hosts.
+        interfaces: The number of interfaces per host. Each of eth0, eth1 and so on has its own
+            switch.
+        ipv6: Whether the interfaces have only IPv6 addresses.
+        own_address: What a host's own name resolves to on that host, such as ``"127.0.1.1"``. An
+            empty string means that it does not resolve. By default, it is the address of eth0.
+        delay_ms: The one-way delay between two hosts. With ``None``, the links run in the kernel
+            and :meth:`set_delay` is not available.
+    """
+
+    directory: Path
+
+    def __init__(
+        self,
+        size: int = 2,
+        *,
+        interfaces: int = 1,
+        ipv6: bool = False,
+        own_address: str | None = None,
+        delay_ms: float | None = None,
+    ) -> None:
+        self.size = size
+        self.interfaces = interfaces
+        self.ipv6 = ipv6
+        self._own_address = own_address
+        self._delay_ms = delay_ms
+        self._prefix = new_prefix()
+        self._switch = Namespace(f"{self._prefix}switch")
+        self._hosts = [Namespace(f"{self._prefix}{host}") for host in range(size)]
+        self._delay_lines: list[_DelayLine] = []
+        self._processes: list[Process] = []
+        self._cleanup = ExitStack()
+        self._foreign_descriptors: set[int] = set()
+
+    def __enter__(self) -> Cluster:
+        if reason := missing_requirement():
+            raise RuntimeError(reason)
+        remove_leftovers()
+        self._foreign_descriptors = open_descriptors()
+        try:
+            self._build()
+        except BaseException:
+            self._cleanup.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._cleanup:
+            for process in self._processes:  # Some may not have entered their namespace yet.
+                process.send_signal(signal.SIGKILL)
+            for process in self._processes:
+                process.wait()
+
+    def address(self, host: int, interface: int = 0) -> str:
+        """Return the IP address of a host."""
+        if self.ipv6:
+            return f"fd77:{interface + 1}::{host + 1}"
+        return f"10.77.{interface}.{host + 1}"
+
+    def run(self, host: int, *command: object) -> str:
+        """Run a network tool such as ``ss`` or ``sysctl`` on a host, and return its output."""
+        return self._hosts[host].run(*command)
+
+    def pids(self, host: int) -> list[int]:
+        """Return the IDs of the processes on a host."""
+        return self._hosts[host].pids()
+
+    # ---- launching -------------------------------------------------------------------------------
+
+    def start(self, host: int, program: Program, env: Variables | None = None) -> Job:
+        """Run a command or a function on a host. The working directory is :attr:`directory`."""
+        return Job([self._start(host, program, env or {})])
+
+    def torchrun(
+        self,
+        arguments: Arguments,
+        ranks_per_host: int = 1,
+        env: Variables | None = None,
+        options: Sequence[str] | None = None,
+    ) -> Job:
+        """Run torchrun on every host. ``options`` replace those of the static rendezvous."""
+        launcher = [sys.executable, "-m", "torch.distributed.run"]
+        sizes = [f"--nnodes={self.size}", f"--nproc-per-node={ranks_per_host}"]
+        processes = []
+        for host in range(self.size):
+            rendezvous = options or [f"--node-rank={host}", f"--master-addr={self.address(0)}"]
+            command = [*launcher, *sizes, *rendezvous, *arguments]
+            processes.append(self._start(host, command, env or {}))
+        return Job(processes)
+
+    def lightning(self, arguments: Program, env: Variables | None = None) -> Job:
+        """Start one process per host, as for ``Trainer(num_nodes=...)`` without a launcher."""
+        processes = []
+        for host in range(self.size):
+            variables = {**self._master(), "NODE_RANK": host, **(env or {})}
+            processes.append(self._start(host, _in_python(arguments), variables))
+        return Job(processes)
+
+    def ranks(
+        self,
+        program: Program,
+        ranks_per_host: int = 1,
+        env: Variables | None = None,
+        slurm: bool = False,
+    ) -> Job:
+        """Start every rank directly, like srun. No launcher ends the others when one fails.
+
+        Args:
+            program: A function, or the arguments for Python.
+            ranks_per_host: The number of ranks on each host.
+            env: Further environment variables.
+            slurm: Whether to set SLURM's variables instead of ``RANK``, ``WORLD_SIZE`` and
+                ``LOCAL_RANK``.
+        """
+        world_size = self.size * ranks_per_host
+        processes = []
+        for rank in range(world_size):
+            host, local_rank = divmod(rank, ranks_per_host)
+            place: Variables = {"RANK": rank, "WORLD_SIZE": world_size, "LOCAL_RANK": local_rank}
+            if slurm:
+                place = {
+                    "SLURM_JOB_ID": 1,
+                    "SLURM_JOB_NAME": "test",
+                    "SLURM_NNODES": self.size,
+                    "SLURM_NTASKS": world_size,
+                    "SLURM_NTASKS_PER_NODE": ranks_per_host,
+                    "SLURM_NODEID": host,
+                    "SLURM_PROCID": rank,
+                    "SLURM_LOCALID": local_rank,
+                }
+            variables = {**self._master(), **place, **(env or {})}
+            processes.append(self._start(host, _in_python(program), variables))
+        return Job(processes)
+
+    # ---- faults ----------------------------------------------------------------------------------
+
+    def set_delay(self, milliseconds: float) -> None:
+        """Set the one-way delay between any two hosts."""
+        if self._delay_ms is None:
+            raise RuntimeError("set_delay needs a Cluster with delay_ms=, which may be 0")
+        for line in self._delay_lines:
+            line.set_delay(milliseconds)
+
+    def set_bandwidth(self, megabits: float) -> None:
+        """Limit what each interface sends, in Mbit/s."""
+        limit = f"root tbf rate {megabits}mbit burst 128k limit 32m".split()
+        for host in self._hosts:
+            for interface in range(self.interfaces):
+                host.run("tc", "qdisc", "replace", "dev", f"eth{interface}", *limit)
+
+    def set_loss(self, percent: float) -> None:
+        """Drop this share of all packets at random."""
+        for host in range(self.size):
+            self._drop(host, f"numgen random mod 10000 < {round(100 * percent)}")
+
+    def partition(self, first: int, second: int) -> None:
+        """Silently drop all packets between two hosts."""
+        family = "ip6" if self.ipv6 else "ip"
+        for interface in range(self.interfaces):
+            self._drop(first, f"{family} saddr {self.address(second, interface)}")
+            self._drop(second, f"{family} saddr {self.address(first, interface)}")
+
+    def disconnect(self, host: int) -> None:
+        """Silently drop all packets from and to a host, which keeps running."""
+        for other in range(self.size):
+            if other != host:
+                self.partition(host, other)
+
+    def power_off(self, host: int) -> None:
+        """Kill a host's processes without letting a FIN or RST reach its peers."""
+        self.disconnect(host)
+        self._hosts[host].kill_processes()
+
+    def heal(self) -> None:
+        """Undo :meth:`set_loss`, :meth:`partition` and :meth:`disconnect`."""
+        for host in self._hosts:
+            host.run("nft", "flush chain inet faults input")
+
+    def firewall(
+        self, host: int, ports: str, interface: str = "eth*", verdict: str = "drop"
+    ) -> None:
+        """Admit new TCP connections only to ``ports``, such as ``"29500, 40000-40100"``."""
+        is_new = f'iifname "{interface}" tcp flags & (syn|ack) == syn'
+        rules = [
+            "add table inet firewall",
+            f"add chain inet firewall input {_INPUT_HOOK}",
+            f"add rule inet firewall input {is_new} tcp dport != {{ {ports} }} {verdict}",
+        ]
+        self._hosts[host].run("nft", "; ".join(rules))
+
+    def _drop(self, host: int, match: str) -> None:
+        """Drop packets as they arrive, so that their sender gets no error from its own kernel."""
+        self.run(host, "nft", f'add rule inet faults input iifname "eth*" {match} drop')
+
+    # ---- building --------------------------------------------------------------------------------
+
+    def _build(self) -> None:
+        self.directory = Path(tempfile.mkdtemp(prefix=self._prefix))
+        self._cleanup.callback(shutil.rmtree, self.directory)
+        for namespace in (self._switch, *self._hosts):
+            self._cleanup.callback(namespace.delete)
+            namespace.create()
+        for interface in range(self.interfaces):
+            self._switch.ip(f"link add name switch{interface} up type bridge")
+        # Without DNS, a name that is not in /etc/hosts fails at once.
+        (self.directory / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
+        for host in range(self.size):
+            self._write_hosts_file(host)
+            self.run(
+                host, "nft", f"add table inet faults; add chain inet faults input {_INPUT_HOOK}"
+            )
+            for interface in range(self.interfaces):
+                self._plug_in(host, interface)
+
+    def _write_hosts_file(self, host: int) -> None:
+        lines = ["127.0.0.1 localhost\n", "::1 localhost\n"]
+        for other in range(self.size):
+            address = self.address(other)
+            if other == host and self._own_address is not None:
+                address = self._own_address
+            if address:
+                lines.append(f"{address} host{other}\n")
+        (self.directory / f"hosts{host}").write_text("".join(lines))
+
+    def _plug_in(self, host: int, interface: int) -> None:
+        namespace = self._hosts[host]
+        name = f"eth{interface}"
+        port = f"h{host}e{interface}"
+        if self._delay_ms is None:
+            mtu = 1500
+            self._switch.ip(f"link add name {port} type veth peer name new")
+        else:
+            mtu = 64000  # The delay line is written in Python, and its cost is per frame.
+            line = _DelayLine(self._switch, host_end="new", switch_end=port)
+            self._cleanup.callback(line.close)
+            self._delay_lines.append(line)
+            line.set_delay(self._delay_ms)  # This also waits until the devices exist.
+        self._switch.ip(f"link set new netns {namespace.name} name {name}")
+        self._switch.ip(f"link set {port} mtu {mtu} master switch{interface} up")
+        namespace.ip(f"link set {name} mtu {mtu} txqueuelen 10000 addrgenmode none")
+        suffix = "/64 nodad" if self.ipv6 else "/24"
+        namespace.ip(f"address add dev {name} {self.address(host, interface)}{suffix}")
+        namespace.ip(f"link set {name} up")
+
+    # ---- processes -------------------------------------------------------------------------------
+
+    def _master(self) -> Variables:
+        return {"MASTER_ADDR": self.address(0), "MASTER_PORT": MASTER_PORT}
+
+    def _start(self, host: int, program: Program, variables: Variables) -> Process:
+        process = Process(
+            main=partial(self._run_on_host, host, program, variables),
+            log=self.directory / f"{len(self._processes)}.log",
+            foreign_descriptors=self._foreign_descriptors,
+        )
+        self._processes.append(process)
+        return process
+
+    def _run_on_host(self, host: int, program: Program, variables: Variables) -> None:
+        files = {
+            "/etc/hosts": self.directory / f"hosts{host}",
+            "/etc/nsswitch.conf": self.directory / "nsswitch.conf",
+        }
+        self._hosts[host].enter(files)
+        socket.sethostname(f"host{host}")
+        os.chdir(self.directory)
+        _set_environment(variables)
+        if callable(program):
+            program()
+        else:
+            os.execvp(program[0], list(program))
+
+
+class _DelayLine:
+    """The process of ``delay_line.py`` for one cable."""
+
+    def __init__(self, switch: Namespace, *, host_end: str, switch_end: str) -> None:
+        script = Path(__file__).with_name("delay_line.py")
+        python = [sys.executable, "-I", "-S"]
+        self._process = subprocess.Popen(
+            ["ip", "netns", "exec", switch.name, *python, str(script), host_end, switch_end],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=tool_environment(),
+            bufsize=0,
+        )
+
+    def set_delay(self, milliseconds: float) -> None:
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write(f"{milliseconds}\n".encode())
+        if not self._process.stdout.readline():
+            raise RuntimeError("a delay line has exited")
+
+    def close(self) -> None:
+        with self._process:  # This closes the pipes and waits.
+            self._process.kill()
+
+
+def _in_python(program: Program) -> Program:
+    if callable(program):
+        return program
+    return [sys.executable, *program]
+
+
+def _set_environment(variables: Variables) -> None:
+    for name in list(os.environ):
+        if name.startswith(_FOREIGN_VARIABLES):
+            del os.environ[name]
+    search_path = [str(_ROOT), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, search_path))
+    os.environ["PYTHONUNBUFFERED"] = "1"
+    os.environ["OMP_NUM_THREADS"] = "1"
+    for name, value in variables.items():
+        os.environ[name] = str(value)

@@ -1,0 +1,229 @@
+"""Forks that behave like new interpreters, and the jobs that consist of them."""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import faulthandler
+import gc
+import logging
+import os
+import signal
+import sys
+import tempfile
+import threading
+import time
+import traceback
+import warnings
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+_POLL_SECONDS = 0.01
+
+
+class Process:
+    """A fork that calls a function, with the methods of ``subprocess.Popen`` that a job needs.
+
+    Args:
+        main: The function.
+        log: The file that receives the standard output and error.
+        foreign_descriptors: The file descriptors that the fork must not use, such as the pipes of
+            pytest.
+    """
+
+    def __init__(
+        self, main: Callable[[], object], log: Path, foreign_descriptors: Collection[int]
+    ) -> None:
+        self.log = log
+        self.exit_time: float | None = None
+        self._exit_code: int | None = None
+        log.touch()
+        sys.stdout.flush()
+        sys.stderr.flush()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads.
+            self.pid = os.fork()
+        if self.pid == 0:
+            _run_fork(main, log, foreign_descriptors)
+
+    def poll(self) -> int | None:
+        """Return the exit code, which is negative after a signal, or ``None`` while it runs."""
+        return self._reap(os.WNOHANG)
+
+    def wait(self) -> int | None:
+        return self._reap(0)
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def _reap(self, flags: int) -> int | None:
+        if self._exit_code is None:
+            pid, status = os.waitpid(self.pid, flags)
+            if pid != 0:
+                self.exit_time = time.monotonic()
+                self._exit_code = os.waitstatus_to_exitcode(status)
+        return self._exit_code
+
+
+class Job:
+    """The processes of one launch, in the order of their hosts or ranks."""
+
+    def __init__(self, processes: Sequence[Process]) -> None:
+        self.processes = list(processes)
+
+    def output(self, index: int | None = None) -> str:
+        """Return what one process, or all of them, has printed so far."""
+        if index is None:
+            return "".join(self.output(index) for index in range(len(self.processes)))
+        return self.processes[index].log.read_text(errors="replace")
+
+    def wait_for(self, text: str, count: int = 1, timeout: float = 240) -> bool:
+        """Return whether ``text`` was printed ``count`` times before the job or the time ended."""
+        deadline = time.monotonic() + timeout
+        while self._is_running() and time.monotonic() < deadline:
+            if self.output().count(text) >= count:
+                return True
+            time.sleep(_POLL_SECONDS)
+        return self.output().count(text) >= count
+
+    def wait(self, timeout: float = 240) -> list[int | None]:
+        """Wait until all processes have exited or the time is up, and return the exit codes."""
+        deadline = time.monotonic() + timeout
+        while self._is_running() and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+        return self.exit_codes()
+
+    def check(self, timeout: float = 240) -> str:
+        """Assert that all processes exit successfully in time, and return their output."""
+        codes = self.wait(timeout)
+        assert set(codes) == {0}, self.report()
+        return self.output()
+
+    def exit_codes(self) -> list[int | None]:
+        """Return the exit codes, with ``None`` for a process that is still running."""
+        return [process.poll() for process in self.processes]
+
+    def exit_times(self) -> list[float | None]:
+        """Return the ``time.monotonic()`` at which each process was first seen to have exited.
+
+        This is exact to about 10 ms for an exit during :meth:`wait` or :meth:`wait_for`.
+        """
+        self.exit_codes()
+        return [process.exit_time for process in self.processes]
+
+    def report(self) -> str:
+        """Return the exit code and the output of every process."""
+        return "\n".join(
+            f"---- process {index}: exit code {code}\n{self.output(index)}"
+            for index, code in enumerate(self.exit_codes())
+        )
+
+    def _is_running(self) -> bool:
+        return None in self.exit_codes()
+
+
+def open_descriptors() -> set[int]:
+    """Return this process's file descriptors, other than the standard streams."""
+    paths = list(Path("/proc/self/fd").iterdir())
+    # The listing includes the descriptor that was used to read it.
+    return {int(path.name) for path in paths if path.is_symlink()} - {0, 1, 2}
+
+
+# ---- in the fork ---------------------------------------------------------------------------------
+
+
+def _run_fork(
+    main: Callable[[], object], log: Path, foreign_descriptors: Collection[int]
+) -> NoReturn:
+    try:
+        gc.freeze()  # The exit would otherwise copy the memory of every inherited object.
+        os.setsid()
+        _redirect_descriptors(log, foreign_descriptors)
+        _restore_default_hooks()
+        _drop_foreign_exit_handlers()
+        exit_code = _call(main)
+        # Unlike os._exit, this joins threads and runs exit handlers and destructors. Unlike
+        # sys.exit, it does not unwind the stack of the caller.
+        ctypes.pythonapi.Py_Exit(exit_code)
+    finally:
+        traceback.print_exc()
+        os._exit(1)
+
+
+def _call(main: Callable[[], object]) -> int:
+    """Call ``main`` as the interpreter runs a script, and return the exit code."""
+    try:
+        main()
+    except SystemExit as stop:
+        if stop.code is None or isinstance(stop.code, int):
+            return stop.code or 0
+        print(stop.code, file=sys.stderr)
+        return 1
+    except BaseException as error:  # noqa: BLE001 - It is printed.
+        # These keep the frames of the traceback alive during the exit.
+        sys.last_type = type(error)
+        sys.last_value = error
+        sys.last_traceback = error.__traceback__
+        vars(sys)["last_exc"] = error
+        sys.excepthook(type(error), error, error.__traceback__)
+        return 1
+    return 0
+
+
+def _redirect_descriptors(log: Path, foreign_descriptors: Collection[int]) -> None:
+    # Closing a descriptor would free its number while an inherited object still refers to it.
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in foreign_descriptors:
+        os.dup2(null, descriptor, inheritable=False)
+    os.dup2(null, 0)
+
+    output = os.open(log, os.O_WRONLY | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    for stream in (sys.stdout, sys.stderr):  # Logging handlers may hold pytest's streams.
+        with suppress(OSError):  # It may not be a file.
+            os.dup2(output, stream.fileno())
+    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
+    sys.stderr = os.fdopen(2, "w", buffering=1, closefd=False)
+
+
+def _restore_default_hooks() -> None:
+    """Print the warnings, logs and errors that pytest would collect, and reset the signals."""
+    warnings.showwarning = _print_warning
+    logging.root.handlers.clear()
+    sys.unraisablehook = sys.__unraisablehook__
+    threading.excepthook = threading.__excepthook__
+    faulthandler.enable(sys.stderr)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+
+
+def _print_warning(
+    message: Warning | str,
+    category: type[Warning],
+    filename: str,
+    lineno: int,
+    file: object = None,
+    line: str | None = None,
+) -> None:
+    del file
+    sys.stderr.write(warnings.formatwarning(message, category, filename, lineno, line))
+
+
+def _drop_foreign_exit_handlers() -> None:
+    """Keep the exit from deleting the caller's temporary files.
+
+    The other handlers stay, because a new interpreter would register them in its imports, too.
+    """
+    if pytest_paths := sys.modules.get("_pytest.pathlib"):
+        atexit.unregister(pytest_paths.cleanup_numbered_dir)
+    finalizers: list[Any] = list(vars(weakref.finalize)["_registry"])
+    for finalizer in finalizers:
+        details = finalizer.peek()
+        if details is not None and isinstance(details[0], tempfile.TemporaryDirectory):
+            finalizer.detach()
