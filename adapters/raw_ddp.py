@@ -244,9 +244,12 @@ class RawDDPAdapter:
                 " MASTER_PORT if another program is using it"
             ) from None
         except (CollectivesError, RuntimeError, ValueError, AssertionError) as error:
-            raise ContextError(
-                f"RawDDPAdapter: cannot initialize the process group {here}: {error}"
-            ) from error
+            message = f"RawDDPAdapter: cannot initialize the process group {here}: {error}"
+            if "connectFullMesh" in str(error):
+                message += (
+                    ". To find the cause, run `python -m collectives doctor` in place of the script"
+                )
+            raise ContextError(message) from error
         _set_device(device)
 
 

@@ -32,7 +32,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  
 
 from .. import errors
 from ..errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
-from ..runtime.launch import find_launch
+from ..runtime.launch import job_id
 from ..transport.same_host import host_identity
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
@@ -164,7 +164,7 @@ class Rendezvous:
     ) -> None:
         self._store, self._rank, self._size, self._has_exited = store, rank, size, has_exited
         self._group_name = group_name
-        launch = find_launch(os.environ)
+        world_size = dist.get_world_size() if dist.is_initialized() else size
         self._info = _PeerInfo(
             rank=rank,
             nonce=secrets.token_hex(8),
@@ -172,7 +172,7 @@ class Rendezvous:
             host=host_identity(),
             settings={
                 "protocol": str(PROTOCOL),
-                "job": "" if launch is None else launch.job,
+                "job": job_id(os.environ, world_size),
                 "size": str(size),
                 "torch": torch.__version__.partition("+")[0],
                 **(settings or {}),

@@ -86,6 +86,22 @@ def find_launch(environ: Mapping[str, str]) -> Launch | None:
     return next((x for x in started if x.local_rank is not None), started[0] if started else None)
 
 
+def job_id(environ: Mapping[str, str], world_size: int) -> str:
+    """Return an ID that all ranks of a job share, or an empty string if there is none.
+
+    The launcher's ID qualifies only if it has started all ranks. A script may instead combine
+    several launches, such as one ``srun`` step per host, by computing the ranks itself.
+    """
+    launch = find_launch(environ)
+    if launch is None or launch.size != world_size:
+        return ""
+    # Such a script may have overwritten WORLD_SIZE, but torchrun keeps its own count, too.
+    started_by_torchrun = _get_int(environ, "ROLE_WORLD_SIZE")
+    if started_by_torchrun not in (None, world_size):
+        return ""
+    return launch.job
+
+
 def local_and_node_rank(environ: Mapping[str, str], rank: int, size: int) -> tuple[int, int]:
     """Return ``(local_rank, node_rank)`` for a process with the given rank and world size.
 

@@ -1,13 +1,12 @@
 """``python -m collectives doctor``: diagnose startup and connectivity problems.
 
 Each rank runs local checks and reports its findings to rank 0 through the rendezvous store. If
-there is no problem, the ranks run a test exchange. Without a launcher, the process forks to
-create a second local rank.
+there is no problem, the ranks test whether they reach each other's addresses, and then run a test
+exchange. Without a launcher, the process forks to create a second local rank.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import resource
 import shutil
@@ -18,12 +17,12 @@ import tempfile
 import textwrap
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, TypeVar
 
 import torch
 from torch import distributed as dist
@@ -40,19 +39,22 @@ from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from ..runtime.store import connect_store, hosts_store
 from ..topology import Ring
+from ..transport import interfaces
+from ..transport.address import AddressSearch, select_like_nccl
+from ..utils import records
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
+from . import reachability
+from .finding import Finding
+from .reachability import Attempt, Network
+
+T = TypeVar("T")
 
 _LOCAL_PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # Used without a launcher.
 _NETWORK_TIMEOUT = 6.0  # In seconds; long enough for a DNS lookup to retry once.
-
-
-class Finding(NamedTuple):
-    """A diagnostic message with its remedy. With ``problem=False``, it is only a warning."""
-
-    message: str
-    remedy: str
-    problem: bool = True
+_GOODBYE_TIMEOUT = 2.0  # In seconds; how long rank 0 keeps the store for the last reads.
+_COLUMNS = ("rank", "host", "torch", "gloo uses", "reached by", "device", "4 bytes", "1 MiB")
+_STAGES = 10  # No diagnosis takes longer than this many timeouts.
 
 
 # ---- local checks --------------------------------------------------------------------------------
@@ -114,6 +116,16 @@ def check_interface() -> Iterator[Finding]:
             yield Finding(message, f"set it to one of {', '.join(known)}, or unset it")
 
 
+def check_nccl_interface() -> Iterator[Finding]:
+    """Warn if ``NCCL_SOCKET_IFNAME`` selects no interface, which matters only to NCCL."""
+    value = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    entries = interfaces.list_addresses()
+    if value and entries and not select_like_nccl(entries, value):
+        names = ", ".join(dict.fromkeys(entry.interface for entry in entries))
+        message = f"NCCL_SOCKET_IFNAME={value} selects no interface of this host"
+        yield Finding(message, f"set it to one of {names}, or unset it", problem=False)
+
+
 def check_limits() -> Iterator[Finding]:
     """Warn about a low file descriptor limit and about low shared memory."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -145,6 +157,7 @@ _CHECKS = (
     check_library_settings,
     check_address,
     check_interface,
+    check_nccl_interface,
     check_limits,
     check_cores,
 )
@@ -152,35 +165,37 @@ _CHECKS = (
 
 def _resolve(name: str) -> list[str]:
     """Return the addresses of a host, or an empty list if the lookup fails or times out."""
-    lookup = partial(socket.getaddrinfo, name, None, type=socket.SOCK_STREAM)
-    with suppress(OSError, UnicodeError, CallTimeoutError):
-        return [str(address[0]) for *_, address in call_with_timeout(lookup, _NETWORK_TIMEOUT)]
+    with suppress(CallTimeoutError):
+        return call_with_timeout(partial(interfaces.resolve, name), _NETWORK_TIMEOUT)
     return []
-
-
-def _is_local_address(address: str) -> bool:
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with suppress(OSError), socket.socket(family) as probe:
-        probe.bind((address, 0))
-        return True
-    return False
 
 
 # ---- distributed checks --------------------------------------------------------------------------
 
 
 class Report(NamedTuple):
-    """The status that a rank sends to rank 0 before and after the test exchange."""
+    """The status that a rank sends to rank 0 after each stage."""
 
-    findings: Sequence[Finding] = ()
+    findings: tuple[Finding, ...] = ()
     host: str = "no report"
+    host_id: str = ""  # Unlike the name, this tells whether ranks share a loopback interface.
     torch: str = ""
-    address: str = ""  # The address or interface on which gloo listens.
+    has_accelerator: bool = False
+    network: Network | None = None
+    attempts: tuple[Attempt, ...] = ()
     device: str = ""
     latency: str = "not tried"  # Measured with a 4-byte shift.
     bandwidth: str = ""  # Measured with a 1 MiB shift.
     error: str = ""
     error_index: int = 0  # The order in which the ranks failed.
+
+
+class Plan(NamedTuple):
+    """What rank 0 tells the other ranks after a stage."""
+
+    proceed: bool
+    is_one_host: bool
+    uses_accelerators: bool
 
 
 class Diagnosis:
@@ -202,47 +217,123 @@ class Diagnosis:
     ) -> None:
         self.launch, self.seconds, self.file, self.on_success = launch, seconds, file, on_success
         self.rank, self.size = launch.rank, launch.size
-        host = socket.gethostname()
-        # Like torch, use the first bindable address of the hostname, or else the loopback.
-        usable = filter(_is_local_address, _resolve(host))
-        address = os.environ.get("GLOO_SOCKET_IFNAME") or next(usable, "127.0.0.1")
-        found = [finding for check in _CHECKS for finding in check()]
-        self.report = Report(found, host, torch.__version__, address)
+        self.report = Report(
+            findings=tuple(finding for check in _CHECKS for finding in check()),
+            host=socket.gethostname(),
+            host_id=interfaces.network_identity(),
+            torch=str(torch.__version__),
+            has_accelerator=not file and accelerator_kind() not in (None, "mps"),
+        )
         self.reports = {self.rank: self.report}  # Rank 0 adds its peers' reports.
+        self.missing = set(range(self.size)) - {self.rank}  # They have not sent the latest report.
+        self.is_cut_off = False  # Whether this rank has a problem that it could not report.
 
     def run(self) -> None:
-        """Report to rank 0, and run the test exchange if no rank found a problem."""
+        """Go through the stages, until a rank finds a problem."""
         store = self.open_store()
+        if store is None:
+            return
         store.set_timeout(timedelta(seconds=3 * self.seconds))
-        store.set(f"found {self.rank}", json.dumps(self.report))
-        if self.rank == 0:
-            self.gather(store, "found")
-            store.set("exchange", str(not any(finding.problem for finding in self.findings())))
-        if store.get("exchange") == b"True":
-            self.reports = {self.rank: self.report}
-            result = self.exchange(PrefixStore("group", store))
-            store.set(f"tried {self.rank}", json.dumps(result))
-            if self.rank == 0:
-                self.gather(store, "tried")
+        plan = self.finish_stage(store, "found")
+        if plan.proceed:
+            with ExitStack() as sockets:
+                self.try_addresses(store, plan, sockets)
+                plan = self.finish_stage(store, "reached")
+        if plan.proceed:
+            self.report = self.exchange(PrefixStore("group", store))
+            self.finish_stage(store, "tried")
+        self.leave(store)
 
-    def open_store(self) -> Store:
-        """Return the store that all ranks share."""
+    def open_store(self) -> Store | None:
+        """Return the store that all ranks share, or add a finding and return ``None``."""
         if self.file:
             return FileStore(self.file, self.size)
         host, port = address_of(self.launch, os.environ)
         if not _resolve(host):  # TCPStore would retry until its timeout.
             raise ContextError(f"rank 0 cannot be reached at {host}:{port}")
+        if self.rank != 0 and (finding := reachability.wait_for_store(host, port, self.seconds)):
+            self.add_finding(finding)
+            self.is_cut_off = True
+            return None
         return connect_store(self.launch, self.seconds)
 
-    def gather(self, store: Store, step: str) -> None:
-        """Collect reports until all ranks have sent one or the timeout expires."""
-        missing, end = set(range(self.size)), time.monotonic() + self.seconds
-        while missing and time.monotonic() < end:
-            for rank in [rank for rank in missing if store.check([f"{step} {rank}"])]:
-                findings, *fields = json.loads(store.get(f"{step} {rank}"))
-                self.reports[rank] = Report([Finding(*found) for found in findings], *fields)
-                missing.remove(rank)
+    def add_finding(self, finding: Finding) -> None:
+        """Add a finding to the report of this rank."""
+        self.report = self.report._replace(findings=(*self.report.findings, finding))
+        self.reports[self.rank] = self.report
+
+    def finish_stage(self, store: Store, stage: str) -> Plan:
+        """Send this rank's report to rank 0, and return its decision."""
+        self.reports[self.rank] = self.report
+        _publish(store, f"{stage} {self.rank}", self.report)
+        if self.rank == 0:
+            self.missing = set(range(1, self.size))
+            for rank, report in self.gather(store, Report, stage, ranks=range(1, self.size)):
+                self.reports[rank] = report
+                self.missing.remove(rank)
+            reports = self.reports.values()
+            plan = Plan(
+                proceed=not any(finding.problem for finding in self.findings()),
+                is_one_host=len({report.host_id for report in reports}) == 1,
+                uses_accelerators=all(report.has_accelerator for report in reports),
+            )
+            _publish(store, f"plan after {stage}", plan)
+        return records.parse(Plan, store.get(f"plan after {stage}"), "the plan of rank 0")
+
+    def gather(
+        self, store: Store, kind: type[T], name: str, ranks: Iterable[int]
+    ) -> Iterator[tuple[int, T]]:
+        """Yield the record of each rank as it arrives, until the timeout expires."""
+        missing = set(ranks)
+        deadline = time.monotonic() + self.seconds
+        while missing and time.monotonic() < deadline:
+            for rank in sorted(missing):
+                key = f"{name} {rank}"
+                if store.check([key]):
+                    yield rank, records.parse(kind, store.get(key), f"the report of rank {rank}")
+                    missing.remove(rank)
             time.sleep(0.02)
+
+    def leave(self, store: Store) -> None:
+        """Keep the store of rank 0 alive until the other ranks have read its last decision."""
+        if self.rank != 0:
+            with suppress(RuntimeError):  # Rank 0 may exit before the reply is sent.
+                store.add("left", 1)
+            return
+        deadline = time.monotonic() + _GOODBYE_TIMEOUT
+        peers = self.size - 1 - len(self.missing)
+        while store.add("left", 0) < peers and time.monotonic() < deadline:
+            time.sleep(0.02)
+
+    def try_addresses(self, store: Store, plan: Plan, sockets: ExitStack) -> None:
+        """Listen on the address that gloo would use, and connect to those of the peers."""
+        address, origin = self.find_address(store, plan)
+        network = reachability.start_listening(
+            address, origin, store, sockets, is_one_host=plan.is_one_host
+        )
+        _publish(store, f"network {self.rank}", network)
+        ranks = reachability.peers_to_try(self.rank, self.size)
+        peers = dict(self.gather(store, Network, "network", ranks))
+        timeout = min(_NETWORK_TIMEOUT, self.seconds / 2)
+        attempts = reachability.try_peers(network, peers, timeout)
+        self.report = self.report._replace(network=network, attempts=tuple(attempts))
+
+    def find_address(self, store: Store, plan: Plan) -> tuple[str | None, str]:
+        """Return the address that the library's gloo backend would use, and the reason for it."""
+        default, origin = reachability.default_address()
+        if not plan.uses_accelerators:
+            return default, origin
+        search = AddressSearch(store, rank=self.rank, size=self.size, timeout=self.seconds)
+        address = search.run()
+        if not plan.is_one_host and default is not None and interfaces.is_loopback(default):
+            names = {entry.address: entry.interface for entry in interfaces.list_addresses()}
+            message = (
+                f"a gloo process group would use {default}, which other hosts cannot reach, because"
+                f" {origin}. NCCL and this library do not need one"
+            )
+            remedy = f"if the script creates one, set GLOO_SOCKET_IFNAME={names.get(address)}"
+            self.add_finding(Finding(message, remedy, problem=False))
+        return address, "it was the first choice of the search for an address"
 
     def exchange(self, store: Store) -> Report:
         """Create a process group and shift tensors around a ring of all ranks."""
@@ -279,20 +370,48 @@ class Diagnosis:
         for rank, report in sorted(self.reports.items()):
             for finding in report.findings:
                 found[finding].append(rank)
-        missing = [rank for rank in range(self.size) if rank not in self.reports]
-        if missing and self.rank == 0:
-            message = f"{format_ranks(missing)} of {self.size} did not report"
-            found[Finding(message, "check for a crash or a failed connection to rank 0")] = []
-        loopback_ranks = [
-            rank for rank, x in self.reports.items() if x.address in ("127.0.0.1", "::1")
-        ]
-        if loopback_ranks and len({report.host for report in self.reports.values()}) > 1:
-            message = "other hosts cannot connect: this host's name has no external address"
-            remedy = "set GLOO_SOCKET_IFNAME to the interface that connects the hosts"
-            found[Finding(message, remedy)] = loopback_ranks
+        if self.rank == 0:
+            if self.missing:
+                found[self.explain_missing_ranks()] = []
+            networks = {r: x.network for r, x in self.reports.items() if x.network is not None}
+            for rank, network in sorted(networks.items()):
+                for finding in reachability.explain(network, self.attempts_to_reach(rank)):
+                    found[finding].append(rank)
+            for finding in reachability.check_families(networks):
+                found[finding] = []
         if errors := [(x.error_index, x.error) for x in self.reports.values() if x.error]:
             found[Finding(f"the ranks cannot exchange: {min(errors)[1]}", "")] = []
         return found
+
+    def explain_missing_ranks(self) -> Finding:
+        """Return the finding for the ranks whose latest report has not arrived."""
+        message = f"{format_ranks(sorted(self.missing))} of {self.size} did not report"
+        remedy = "check their logs for a crash"
+        if not self.file and self.missing.isdisjoint(self.reports):
+            remedy += ", and allow TCP connections to MASTER_PORT in the firewall of this host"
+        return Finding(message, remedy)
+
+    def attempts_to_reach(self, peer: int) -> dict[int, Attempt]:
+        """Map the ranks that have tried to connect to ``peer`` to their results."""
+        attempts = {}
+        for rank in reachability.peers_that_try(peer, self.size):
+            for attempt in self.reports.get(rank, Report()).attempts:
+                if attempt.peer == peer:
+                    attempts[rank] = attempt
+        return attempts
+
+    def table_row(self, rank: int) -> tuple[str, ...]:
+        """Return the cells under ``_COLUMNS`` for one rank."""
+        report = self.reports.get(rank, Report())
+        address = ""
+        if report.network is not None and report.network.used is not None:
+            address = report.network.used.endpoint.address
+        reached = ""
+        if attempts := self.attempts_to_reach(rank):
+            successes = sum(not attempt.failure for attempt in attempts.values())
+            reached = f"{successes} of {len(attempts)}"
+        speed = (report.latency, report.bandwidth)
+        return str(rank), report.host, report.torch, address, reached, report.device, *speed
 
     def __str__(self) -> str:
         found = self.findings()
@@ -305,11 +424,14 @@ class Diagnosis:
             lines += wrap(f"{title}  {finding.message}{where}")
             lines += wrap(f"    fix  {finding.remedy}") if finding.remedy else []
             lines.append("")
-        rows = [("rank", "host", "torch", "gloo uses", "device", "4 bytes", "1 MiB")]
-        rows += [(str(r), *self.reports.get(r, Report())[1:7]) for r in range(self.size)]
+        rows = [_COLUMNS, *map(self.table_row, range(self.size))]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
         return "\n".join(lines)
+
+
+def _publish(store: Store, key: str, record: object) -> None:
+    store.set(key, records.encode(record).decode())
 
 
 class _DefaultGroup:
@@ -353,13 +475,15 @@ def run_doctor(
     job = Diagnosis(launch, seconds, file, on_success)
     try:
         # The callback may take arbitrarily long, but each of its exchanges has a timeout.
-        call_with_timeout(job.run, 6 * seconds if on_success is None else 1e9)
+        call_with_timeout(job.run, _STAGES * seconds if on_success is None else 1e9)
     except KeyboardInterrupt:
         pass
     except (CollectivesError, RuntimeError, CallTimeoutError) as error:
         job.reports[job.rank] = job.report._replace(error=str(error))
+        job.is_cut_off = True
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    if (job.rank == 0 and (on_success is None or job.findings())) or job.reports[job.rank].error:
+    is_wanted = on_success is None or job.findings()
+    if (job.rank == 0 and is_wanted) or job.is_cut_off:
         print(job, file=sys.stderr if job.rank else sys.stdout, flush=True)
     if child_pid:
         os.kill(child_pid, signal.SIGKILL)

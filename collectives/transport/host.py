@@ -31,6 +31,7 @@ from . import (
     Message,
     TransportTimeoutError,
     Work,
+    address,
     eager_limit,
     memory_of,
     same_host,
@@ -104,7 +105,13 @@ class HostTransport:
                 PrefixStore("gloo", store),
                 self.rank,
                 self.size,
-                _gloo_device(lazy=lazy),
+                address.create_device(
+                    self.group,
+                    store,
+                    is_one_host=len(local_ranks) == self.size,
+                    lazy=lazy,
+                    timeout=timeout,
+                ),
                 # connect() enforces the timeout of each call on lazy connections.
                 timedelta(days=1) if lazy else timedelta(seconds=timeout),
             )
@@ -120,9 +127,11 @@ class HostTransport:
     def connection_error(self, error: Exception) -> ContextError:
         """Return the error to raise when gloo cannot connect."""
         return ContextError(
-            f"could not connect to the other ranks over gloo {at_rank(self)}: {error}. Set"
-            " GLOO_SOCKET_IFNAME to a network interface that reaches all hosts. On an accelerator,"
-            " Exchange(..., verify=False) skips the checks that need gloo"
+            f"could not connect to the other ranks over gloo {at_rank(self)}: {error}. Allow"
+            " TCP connections between the hosts, or set GLOO_SOCKET_IFNAME to an interface that"
+            " reaches all of them. To find the cause, run `python -m collectives doctor` in place"
+            " of the script. On an accelerator, Exchange(..., verify=False) skips the checks that"
+            " need gloo"
         )
 
     def connect(self, peer: int, deadline: float) -> None:
@@ -365,11 +374,3 @@ def _is_closed(backend: Any, peer: int) -> bool:
 def _post_probe(backend: Any, peer: int) -> Any:
     """Post a receive that no send will ever match."""
     return backend.recv([torch.empty(1, device="cpu")], peer, _PROBE_TAG)
-
-
-def _gloo_device(*, lazy: bool) -> object:
-    """Choose the network interface in the same way as ``init_process_group``."""
-    gloo = dist.ProcessGroupGloo
-    if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:
-        return gloo.create_device(interface=interface, lazy_init=lazy)
-    return gloo.create_default_device(lazy_init=lazy)

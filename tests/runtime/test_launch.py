@@ -13,6 +13,7 @@ from collectives.runtime.launch import (
     Launch,
     address_of,
     find_launch,
+    job_id,
     local_and_node_rank,
     unfinished_launch,
 )
@@ -161,3 +162,19 @@ def test_device_is_selected_by_local_rank(
             device.pick_device(local_rank)
     else:
         assert device.pick_device(local_rank) == torch.device(expected)
+
+
+@pytest.mark.parametrize(
+    ("environ", "world_size", "expected"),
+    [
+        (SRUN, 4, "86.2"),
+        (SRUN, 8, ""),  # The job consists of two steps.
+        ({**TORCHRUN, "TORCHELASTIC_RUN_ID": "7", "ROLE_WORLD_SIZE": "4"}, 4, "7"),
+        ({**TORCHRUN, "TORCHELASTIC_RUN_ID": "7", "ROLE_WORLD_SIZE": "2"}, 4, ""),
+        ({}, 4, ""),
+    ],
+)
+def test_job_id_counts_only_if_its_launcher_started_all_ranks(
+    environ: dict[str, str], world_size: int, expected: str
+) -> None:
+    assert job_id(environ, world_size) == expected

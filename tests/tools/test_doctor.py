@@ -25,7 +25,9 @@ from collectives.runtime.launch import Launch
 from collectives.testing import simulate
 from collectives.tools import doctor
 from collectives.tools.bench import measure_pairs
-from collectives.tools.doctor import Diagnosis
+from collectives.tools.doctor import Diagnosis, Report
+from collectives.tools.reachability import Attempt, Listener, Network
+from collectives.transport.interfaces import Endpoint
 
 PAIR = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 
@@ -160,12 +162,27 @@ def test_failed_test_exchange_is_reported(rank: int, tmp_path: Path) -> None:
         assert "disagree: size" in " ".join(text.split())
 
 
-def test_loopback_address_in_multi_host_job_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    monkeypatch.setattr(doctor, "_resolve", lambda _: ["192.0.2.1"])  # Not a local address.
+def test_loopback_address_in_multi_host_job_is_reported() -> None:
+    loopback = Listener(Endpoint("127.0.1.1", 40000), "lo")
+    alternatives = [
+        Listener(Endpoint("172.17.0.1", 40001), "docker0"),
+        Listener(Endpoint("192.0.2.1", 40002), "eth1"),
+    ]
+    network = Network("first", loopback, "the hostname resolves to it", alternatives, "1-2")
+    attempt = Attempt(peer=0, failure="both hosts have this address", reachable_interfaces=["eth1"])
     job = Diagnosis(Launch("srun", 0, 2, 0, 0, one_host=False, job="7"), 1.0)
-    job.reports[1] = job.report._replace(host="other", address="10.0.0.7")
-    assert "name has no external address (rank 0)" in " ".join(str(job).split())
+    job.reports = {0: Report(network=network), 1: Report(attempts=(attempt,))}
+    job.missing.clear()
+    assert (
+        "cannot reach 127.0.1.1, which gloo uses because the hostname resolves to it (rank 0)"
+        " fix set GLOO_SOCKET_IFNAME=eth1"
+    ) in " ".join(str(job).split())
+
+
+def test_nccl_variable_without_an_interface_warns() -> None:
+    warnings = run_checks({"NCCL_SOCKET_IFNAME": "=missing0"}, problem=False)
+    expected = "NCCL_SOCKET_IFNAME==missing0 selects no interface of this host"
+    assert (expected in warnings) == (sys.platform == "linux")
 
 
 def test_unresolvable_master_addr_fails_immediately(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,13 @@
+"""The result of one of the doctor's checks."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Finding(NamedTuple):
+    """A diagnostic message with its remedy. With ``problem=False``, it is only a warning."""
+
+    message: str
+    remedy: str
+    problem: bool = True

@@ -1,0 +1,228 @@
+"""The doctor's test of whether each rank can be reached at the address that gloo would use.
+
+A rank listens on that address and on its other ones, and its peers connect to all of them. If only
+another address can be reached, the remedy is its interface. If none can, it is the firewall.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+from ..transport import interfaces
+from ..transport.address import external_addresses, gloo_interfaces, hostname_address
+from ..transport.interfaces import Endpoint, family_of, is_loopback
+from .finding import Finding
+
+# These limit the sockets that a rank opens at once.
+_MAX_PEERS = 32
+_MAX_ALTERNATIVES = 8
+
+
+class Listener(NamedTuple):
+    """A listening socket, and the name of its interface."""
+
+    endpoint: Endpoint
+    interface: str
+
+
+class Network(NamedTuple):
+    """Where a rank listens.
+
+    Args:
+        host: The :func:`~collectives.transport.interfaces.network_identity` of the rank.
+        used: The listener on the address that gloo would use, if that is known.
+        origin: Why gloo would use that address.
+        alternatives: The listeners on other addresses, with the most promising one first.
+        ports: The range from which the system chooses gloo's ports.
+    """
+
+    host: str
+    used: Listener | None
+    origin: str
+    alternatives: list[Listener]
+    ports: str
+
+
+class Attempt(NamedTuple):
+    """The result of connecting to one peer.
+
+    Args:
+        peer: The rank of the peer.
+        failure: Why its gloo address could not be reached, or an empty string if it could.
+        reachable_interfaces: Its other interfaces that could be reached.
+    """
+
+    peer: int
+    failure: str
+    reachable_interfaces: list[str]
+
+
+def default_address() -> tuple[str | None, str]:
+    """Return the address that torch's gloo uses, if that is known, and the reason for it."""
+    if names := gloo_interfaces():
+        entries = [entry for entry in interfaces.list_addresses() if entry.interface == names[0]]
+        address = entries[0].address if entries else None
+        return address, f"GLOO_SOCKET_IFNAME selects {names[0]}"
+    if address := hostname_address():
+        return address, "the hostname resolves to it"
+    return "127.0.0.1", "the hostname does not resolve to an address of this host"
+
+
+def start_listening(
+    address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_one_host: bool
+) -> Network:
+    """Listen on gloo's address until ``sockets`` is closed. Between hosts, also use the others."""
+    names = {entry.address: entry.interface for entry in interfaces.list_addresses()}
+
+    def listen(addresses: list[str]) -> list[Listener]:
+        endpoints = interfaces.listen(addresses, sockets)
+        return [Listener(endpoint, names.get(endpoint.address, "")) for endpoint in endpoints]
+
+    used = listen([address] if address else [])
+    others = []
+    if not is_one_host:
+        # GLOO_SOCKET_IFNAME can select only the first address of an interface.
+        first_addresses = {name: first for first, name in reversed(names.items())}
+        selectable = set(first_addresses.values()) - {address}
+        others = [x.address for x in external_addresses(store) if x.address in selectable]
+    return Network(
+        host=interfaces.network_identity(),
+        used=used[0] if used else None,
+        origin=origin,
+        alternatives=listen(others[:_MAX_ALTERNATIVES]),
+        ports=_ephemeral_ports(),
+    )
+
+
+def peers_to_try(rank: int, size: int) -> list[int]:
+    """Return all other ranks, or the following ones in a large job."""
+    count = min(size - 1, _MAX_PEERS)
+    return [(rank + distance) % size for distance in range(1, count + 1)]
+
+
+def peers_that_try(rank: int, size: int) -> list[int]:
+    """Return the ranks for which :func:`peers_to_try` includes ``rank``."""
+    return [(rank - distance) % size for distance in peers_to_try(0, size)]
+
+
+def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> list[Attempt]:
+    """Connect to the listeners of ``peers``, within ``timeout`` seconds."""
+    endpoints = []
+    for network in peers.values():
+        if network.used is not None and network.host != own.host:
+            endpoints += [listener.endpoint for listener in (network.used, *network.alternatives)]
+    failures = interfaces.probe(endpoints, timeout)
+
+    attempts = []
+    for rank, network in peers.items():
+        if network.used is None:
+            continue
+        endpoint = network.used.endpoint
+        if network.host == own.host:
+            failure = try_connecting(endpoint.address, endpoint.port, timeout=1.0)
+        else:
+            failure = failures.get(endpoint, "")
+        reachable = [x.interface for x in network.alternatives if x.endpoint not in failures]
+        attempts.append(Attempt(rank, failure, reachable))
+    return attempts
+
+
+def try_connecting(host: str, port: int, timeout: float) -> str:
+    """Return why a port cannot be reached, or an empty string if it can."""
+    try:
+        socket.create_connection((host, port), timeout).close()
+    except TimeoutError:
+        return interfaces.TIMED_OUT
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
+    """Wait until the store accepts connections, and return the finding if it does not."""
+    deadline = time.monotonic() + timeout
+    while failure := try_connecting(host, port, timeout=min(timeout, 5.0)):
+        if time.monotonic() > deadline:
+            return Finding(
+                f"the store of rank 0 cannot be reached at {host}, port {port} ({failure})",
+                "check that rank 0 is running at MASTER_ADDR, and allow TCP connections to port"
+                f" {port} in the firewall of its host",
+            )
+        time.sleep(0.1)
+    return None
+
+
+def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Finding]:
+    """Explain why peers could not reach a rank. ``attempts`` maps each of them to its result.
+
+    The messages leave out the rank's own address, so that ranks with one cause share one finding.
+    """
+    failures = sorted({attempt.failure for attempt in attempts.values() if attempt.failure})
+    if network.used is None or not failures:
+        return
+    address = network.used.endpoint.address
+    reasons = ", ".join(failures)
+    working = [
+        listener.interface
+        for listener in network.alternatives
+        if all(listener.interface in attempt.reachable_interfaces for attempt in attempts.values())
+    ]
+    use_interface = f"set GLOO_SOCKET_IFNAME={working[0]}" if working else ""
+    open_ports = (
+        f"allow TCP connections between the hosts on ports {network.ports}. To open fewer, run"
+        ' `sysctl -w net.ipv4.ip_local_port_range="40000 41000"` on every host, and allow those'
+    )
+
+    if is_loopback(address):
+        message = f"other hosts cannot reach {address}, which gloo uses because {network.origin}"
+        yield Finding(message, use_interface or _guess_interface(network))
+        if working or not network.alternatives:
+            return
+        message = "no other address of the host accepts connections from all peers either"
+        yield Finding(f"{message}, which points to a firewall", open_ports)
+    elif working:
+        message = (
+            f"some peers cannot reach the address of {network.used.interface} ({reasons}), which"
+            f" gloo uses because {network.origin}"
+        )
+        yield Finding(message, use_interface)
+    else:
+        message = (
+            "all ranks reach the store, but some cannot connect to gloo on"
+            f" {network.used.interface} ({reasons}). gloo listens on a random port, which a"
+            " firewall probably blocks"
+        )
+        yield Finding(message, open_ports)
+
+
+def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
+    """Check that gloo would use IPv4 on all ranks, or IPv6 on all ranks."""
+    examples: dict[socket.AddressFamily, str] = {}
+    for rank, network in sorted(networks.items()):
+        if network.used is not None and not is_loopback(network.used.endpoint.address):
+            address = network.used.endpoint.address
+            examples.setdefault(family_of(address), f"{address} on rank {rank}")
+    if len(examples) > 1:
+        yield Finding(
+            f"gloo cannot mix IPv4 and IPv6, but it uses {' and '.join(examples.values())}",
+            "set GLOO_SOCKET_IFNAME to an interface that has the same kind of address on all hosts",
+        )
+
+
+def _guess_interface(network: Network) -> str:
+    if not network.alternatives:
+        return "set GLOO_SOCKET_IFNAME to the interface that connects the hosts"
+    return f"set GLOO_SOCKET_IFNAME={network.alternatives[0].interface}"
+
+
+def _ephemeral_ports() -> str:
+    with suppress(OSError):
+        return "-".join(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+    return "49152-65535"  # This is the default of macOS and Windows.

@@ -1,0 +1,145 @@
+"""The doctor must name the cause of a network problem, and its remedy must work (case C3)."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping
+
+import pytest
+
+from collectives.tools.doctor import run_doctor
+from tests.support.hosts import MASTER_PORT, Cluster, Job
+
+pytestmark = pytest.mark.hosts
+
+
+def run(cluster: Cluster, env: Mapping[str, str] | None = None, seconds: float = 10) -> Job:
+    def program() -> None:
+        os.environ["LOCAL_RANK"] = os.environ["RANK"]  # Emulated hosts share their devices.
+        run_doctor(seconds)
+
+    job = cluster.ranks(program, env=env)
+    assert None not in job.wait(), job.report()
+    return job
+
+
+def diagnose(cluster: Cluster, env: Mapping[str, str] | None = None) -> str:
+    """Return the report in one line. Only rank 0 may print, and its exit code must match."""
+    job = run(cluster, env)
+    report = " ".join(job.output(0).split())
+    assert job.exit_codes()[0] == int("doctor: no problems" not in report), job.report()
+    assert job.output() == job.output(0), job.report()
+    return report
+
+
+def suggested_variable(report: str) -> dict[str, str]:
+    (interface,) = re.findall(r"set GLOO_SOCKET_IFNAME=(\w+)", report)
+    return {"GLOO_SOCKET_IFNAME": interface}
+
+
+def replace_firewalls(cluster: Cluster, ports: str, verdict: str = "drop") -> None:
+    for host in range(cluster.size):
+        cluster.run(host, "nft", "add table inet firewall; delete table inet firewall")
+        cluster.firewall(host, ports, verdict=verdict)
+
+
+@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
+def test_healthy_hosts_show_their_addresses(ipv6: bool) -> None:
+    with Cluster(3, ipv6=ipv6) as cluster:
+        report = diagnose(cluster)
+        assert "no problems" in report
+        for host in range(cluster.size):
+            assert f" {cluster.address(host)} 2 of 2 cpu " in report
+
+
+@pytest.mark.parametrize(
+    ("own_address", "env", "cause"),
+    [
+        pytest.param(
+            "127.0.1.1",
+            {},
+            "127.0.1.1, which gloo uses because the hostname resolves to it",
+            marks=pytest.mark.hosts_sample,
+        ),
+        ("", {}, "127.0.0.1, which gloo uses because the hostname does not resolve"),
+        (None, {"GLOO_SOCKET_IFNAME": "lo"}, "because GLOO_SOCKET_IFNAME selects lo"),
+    ],
+)
+def test_loopback_address(own_address: str | None, env: dict[str, str], cause: str) -> None:
+    with Cluster(2, own_address=own_address) as cluster:
+        report = diagnose(cluster, env)
+        assert "1 problem" in report
+        assert cause in report
+        assert "no problems" in diagnose(cluster, suggested_variable(report))
+
+
+def test_firewall_on_one_of_two_networks() -> None:
+    with Cluster(2, interfaces=2) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        report = diagnose(cluster)
+        assert "cannot reach the address of eth0 (no answer)" in report
+        assert "no problems" in diagnose(cluster, suggested_variable(report))
+
+
+@pytest.mark.parametrize(
+    ("verdict", "reason"), [("drop", "no answer"), ("reject", "Connection refused")]
+)
+def test_firewall_that_admits_only_the_store(verdict: str, reason: str) -> None:
+    with Cluster(2) as cluster:
+        replace_firewalls(cluster, str(MASTER_PORT), verdict)
+        report = diagnose(cluster)
+        assert f"({reason}). gloo listens on a random port, which a firewall" in report
+        assert f" {cluster.address(1)} 0 of 1 " in report
+
+        (ports,) = re.findall(r"on ports (\d+-\d+)", report)
+        replace_firewalls(cluster, f"{MASTER_PORT}, {ports}", verdict)
+        assert "no problems" in diagnose(cluster)
+
+        (command,) = re.findall(r"`(sysctl .*)`", report)
+        for host in range(cluster.size):
+            cluster.run(host, *shlex.split(command))
+        replace_firewalls(cluster, f"{MASTER_PORT}, 40000-41000", verdict)
+        assert "no problems" in diagnose(cluster)
+
+
+def test_firewall_and_loopback_address_are_both_reported() -> None:
+    with Cluster(2, own_address="127.0.1.1") as cluster:
+        replace_firewalls(cluster, str(MASTER_PORT), "reject")
+        report = diagnose(cluster)
+        assert "2 problems" in report
+        assert "points to a firewall" in report
+
+
+def test_firewall_that_blocks_the_store() -> None:
+    with Cluster(2) as cluster:
+        cluster.firewall(0, "22")
+        job = run(cluster, seconds=2)
+        assert job.exit_codes() == [1, 0]
+        assert "allow TCP connections to MASTER_PORT" in " ".join(job.output(0).split())
+        assert f"port {MASTER_PORT} (no answer)" in " ".join(job.output(1).split())
+
+
+def test_mixed_address_families() -> None:
+    with Cluster(2, ipv6=True) as cluster:
+        cluster.run(1, "ip", "address", "add", "10.78.0.2/24", "dev", "eth0")
+        report = diagnose(cluster, {"GLOO_SOCKET_IFNAME": "eth0"})
+        assert "gloo cannot mix IPv4 and IPv6" in report
+
+
+@pytest.mark.accelerator
+def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
+    with Cluster(2, own_address="127.0.1.1") as cluster:
+        report = diagnose(cluster)
+        assert "no problems warning a gloo process group would use 127.0.1.1" in report
+        assert suggested_variable(report) == {"GLOO_SOCKET_IFNAME": "eth0"}
+        assert f" {cluster.address(1)} 1 of 1 cuda:1 " in report
+
+
+@pytest.mark.accelerator
+def test_nccl_job_behind_a_firewall() -> None:
+    with Cluster(2) as cluster:
+        replace_firewalls(cluster, str(MASTER_PORT))
+        assert "which a firewall probably blocks" in diagnose(cluster)

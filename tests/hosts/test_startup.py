@@ -1,0 +1,298 @@
+"""Whatever starts with plain ``torch.distributed`` must start with this library."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Mapping
+from datetime import timedelta
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.transport import host as host_transport
+from tests.support.hosts import MASTER_PORT, Cluster
+
+pytestmark = pytest.mark.hosts
+
+DEBIAN = "127.0.1.1"  # Debian and Ubuntu resolve the hostname to this address.
+TIMEOUT = 30
+
+
+def init_process_group(backend: str, init_method: str = "env://") -> torch.device:
+    """Create the default group as a script would, and check that it works without the library."""
+    rank = int(os.environ["RANK"])
+    device = torch.device("cpu")
+    if "nccl" in backend:
+        device = torch.device("cuda", rank)
+        torch.cuda.set_device(device)
+    dist.init_process_group(
+        backend,
+        init_method,
+        rank=rank,
+        world_size=int(os.environ["WORLD_SIZE"]),
+        timeout=timedelta(seconds=TIMEOUT),
+    )
+    dist.all_reduce(torch.ones(1, device=device))
+    return device
+
+
+def check_shift(exchange: Exchange) -> None:
+    x = torch.full((2,), float(exchange.rank), device=exchange.device)
+    assert exchange.shift(x).tolist() == [(exchange.rank - 1) % exchange.size] * 2
+
+
+def exchange_and_list_ports(cluster: Cluster, device: torch.device) -> None:
+    """Exchange, and print the sockets on which this rank listens."""
+    exchange = Exchange(Ring, RawDDPAdapter(device=device), timeout=TIMEOUT)
+    check_shift(exchange)
+    host = int(socket.gethostname().removeprefix("host"))
+    for line in cluster.run(host, "ss", "--listening", "--tcp", "--numeric", "-p").splitlines():
+        if f"pid={os.getpid()}," in line:
+            print("LISTENS", line.split()[3])
+    check_shift(exchange)
+    dist.destroy_process_group()
+
+
+def listening_addresses(output: str) -> set[str]:
+    sockets = re.findall(r"LISTENS \[?([^\]\s]+)\]?:(\d+)", output)
+    return {address for address, port in sockets if int(port) != MASTER_PORT}
+
+
+def run(
+    cluster: Cluster,
+    backend: str = "nccl",
+    *,
+    ranks_per_host: int = 1,
+    env: Mapping[str, object] | None = None,
+    init_method: str = "env://",
+) -> list[set[str]]:
+    """Run a job, and return the addresses on which each rank has listened, except for the store."""
+
+    def program() -> None:
+        exchange_and_list_ports(cluster, init_process_group(backend, init_method))
+
+    job = cluster.ranks(program, ranks_per_host, env)
+    job.check()
+    return [listening_addresses(job.output(rank)) for rank in range(len(job.processes))]
+
+
+def addresses_of(cluster: Cluster, interface: int, ranks_per_host: int = 1) -> list[set[str]]:
+    ranks = range(cluster.size * ranks_per_host)
+    return [{cluster.address(rank // ranks_per_host, interface)} for rank in ranks]
+
+
+def add_dead_end(cluster: Cluster, host: int, name: str, address: str) -> None:
+    """Give a host a running interface that leads nowhere."""
+    cluster.run(host, *f"ip link add {name} type veth peer name {name}-end".split())
+    cluster.run(host, *f"ip address add {address} dev {name}".split())
+    cluster.run(host, *f"ip link set {name}-end up".split())
+    cluster.run(host, *f"ip link set {name} up".split())
+
+
+# ---- NCCL (case C1) ------------------------------------------------------------------------------
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
+@pytest.mark.parametrize(
+    "own_address", [pytest.param(DEBIAN, marks=pytest.mark.hosts_sample), "", None]
+)
+def test_nccl_job_starts_whatever_the_hostname_resolves_to(
+    own_address: str | None, ipv6: bool
+) -> None:
+    with Cluster(2, own_address=own_address, ipv6=ipv6) as cluster:
+        assert run(cluster, ranks_per_host=2) == addresses_of(cluster, 0, ranks_per_host=2)
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
+def test_adapter_starts_an_nccl_job_itself(ipv6: bool) -> None:
+    def program() -> None:
+        with RawDDPAdapter(device=f"cuda:{os.environ['RANK']}", timeout=TIMEOUT) as adapter:
+            check_shift(Exchange(Ring, adapter))
+
+    with Cluster(2, own_address=DEBIAN, ipv6=ipv6) as cluster:
+        cluster.ranks(program).check()
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("store", ["address", "hostname", "file"])
+@pytest.mark.parametrize("own_address", [DEBIAN, None])
+def test_first_interface_that_does_not_connect_is_skipped(
+    store: str, own_address: str | None
+) -> None:
+    """With "hostname", host 0 reaches its own store through 127.0.1.1 or through eth0."""
+    with Cluster(3, interfaces=2, own_address=own_address) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        env = {"MASTER_ADDR": "host0" if store == "hostname" else cluster.address(0, 1)}
+        init_method = (cluster.directory / "store").as_uri() if store == "file" else "env://"
+        assert run(cluster, env=env, init_method=init_method) == addresses_of(cluster, 1)
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
+def test_bridges_of_containers_are_skipped(ipv6: bool) -> None:
+    with Cluster(2, own_address=DEBIAN, ipv6=ipv6) as cluster:
+        for host in range(cluster.size):
+            add_dead_end(cluster, host, "docker0", "172.17.0.1/16")
+            add_dead_end(cluster, host, "custom0", f"10.99.{host}.1/24")
+        init_method = (cluster.directory / "store").as_uri()  # It has no route as a hint.
+        assert run(cluster, init_method=init_method) == addresses_of(cluster, 0)
+
+
+@pytest.mark.accelerator
+def test_all_ranks_use_one_address_family() -> None:
+    """Each hostname resolves to IPv6, which the second host has lost."""
+    with Cluster(2, ipv6=True) as cluster:
+        for host in range(cluster.size):
+            cluster.run(host, "ip", "address", "add", f"10.78.0.{host + 1}/24", "dev", "eth0")
+        cluster.run(1, "ip", "-6", "address", "flush", "dev", "eth0")
+        assert run(cluster, env={"MASTER_ADDR": "10.78.0.1"}) == [{"10.78.0.1"}, {"10.78.0.2"}]
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize(
+    ("env", "interface"),
+    [
+        ({"GLOO_SOCKET_IFNAME": "eth1", "NCCL_SOCKET_IFNAME": "eth0"}, 1),
+        ({"GLOO_SOCKET_IFNAME": "missing0,eth1,eth0"}, 1),
+        ({"GLOO_SOCKET_IFNAME": "missing0"}, 0),
+        ({"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "eth1"}, 1),
+        ({"NCCL_SOCKET_IFNAME": "^=eth0"}, 1),
+        ({"NCCL_SOCKET_IFNAME": "ib"}, 0),
+    ],
+    ids=str,
+)
+def test_nccl_job_follows_the_socket_variables(env: dict[str, str], interface: int) -> None:
+    with Cluster(2, interfaces=2, own_address=DEBIAN) as cluster:
+        assert run(cluster, env=env) == addresses_of(cluster, interface)
+
+
+@pytest.mark.accelerator
+def test_ignored_gloo_variable_is_logged() -> None:
+    with Cluster(2) as cluster:
+        job = cluster.ranks(
+            lambda: exchange_and_list_ports(cluster, init_process_group("nccl")),
+            env={"GLOO_SOCKET_IFNAME": "missing0"},
+        )
+        assert "missing0 names no interface that other hosts can reach" in job.check()
+
+
+@pytest.mark.accelerator
+def test_large_nccl_job_connects_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_transport, "MAX_FULL_MESH_SIZE", 1)
+    with Cluster(4, own_address=DEBIAN) as cluster:
+        assert run(cluster) == addresses_of(cluster, 0)
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.parametrize("interfaces", [0, 2])
+def test_one_host_listens_only_on_loopback(interfaces: int, same_host: str) -> None:
+    env = {"MASTER_ADDR": "localhost", "COLLECTIVES_SAME_HOST": same_host}
+    with Cluster(1, interfaces=interfaces, own_address="") as cluster:
+        assert run(cluster, ranks_per_host=2, env=env) == [{"127.0.0.1"}] * 2
+
+
+@pytest.mark.accelerator
+def test_group_with_both_backends_keeps_its_interface() -> None:
+    with Cluster(2, interfaces=2) as cluster:
+        env = {"NCCL_SOCKET_IFNAME": "eth1"}
+        assert run(cluster, "cpu:gloo,cuda:nccl", env=env) == addresses_of(cluster, 0)
+
+
+# ---- gloo ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
+@pytest.mark.parametrize(
+    ("env", "interface"),
+    [({}, 0), ({"NCCL_SOCKET_IFNAME": "eth1"}, 0), ({"GLOO_SOCKET_IFNAME": "eth1"}, 1)],
+    ids=str,
+)
+def test_cpu_job_keeps_the_interface_of_its_group(
+    env: dict[str, str], interface: int, ipv6: bool
+) -> None:
+    with Cluster(2, interfaces=2, ipv6=ipv6) as cluster:
+        env = {**env, "MASTER_ADDR": cluster.address(0, 1 - interface)}
+        assert run(cluster, "gloo", env=env) == addresses_of(cluster, interface)
+
+
+def test_cpu_job_with_a_list_of_interfaces() -> None:
+    with Cluster(2, interfaces=3, own_address=DEBIAN) as cluster:
+        addresses = run(cluster, "gloo", env={"GLOO_SOCKET_IFNAME": "eth2,eth1"})
+        assert addresses[1] == {cluster.address(1, 1), cluster.address(1, 2)}
+
+
+def test_cpu_job_that_sets_its_interface_only_for_init_process_group() -> None:
+    def program() -> None:
+        device = init_process_group("gloo")
+        del os.environ["GLOO_SOCKET_IFNAME"]
+        exchange_and_list_ports(cluster, device)
+
+    with Cluster(2, own_address=DEBIAN) as cluster:
+        cluster.ranks(program, env={"GLOO_SOCKET_IFNAME": "eth0"}).check()
+
+
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.parametrize("interfaces", [0, 2])
+def test_cpu_job_on_one_host_stays_on_loopback(interfaces: int, same_host: str) -> None:
+    env = {"MASTER_ADDR": "localhost", "COLLECTIVES_SAME_HOST": same_host}
+    with Cluster(1, interfaces=interfaces, own_address=DEBIAN) as cluster:
+        for addresses in run(cluster, "gloo", ranks_per_host=2, env=env):
+            assert DEBIAN in addresses
+            assert addresses <= {DEBIAN, "127.0.0.1"}
+
+
+def test_adapter_points_to_the_doctor_where_gloo_itself_fails() -> None:
+    with Cluster(2, own_address=DEBIAN) as cluster:
+        job = cluster.ranks(lambda: RawDDPAdapter(timeout=5).__enter__())
+        assert job.wait() == [1, 1]
+        assert "run `python -m collectives doctor`" in job.output()
+
+
+# ---- one launch per host (case C2) ---------------------------------------------------------------
+
+
+def variables_of_own_launch(launcher: str, host: int) -> dict[str, object]:
+    """Return the environment of the only process of a launch on one host."""
+    srun = {"SLURM_PROCID": 0, "SLURM_LOCALID": 0, "SLURM_STEP_NUM_TASKS": 1, "SLURM_NTASKS": 2}
+    torchrun = {"RANK": 0, "LOCAL_RANK": 0, "WORLD_SIZE": 1, "ROLE_WORLD_SIZE": 1}
+    torchrun_with_id = {**torchrun, "TORCHELASTIC_RUN_ID": f"run{host}"}
+    launches: dict[str, dict[str, object]] = {
+        "srun step": {**srun, "SLURM_JOB_ID": 7, "SLURM_STEP_ID": host},
+        "SLURM job": {**srun, "SLURM_JOB_ID": 7 + host, "SLURM_STEP_ID": 0},
+        "torchrun": torchrun_with_id,
+        "torchrun, overwritten": {**torchrun_with_id, "RANK": host, "WORLD_SIZE": 2},
+    }
+    return launches[launcher]
+
+
+@pytest.mark.parametrize("initializer", ["script", "adapter"])
+@pytest.mark.parametrize(
+    "launcher", ["srun step", "SLURM job", "torchrun", "torchrun, overwritten"]
+)
+def test_each_host_has_its_own_launch(launcher: str, initializer: str) -> None:
+    def program(rank: int) -> None:
+        adapter = RawDDPAdapter(rank=rank, size=2, timeout=TIMEOUT)
+        if initializer == "script":
+            dist.init_process_group("gloo", rank=rank, world_size=2)
+            adapter = RawDDPAdapter()
+        with adapter:
+            check_shift(Exchange(Ring, adapter, timeout=TIMEOUT))
+
+    with Cluster(2) as cluster:
+        master = {"MASTER_ADDR": cluster.address(0), "MASTER_PORT": MASTER_PORT}
+        jobs = []
+        for host in range(cluster.size):
+            env = {**master, **variables_of_own_launch(launcher, host)}
+            jobs.append(cluster.start(host, partial(program, rank=host), env))
+        for job in jobs:
+            job.check()
