@@ -18,7 +18,7 @@ import textwrap
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -54,7 +54,7 @@ _LOCAL_PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # Used 
 _NETWORK_TIMEOUT = 6.0  # In seconds; long enough for a DNS lookup to retry once.
 _GOODBYE_TIMEOUT = 2.0  # In seconds; how long rank 0 keeps the store for the last reads.
 _COLUMNS = ("rank", "host", "torch", "gloo uses", "reached by", "device", "4 bytes", "1 MiB")
-_STAGES = 10  # No diagnosis takes longer than this many timeouts.
+_MAX_TIMEOUTS = 10  # No diagnosis takes longer than this many timeouts.
 
 
 # ---- local checks --------------------------------------------------------------------------------
@@ -237,10 +237,14 @@ class Diagnosis:
         plan = self.finish_stage(store, "found")
         if plan.proceed:
             with ExitStack() as sockets:
-                self.try_addresses(store, plan, sockets)
+                with self.reporting_errors(store):
+                    rendezvous = Rendezvous(PrefixStore("rendezvous", store), self.rank, self.size)
+                    rendezvous.run(self.seconds)  # This compares the settings of the ranks.
+                    self.try_addresses(store, plan, sockets)
                 plan = self.finish_stage(store, "reached")
         if plan.proceed:
-            self.report = self.exchange(PrefixStore("group", store))
+            with self.reporting_errors(store):
+                self.exchange(PrefixStore("group", store))
             self.finish_stage(store, "tried")
         self.leave(store)
 
@@ -261,6 +265,17 @@ class Diagnosis:
         """Add a finding to the report of this rank."""
         self.report = self.report._replace(findings=(*self.report.findings, finding))
         self.reports[self.rank] = self.report
+
+    @contextmanager
+    def reporting_errors(self, store: Store) -> Iterator[None]:
+        """Put an error from the block into the report of this rank."""
+        try:
+            yield
+        except (CollectivesError, RuntimeError, ValueError) as error:
+            index = store.add("errors", 1)
+            self.report = self.report._replace(
+                latency="failed", error=str(error), error_index=index
+            )
 
     def finish_stage(self, store: Store, stage: str) -> Plan:
         """Send this rank's report to rank 0, and return its decision."""
@@ -335,34 +350,32 @@ class Diagnosis:
             self.add_finding(Finding(message, remedy, problem=False))
         return address, "it was the first choice of the search for an address"
 
-    def exchange(self, store: Store) -> Report:
+    def exchange(self, store: Store) -> None:
         """Create a process group and shift tensors around a ring of all ranks."""
-        try:
-            device = torch.device("cpu") if self.file else pick_device(self.launch.local_rank)
-            on_cpu = device.type == "cpu"
-            if not on_cpu:
-                torch.get_device_module(device).set_device(device)
-            Rendezvous(PrefixStore("rendezvous", store), self.rank, self.size).run(self.seconds)
-            dist.init_process_group(
-                "gloo" if on_cpu else None,
-                store=store,
-                rank=self.rank,
-                world_size=self.size,
-                timeout=timedelta(seconds=self.seconds),
-                device_id=None if on_cpu else device,
-            )
-            exchange = Exchange(Ring, _DefaultGroup(), name="doctor", timeout=self.seconds)
-            small, large = _measure(exchange, 1), _measure(exchange, 2**18)
-            if self.on_success is not None:
-                self.on_success(exchange)
-            assert dist.group.WORLD is not None
-            registry.shut_down(dist.group.WORLD, "finished", self.seconds)
-        except (CollectivesError, RuntimeError, ValueError) as error:
-            return self.report._replace(
-                latency="failed", error=str(error), error_index=store.add("errors", 1)
-            )
-        latency, bandwidth = f"{small * 1e6:.0f} us", f"{2**20 / large / 1e9:.2f} GB/s"
-        return self.report._replace(device=str(device), latency=latency, bandwidth=bandwidth)
+        device = torch.device("cpu") if self.file else pick_device(self.launch.local_rank)
+        on_cpu = device.type == "cpu"
+        if not on_cpu:
+            torch.get_device_module(device).set_device(device)
+        dist.init_process_group(
+            "gloo" if on_cpu else None,
+            store=store,
+            rank=self.rank,
+            world_size=self.size,
+            timeout=timedelta(seconds=self.seconds),
+            device_id=None if on_cpu else device,
+        )
+        exchange = Exchange(Ring, _DefaultGroup(), name="doctor", timeout=self.seconds)
+        small_seconds = _measure(exchange, 1)
+        large_seconds = _measure(exchange, 2**18)
+        if self.on_success is not None:
+            self.on_success(exchange)
+        assert dist.group.WORLD is not None
+        registry.shut_down(dist.group.WORLD, "finished", self.seconds)
+        self.report = self.report._replace(
+            device=str(device),
+            latency=f"{small_seconds * 1e6:.0f} us",
+            bandwidth=f"{2**20 / large_seconds / 1e9:.2f} GB/s",
+        )
 
     def findings(self) -> dict[Finding, list[int]]:
         """Map each finding to the affected ranks. An empty list stands for the whole job."""
@@ -475,7 +488,7 @@ def run_doctor(
     job = Diagnosis(launch, seconds, file, on_success)
     try:
         # The callback may take arbitrarily long, but each of its exchanges has a timeout.
-        call_with_timeout(job.run, _STAGES * seconds if on_success is None else 1e9)
+        call_with_timeout(job.run, _MAX_TIMEOUTS * seconds if on_success is None else 1e9)
     except KeyboardInterrupt:
         pass
     except (CollectivesError, RuntimeError, CallTimeoutError) as error:

@@ -208,6 +208,24 @@ def test_group_with_both_backends_keeps_its_interface() -> None:
         assert run(cluster, "cpu:gloo,cuda:nccl", env=env) == addresses_of(cluster, 0)
 
 
+@pytest.mark.accelerator
+@pytest.mark.parametrize("verify", [True, False])
+def test_remedies_of_a_job_behind_a_firewall(verify: bool) -> None:
+    """The emulated NCCL gets through. test_doctor.py tests the remedies that fix the network."""
+
+    def program() -> None:
+        adapter = RawDDPAdapter(device=init_process_group("nccl"))
+        check_shift(Exchange(Ring, adapter, timeout=5, verify=verify))
+
+    with Cluster(2) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT))
+        job = cluster.ranks(program)
+        assert job.wait() == [int(verify)] * 2, job.report()
+        if verify:
+            assert re.search("Allow TCP connections.*doctor.*verify=False", job.output())
+
+
 # ---- gloo ----------------------------------------------------------------------------------------
 
 
