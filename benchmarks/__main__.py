@@ -14,9 +14,10 @@ from importlib import import_module
 
 import torch
 
-from .harness import DOCS
+from .harness import DOCS, NotMeasuredError
 
-TIMED_PARTS = ["exchange", "losses", "context", "domain", "safeguards"]
+# "latency" comes first, because it forks this process, which must not have started threads.
+TIMED_PARTS = ["latency", "exchange", "losses", "context", "domain", "safeguards"]
 PARTS = [*TIMED_PARTS, "scale"]  # The message counts of "scale" do not depend on the machine.
 
 
@@ -31,7 +32,11 @@ def main() -> None:
     for part in parts:
         print(f"Running {part} ...", flush=True)
         start = time.monotonic()
-        text = import_module(f"benchmarks.{part}").report().strip()
+        try:
+            text = import_module(f"benchmarks.{part}").report().strip()
+        except NotMeasuredError as error:
+            print(f"Skipped {part}: {error}\n")
+            continue
         if part in TIMED_PARTS:
             text += f"\n\nMeasured on {machine} and torch {torch.__version__}."
         replace_section(part, text)
@@ -40,7 +45,9 @@ def main() -> None:
 
 def replace_section(part: str, text: str) -> None:
     """Replace the text between the two markers of a part in docs/performance.md."""
-    page, begin, end = DOCS / "performance.md", f"<!-- begin {part} -->", f"<!-- end {part} -->"
+    page = DOCS / "performance.md"
+    begin = f"<!-- begin {part} -->"
+    end = f"<!-- end {part} -->"
     before, rest = page.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)
     page.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}", encoding="utf-8")

@@ -24,6 +24,10 @@ DOCS = Path(__file__).parents[1] / "docs"
 BLUE, ORANGE = "#1c6fd1", "#d9560b"
 
 
+class NotMeasuredError(Exception):
+    """This machine cannot run a benchmark, so its table stays as it is."""
+
+
 def run_ranks(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
     """Run ``function(*args)`` on each rank of a gloo group and return the results by rank.
 

@@ -1,0 +1,206 @@
+"""Cases C5 to C8: on a ring of four hosts, every survivor names what has failed, and exits."""
+
+from __future__ import annotations
+
+import re
+import signal
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from tests.support.hosts import Cluster, Job
+
+pytestmark = pytest.mark.hosts
+
+SIZE = 4
+TIMEOUT = 6.0
+GRACE = 3.0  # The library guarantees that a rank ends at most this long after the timeout.
+SMALL = 64
+LARGE = 1 << 17  # A payload of this many elements follows its envelope.
+
+
+def exchange_steps(length: int, device: str = "cpu", timeout: float = TIMEOUT) -> None:
+    """Exchange with both neighbors until the test creates the file "stop"."""
+    with RawDDPAdapter(device=device, timeout=60) as adapter:
+        exchange = Exchange(Ring, adapter, timeout=60)
+        exchange.all_reduce(torch.ones(1, device=exchange.device)).item()
+        exchange = Exchange(Ring, adapter, timeout=timeout)
+        rank = exchange.rank
+        for step in count():
+            x = torch.full((length,), float(10 * step + rank), device=exchange.device)
+            from_left, from_right = exchange.exchange(to_left=x, to_right=x)
+            if device == "cpu":  # The emulator's NCCL does not use the network of the hosts.
+                assert (from_left == 10 * step + (rank - 1) % SIZE).all()
+                assert (from_right == 10 * step + (rank + 1) % SIZE).all()
+            if step == 3:
+                print("RUNNING")
+            if Path(f"idle {rank}").exists():
+                time.sleep(3 * TIMEOUT)
+            if step % 4 == 0 and is_stopped(exchange):
+                return
+
+
+def is_stopped(exchange: Exchange) -> bool:
+    if not Path("can stop").exists():  # It exists from the start, or never.
+        return False
+    return bool(exchange.all_reduce(torch.tensor(int(Path("stop").exists()))))
+
+
+def start(cluster: Cluster, program: Callable[[], None]) -> Job:
+    job = cluster.ranks(program)
+    assert job.wait_for("RUNNING", count=SIZE), job.report()
+    return job
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault, the ranks that survive it, and a pattern that the error of each must match."""
+
+    inject: Callable[[Cluster, Job], object]
+    survivors: tuple[int, ...]
+    pattern: str
+
+
+def send_signal(rank: int, number: int) -> Callable[[Cluster, Job], None]:
+    return lambda _, job: job.processes[rank].send_signal(number)
+
+
+FAULTS = {
+    "killed rank": Fault(
+        send_signal(2, signal.SIGKILL), (0, 1, 3), r"PeerLost: rank 2 exited or closed"
+    ),
+    "killed rank with the store": Fault(
+        send_signal(0, signal.SIGKILL), (1, 2, 3), r"PeerLost: rank 0 exited or closed"
+    ),
+    "lost host": Fault(
+        lambda cluster, _: cluster.power_off(2),
+        (0, 1, 3),
+        r"ExchangeTimeout: .*; rank [13] cannot reach rank 2, which has not answered for \d+ s[. ]",
+    ),
+    "lost store": Fault(
+        lambda cluster, _: cluster.power_off(0),
+        (1, 2, 3),
+        r"ExchangeTimeout: .*; rank [13] cannot reach rank 0, .* and neither has the store",
+    ),
+    "partitioned pair": Fault(
+        lambda cluster, _: cluster.partition(1, 2),
+        (0, 1, 2, 3),
+        r"ExchangeTimeout: .*; (rank 1 cannot reach rank 2|rank 2 cannot reach rank 1)",
+    ),
+    "partitioned from the store": Fault(
+        lambda cluster, _: cluster.partition(0, 1),
+        (0, 1, 2, 3),
+        r"ExchangeTimeout: .*; (rank 0 cannot reach rank 1|rank 1 cannot reach rank 0)",
+    ),
+}
+
+
+def check_survivors(cluster: Cluster, job: Job, fault: Fault) -> None:
+    fault.inject(cluster, job)
+    injected = time.monotonic()
+    codes = job.wait(timeout=60)
+    for rank in fault.survivors:
+        output = job.output(rank)
+        assert codes[rank] == 1, job.report()  # That is an exception, and not a signal.
+        assert re.search(fault.pattern, output), job.report()
+        assert "even_steps" not in output, job.report()
+        assert "store is down" not in output, job.report()
+        exit_time = job.exit_times()[rank]
+        assert exit_time is not None
+        print(f"rank {rank} ended after {exit_time - injected:.2f} s")
+        assert exit_time - injected < TIMEOUT + GRACE, job.report()
+
+
+@pytest.mark.parametrize("length", [SMALL, LARGE])
+@pytest.mark.parametrize("round_trip_ms", [0, 60, 160, 300])
+@pytest.mark.parametrize("name", FAULTS)
+def test_survivors_name_what_has_failed(name: str, round_trip_ms: int, length: int) -> None:
+    with Cluster(SIZE, delay_ms=round_trip_ms / 2) as cluster:
+        job = start(cluster, partial(exchange_steps, length))
+        check_survivors(cluster, job, FAULTS[name])
+
+
+@pytest.mark.hosts_sample
+def test_lost_host_is_named_on_a_slow_network() -> None:
+    with Cluster(SIZE, delay_ms=30) as cluster:
+        job = start(cluster, partial(exchange_steps, SMALL))
+        check_survivors(cluster, job, FAULTS["lost host"])
+
+
+def test_partition_differs_from_a_lost_host() -> None:
+    """The store shows that both ends are running."""
+    with Cluster(SIZE, delay_ms=30) as cluster:
+        job = start(cluster, partial(exchange_steps, SMALL, timeout=9))
+        cluster.partition(1, 2)
+        assert job.wait(timeout=60) == [1] * SIZE, job.report()
+        for rank in range(SIZE):
+            assert "the network between their hosts is broken" in job.output(rank), job.report()
+
+
+@pytest.mark.parametrize("round_trip_ms", [60, 300])
+def test_rank_that_is_elsewhere_is_not_called_unreachable(round_trip_ms: int) -> None:
+    with Cluster(SIZE, delay_ms=round_trip_ms / 2) as cluster:
+        job = start(cluster, partial(exchange_steps, SMALL))
+        (cluster.directory / "idle 2").touch()
+        assert job.wait_for("ExchangeTimeout", count=3, timeout=60), job.report()
+        for rank in (0, 1, 3):
+            assert "rank 2 is not in an exchange of this group" in job.output(rank), job.report()
+        assert "cannot reach" not in job.output()
+
+
+def lose_packets(cluster: Cluster) -> None:
+    cluster.set_loss(percent=2)
+    time.sleep(8)
+
+
+def interrupt(cluster: Cluster, host: int) -> None:
+    cluster.disconnect(host)
+    time.sleep(2.5)
+    cluster.heal()
+    time.sleep(2)
+
+
+@pytest.mark.parametrize("length", [SMALL, LARGE])
+@pytest.mark.parametrize("round_trip_ms", [None, 60, 300])
+@pytest.mark.parametrize(
+    "disturb",
+    [lose_packets, partial(interrupt, host=2), partial(interrupt, host=0)],
+    ids=["loss", "outage", "outage of the store"],
+)
+def test_healthy_run_reports_nothing(
+    disturb: Callable[[Cluster], None], round_trip_ms: int | None, length: int
+) -> None:
+    delay_ms = None if round_trip_ms is None else round_trip_ms / 2
+    with Cluster(SIZE, delay_ms=delay_ms) as cluster:
+        (cluster.directory / "can stop").touch()
+        job = start(cluster, partial(exchange_steps, length, timeout=60))
+        disturb(cluster)
+        (cluster.directory / "stop").touch()
+        lines = job.check().splitlines()
+        assert [line for line in lines if not line.startswith("[Gloo]")] == ["RUNNING"] * SIZE
+
+
+def test_last_payload_survives_the_exit_of_its_sender() -> None:
+    """Rank 0 is done once its kernel has the data, which then takes seconds to cross the link.
+
+    If it closed its socket then, the next question of the waiting rank would reset the connection.
+    """
+
+    def program() -> None:
+        torch.distributed.init_process_group("gloo")
+        chain = Exchange(Ring(2, periodic=False), RawDDPAdapter())
+        received = chain.shift(torch.ones(LARGE))
+        assert received.sum() == chain.rank * LARGE
+
+    with Cluster(2) as cluster:
+        cluster.run(0, "sysctl", "net.ipv4.tcp_wmem=4096 4194304 4194304")
+        cluster.set_bandwidth(megabits=1)
+        cluster.ranks(program).check()
