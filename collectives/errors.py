@@ -11,6 +11,7 @@
         ├── ExchangeMismatch
         ├── PeerLost
         ├── ExchangeTimeout (TimeoutError)
+        ├── MalformedRecord
         ├── PendingDropped
         └── ExchangeClosed
 
@@ -55,6 +56,10 @@ class PeerLost(ExchangeError):  # noqa: N818
 
 class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818
     """An exchange did not complete within its timeout."""
+
+
+class MalformedRecord(ExchangeError):  # noqa: N818
+    """A message or a value in the store does not have the form that this version writes."""
 
 
 class PendingDropped(ExchangeError):  # noqa: N818

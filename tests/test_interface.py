@@ -31,7 +31,8 @@ PUBLIC_NAMES = {
     """,
     "collectives.errors": """
         ArgumentError CheckpointError CollectivesError ContextError ExchangeClosed ExchangeError
-        ExchangeMismatch ExchangeTimeout GatherWarning PeerLost PendingDropped TopologyError
+        ExchangeMismatch ExchangeTimeout GatherWarning MalformedRecord PeerLost PendingDropped
+        TopologyError
     """,
     "collectives.integration": "Tracker destroy_default_group leave_all_groups leave_groups"
     " rendezvous",

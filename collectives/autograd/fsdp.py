@@ -16,7 +16,6 @@ ranks that share a module need not be neighbors, belong to one Exchange, or all 
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections import Counter, defaultdict, deque
@@ -29,8 +28,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ..engine.rendezvous import group_store
-from ..errors import ExchangeMismatch
+from ..errors import ExchangeMismatch, MalformedRecord
 from ..utils import torch_internals as internals
+from ..utils.records import MAX_RECORD_BYTES, add_to_counter, encode, parse, read_counter
 from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
@@ -96,6 +96,17 @@ class _Usage(NamedTuple):
 
 
 def _check(communicator: Communicator, root: Node) -> None:
+    try:
+        error = _compare_in_all_groups(communicator, root)
+    except MalformedRecord as problem:
+        communicator.leave(f"raised MalformedRecord: {problem}", failed=True)
+        raise
+    if error is not None:
+        communicator.leave(f"raised ExchangeMismatch: {error}", failed=True)
+        raise ExchangeMismatch(f"backward {at_rank(communicator)}: {error}")
+
+
+def _compare_in_all_groups(communicator: Communicator, root: Node) -> str | None:
     error = None
     for group, usages in _find_usages(root).items():
         with suppress(dist.DistError):  # FSDP2 can go on after the host of the store has exited.
@@ -103,9 +114,7 @@ def _check(communicator: Communicator, root: Node) -> None:
                 _comparisons[group] = _Comparison(group, communicator)
             # An error is passed on, so that it reaches both axes of a two-dimensional mesh.
             error = _comparisons[group].run(group, usages, error)
-    if error is not None:
-        communicator.leave(f"raised ExchangeMismatch: {error}", failed=True)
-        raise ExchangeMismatch(f"backward {at_rank(communicator)}: {error}")
+    return error
 
 
 def _find_usages(root: Node) -> dict[ProcessGroup, list[_Usage]]:
@@ -165,6 +174,7 @@ class _Comparison:
         # A store can outlive a restart of the job, so each run needs keys of its own.
         run = communicator.shared_run_id(group) or os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
         self._store = group_store(group, stage=f"fsdp2/{run}")
+        self._what = f"backward {at_rank(communicator)}: a record of the FSDP2 check in the store"
         self._passes = 0
         self._own_keys: deque[str] = deque()
         self._waits = True
@@ -181,8 +191,9 @@ class _Comparison:
 
         error = error or self._compare_with_first(key, usages)
         if error is not None:
-            self._store.set(f"{key}/error", error)
-            self._store.add(f"{key}/arrived", group.size() + 1)  # This ends all waits.
+            self._store.set(f"{key}/error", encode(error).decode())
+            # This ends all waits.
+            add_to_counter(self._store, f"{key}/arrived", group.size() + 1, self._what)
             return error
         if not self._waits:
             return None
@@ -190,13 +201,17 @@ class _Comparison:
         arrived = self._wait_for_ranks(key, size=group.size())
         self._waits = arrived == group.size() and group.size() <= _MAX_WAITING_RANKS
         if arrived > group.size() and self._store.check([f"{key}/error"]):
-            return self._store.get(f"{key}/error").decode()
+            return parse(str, self._store.get(f"{key}/error"), self._what)
         return None
 
     def _compare_with_first(self, key: str, usages: Sequence[_Usage]) -> str | None:
         rank = dist.get_rank()
-        record = self._store.compare_set(key, "", json.dumps([rank, usages]))
-        first_rank, fields = json.loads(record)
+        own_record = encode([rank, usages]).decode()
+        record = self._store.compare_set(key, "", own_record)
+        # A model with very many modules has a long record on every rank.
+        max_bytes = MAX_RECORD_BYTES + 2 * len(own_record)
+        kind = tuple[int, list[_Usage]]
+        first_rank, first_usages = parse(kind, record, self._what, max_bytes=max_bytes)
         if first_rank == rank:
             self._own_keys.append(key)
             if len(self._own_keys) > _KEPT_PASSES:
@@ -204,16 +219,15 @@ class _Comparison:
                 self._store.delete_key(old_key)
                 self._store.delete_key(f"{old_key}/arrived")
             return None
-        first_usages = [_Usage(*usage) for usage in fields]
         return _find_mismatch(rank, usages, first_rank, first_usages)
 
     def _wait_for_ranks(self, key: str, size: int) -> int:
         """Return the number of ranks that have agreed, or more than ``size`` after an error."""
         started = time.monotonic()
-        arrived = self._store.add(f"{key}/arrived", 1)
+        arrived = add_to_counter(self._store, f"{key}/arrived", 1, self._what)
         while arrived < size and (waited := time.monotonic() - started) < _WAIT_SECONDS:
             time.sleep(min(waited / 4, 0.05))  # Polling prolongs the wait by at most a quarter.
-            arrived = self._store.add(f"{key}/arrived", 0)
+            arrived = read_counter(self._store, f"{key}/arrived", self._what)
         return arrived
 
 

@@ -234,7 +234,7 @@ def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
 
 
 def _step_numbers(side: Side) -> list[int]:
-    return [int(number) for number in re.findall(r"-?\d+", side.description.step)]
+    return [int(number) for number in re.findall(r"-?\d{1,20}", side.description.step)]
 
 
 def _format_step(side: Side) -> str:

@@ -9,6 +9,8 @@ Both ranks therefore compare the same two keys, and reach the same verdict.
 
 In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
 it marks a tensor that requires grad (see ``flow.py``).
+
+A matching key fixes the size of the payload and the number of bits, and the receiver checks both.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
-from ..errors import ExchangeMismatch
+from ..errors import ExchangeMismatch, MalformedRecord
 from ..transport import MAX_HEADER_BYTES
+from ..utils.records import malformed
 from .description import Description, Label, digest
 from .diagnosis import (
     Side,
@@ -28,13 +32,18 @@ from .diagnosis import (
     diagnose_tensors,
 )
 
+if TYPE_CHECKING:
+    from .messages import Payload
+
 # The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
 # The sender's number for the exchange, and the lengths of the description and of the bits.
 _LENGTHS = struct.Struct("<QHH")
 _TEXT_START = _KEY.size + _LENGTHS.size
-_MAX_TEXT_BYTES = 640
 _MAX_FIELD_BYTES = 80
+_NUM_SEPARATORS = len(Description._fields) - 1
+# Only the last field, which has no limit of its own, is cut off at this length.
+_MAX_TEXT_BYTES = _NUM_SEPARATORS * (_MAX_FIELD_BYTES + 1)
 NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
 MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES) - NUM_FLAGS
 ANY_FORWARD = 2**63 - 1  # Stands in for an unknown sequence number of a forward exchange.
@@ -84,16 +93,32 @@ class Envelopes:
         lengths = _LENGTHS.pack(self._label.number, len(self._text), len(packed_bits))
         return key + lengths + self._text + packed_bits
 
-    def verify(self, peer: int, sends: int, receives: int, envelope: bytes) -> int:
+    def verify(self, peer: int, sends: int, incoming: Payload, envelope: bytes) -> int:
         """Check the envelope from ``peer``, and return its bits.
+
+        Args:
+            peer: The sender.
+            sends: The digest of the tensors that are sent to it.
+            incoming: The tensors that are received from it. If they are inline, they are the last
+                ``incoming.nbytes`` bytes of an envelope that passes this check.
+            envelope: What has arrived.
 
         Raises:
             ExchangeMismatch: The peer is in a different exchange.
+            MalformedRecord: No exchange of this version of the library sends such an envelope.
         """
-        number, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
+        try:
+            number, text_bytes, bit_bytes = _LENGTHS.unpack_from(envelope, _KEY.size)
+        except struct.error:
+            raise self._malformed(peer, envelope, "it ends within its header") from None
         text_end = _TEXT_START + text_bytes
+        separators = envelope.count(0, _TEXT_START, text_end)
+        if separators != _NUM_SEPARATORS or text_bytes > _MAX_TEXT_BYTES:
+            problem = f"its description has {separators + 1} fields in {text_bytes} bytes"
+            raise self._malformed(peer, envelope, problem)
+
         forward, *others = _KEY.unpack_from(envelope)
-        own_forward, *expected = self._key(peer, receives, sends)
+        own_forward, *expected = self._key(peer, incoming.digest, sends)
         same_forward = forward == own_forward or ANY_FORWARD in (forward, own_forward)
         if others != expected or not same_forward:
             remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
@@ -102,9 +127,28 @@ class Envelopes:
                 remote,
                 remote_forward=forward,
                 same_forward=same_forward,
-                peer_sends_wrongly=others[2] != receives,
+                peer_sends_wrongly=others[2] != incoming.digest,
             )
-        return int.from_bytes(envelope[text_end : text_end + bit_bytes], "little")
+
+        header_bytes = text_end + bit_bytes
+        payload_bytes = incoming.nbytes if incoming.inline else 0
+        if len(envelope) != header_bytes + payload_bytes:
+            problem = f"it has {len(envelope)} bytes instead of {header_bytes + payload_bytes}"
+            raise self._malformed(peer, envelope, problem)
+        if not bit_bytes:
+            return 0
+        bits = int.from_bytes(envelope[text_end:header_bytes], "little")
+        num_flags = 0 if self._label.description.is_backward else NUM_FLAGS
+        if bits >> (num_flags + len(incoming.indices)):
+            problem = f"it has bits for more than its {len(incoming.indices)} tensors"
+            raise self._malformed(peer, envelope, problem)
+        return bits
+
+    def _malformed(self, peer: int, envelope: bytes, problem: str) -> MalformedRecord:
+        operation = self._label.description.operation
+        what = f"the envelope from rank {peer} to rank {self._rank} in {operation}"
+        # The excerpt omits the payload, because error messages never contain tensor values.
+        return malformed(what, envelope[:_TEXT_START], problem)
 
     def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
         sequence_number = self._label.sequence_numbers[peer]
@@ -163,4 +207,5 @@ def _encode(description: Description) -> tuple[bytes, int]:
 
 
 def _decode(text: bytes) -> Description:
-    return Description(*text.decode(errors="ignore").split("\0"))
+    fields = text.decode(errors="ignore").split("\0")
+    return Description(*fields)

@@ -11,12 +11,14 @@ a single counter of updates, so its traffic does not depend on the number of ran
 A store can outlive its processes, as it does across torchrun restarts, so any key may be stale. A
 follower therefore joins the run of every leader that it sees, and accepts only a result that is
 addressed to its own nonce. Clocks of different hosts are never compared.
+
+Other programs can write to the store too, so every value is checked as it is read.
 """
 
 from __future__ import annotations
 
-import json
 import os
+import re
 import secrets
 import socket
 import time
@@ -30,10 +32,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not in __all__
 
-from .. import errors
-from ..errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
+from ..errors import CollectivesError, ContextError, ExchangeTimeout, MalformedRecord, PeerLost
 from ..runtime.launch import find_launch
 from ..transport.same_host import host_identity
+from ..utils.records import add_to_counter, encode, error_class, malformed, parse, read_counter
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import process_groups
@@ -44,9 +46,11 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-PROTOCOL = 6  # The version of the messages between ranks and of the store keys.
+PROTOCOL = 7  # The version of the messages between ranks and of the store keys.
 
 _IMPORT_TIME = time.monotonic()
+_NONCE = re.compile("[0-9a-f]{16}")
+_MAX_MESSAGE_LENGTH = 10_000  # A longer error message is cut off before it is shared.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.05  # The longest interval of the leader, and of followers in a small group.
@@ -101,6 +105,48 @@ class _Failure(NamedTuple):
     written: float  # A time.monotonic() value, which is comparable only if the boot IDs are equal.
 
 
+class _Progress(NamedTuple):
+    """What the leader has seen so far. A follower that times out reads this, and not the queue."""
+
+    admitted: int
+    missing: str
+
+
+class _CheckedStore:
+    """A store whose values are checked. Reading raises ``MalformedRecord`` if one is invalid."""
+
+    def __init__(self, store: Store, where: RankAndSize) -> None:
+        self._store = store
+        self._where = at_rank(where)
+
+    def read(self, key: str, kind: object) -> Any:
+        """Return the record under a key, or ``None`` if there is none."""
+        if not self._store.check([key]):  # get() would block.
+            return None
+        return parse(kind, self._store.get(key), self._name(key))
+
+    def write(self, key: str, record: object) -> None:
+        self._store.set(key, encode(record).decode())
+
+    def write_all(self, records: Mapping[str, object]) -> None:
+        keys = list(records)
+        values = [encode(record) for record in records.values()]
+        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # missing from the stubs
+
+    def count(self, key: str) -> int:
+        return read_counter(self._store, key, self._name(key))
+
+    def increment(self, key: str) -> int:
+        return add_to_counter(self._store, key, 1, self._name(key))
+
+    def reject(self, key: str, record: object, problem: str) -> MalformedRecord:
+        """Return the error for a record that has the right type, but makes no sense."""
+        return malformed(self._name(key), encode(record), problem)
+
+    def _name(self, key: str) -> str:
+        return f"the value of {key!r} in the rendezvous store {self._where}"
+
+
 class _FailureSlot:
     """The key through which the ranks of a job share the error of one attempt at a rendezvous.
 
@@ -108,37 +154,44 @@ class _FailureSlot:
     every rank once, and does not affect a retry.
     """
 
-    def __init__(self, store: Store, rank: int, job: str, group_name: str) -> None:
-        self._store, self._group_name, self._boot_id = store, group_name, _boot_id()
+    def __init__(self, store: _CheckedStore, rank: int, job: str, group_name: str) -> None:
+        self._store = store
+        self._group_name = group_name
+        self._boot_id = _boot_id()
         # The import time makes the count start from zero after a restart.
         self._attempt_key = f"attempt/{digest((job, group_name, rank, _IMPORT_TIME)):x}"
-        self._attempt = store.add(self._attempt_key, 0)
+        self._attempt = store.count(self._attempt_key)
         self._key = f"failure/{job}/{self._attempt}"
         # An error that is already there may have been left by an earlier job or process group.
-        failure = self._read()
-        self.stale = None if failure is None or self._is_recent(failure) else failure
+        self.stale = self._read()
+        if self.stale is not None and self._is_recent(self.stale):
+            self.stale = None
 
     def publish(self, error: CollectivesError) -> None:
         """Share ``error``, and count this attempt as failed."""
         failure = _Failure(
-            type(error).__name__, str(error), self._group_name, self._boot_id, time.monotonic()
+            error_type=type(error).__name__,
+            message=str(error)[:_MAX_MESSAGE_LENGTH],
+            group_name=self._group_name,
+            boot_id=self._boot_id,
+            written=time.monotonic(),
         )
-        self._store.set(self._key, json.dumps(failure))
-        self._store.set(self._attempt_key, str(self._attempt + 1))
+        self._store.write(self._key, failure)
+        self._store.write(self._attempt_key, self._attempt + 1)
 
     def check(self) -> None:
         """Raise the error that a rank has published, unless it is stale."""
         failure = self._read()
         if failure is not None and failure != self.stale:
-            raise getattr(errors, failure.error_type)(failure.message)
+            raise error_class(failure.error_type)(failure.message)
 
     def _is_recent(self, failure: _Failure) -> bool:
         written_since_import = failure.boot_id == self._boot_id and failure.written > _IMPORT_TIME
         return written_since_import and failure.group_name == self._group_name
 
     def _read(self) -> _Failure | None:
-        fields = _read(self._store, self._key)
-        return None if fields is None else _Failure(*fields)
+        failure: _Failure | None = self._store.read(self._key, _Failure)
+        return failure
 
 
 class Rendezvous:
@@ -162,7 +215,10 @@ class Rendezvous:
         group_name: str = "",
         has_exited: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self._store, self._rank, self._size, self._has_exited = store, rank, size, has_exited
+        self._store = _CheckedStore(store, RankAndSize(rank, size))
+        self._rank = rank
+        self._size = size
+        self._has_exited = has_exited
         self._group_name = group_name
         launch = find_launch(os.environ)
         self._info = _PeerInfo(
@@ -198,13 +254,15 @@ class Rendezvous:
             ContextError: The ranks disagree, or two processes claim the same rank.
             PeerLost: A rank exited or announced that it will not join.
             ExchangeTimeout: A rank did not join in time.
+            MalformedRecord: The store has a value that no rank of this version writes.
         """
         try:
             result = self._wait(timeout, purpose)
         except CollectivesError as error:
             # Another rank's error is published again, for the ranks that took it to be stale.
             with suppress(RuntimeError):
-                self.fail(error)
+                with suppress(MalformedRecord):  # The other ranks then read that value too.
+                    self.fail(error)
                 if self._rank == 0:
                     self._canceled.wait(_LINGER)
             raise
@@ -220,7 +278,9 @@ class Rendezvous:
                 this does not tell the other ranks.
         """
         failures = self._failures()
-        return self._lead(failures) if self._rank == 0 else self._follow(failures)
+        if self._rank == 0:
+            return self._lead(failures)
+        return self._follow(failures)
 
     def cancel(self) -> None:
         """Stop :meth:`run` from another thread."""
@@ -235,7 +295,8 @@ class Rendezvous:
 
     def _wait(self, timeout: float, purpose: str) -> RendezvousResult:
         peers = range(1, self._size) if self._rank == 0 else [0]
-        start = last_probe = time.monotonic()
+        start = time.monotonic()
+        last_probe = start
         intervals = self._poll_intervals()
         error: CollectivesError | None = None
         while (result := self.poll()) is None:
@@ -264,7 +325,8 @@ class Rendezvous:
         """Back off exponentially, until the followers together poll about 4,000 times a second."""
         longest = _POLL_INTERVAL
         if self._rank != 0:
-            longest = min(max(longest, self._size / 4000), _MAX_POLL_INTERVAL)
+            longest = max(longest, self._size / 4000)
+            longest = min(longest, _MAX_POLL_INTERVAL)
         interval = longest / 25
         while True:
             yield interval
@@ -274,14 +336,18 @@ class Rendezvous:
         """Name the ranks that the leader waits for, or rank 0 if it has stopped reading."""
         if self._rank == 0:
             return format_ranks(self._missing_followers())
-        queued = self._store.add(f"{self._run}/queue", 0)
+        queued = self._store.count(f"{self._run}/queue")
         time.sleep(5 * _POLL_INTERVAL)  # This lets the leader read the latest entries.
-        admitted, missing = _read(self._store, f"{self._run}/progress") or (0, "rank 0")
-        return missing if admitted >= queued else "rank 0"
+        progress: _Progress | None = self._store.read(f"{self._run}/progress", _Progress)
+        if progress is None or progress.admitted < queued:
+            return "rank 0"
+        return progress.missing
 
     def _stale_error(self) -> str:
         stale = self._failures().stale
-        return f". Last error, possibly from an earlier run: {stale.message}" if stale else ""
+        if stale is None:
+            return ""
+        return f". Last error, possibly from an earlier run: {stale.message}"
 
     def _failures(self) -> _FailureSlot:
         # The constructor cannot do this, because it must not block on an unresponsive store.
@@ -292,26 +358,37 @@ class Rendezvous:
 
     def _notify(self) -> None:
         """Tell the other ranks that there is a new leader, result or error."""
-        self._store.add("updates", 1)
+        self._store.increment("updates")
 
     def _has_updates(self) -> bool:
-        previous, self._updates = self._updates, self._store.add("updates", 0)
+        previous = self._updates
+        self._updates = self._store.count("updates")
         return self._updates != previous
 
     def _read_leader(self) -> _PeerInfo | None:
-        """Return the latest leader, and raise if it belongs to another job."""
+        """Return the latest leader, and raise if it belongs to another version or job."""
         leader = self._read_info("leader")
-        if leader is not None:
-            self._compare(leader, ["job"])
+        if leader is None:
+            return None
+        self._compare(leader, ["protocol", "job"])
+        if leader.rank != 0:
+            raise self._store.reject("leader", leader, f"expected rank 0, got {leader.rank}")
         return leader
 
     def _read_info(self, key: str) -> _PeerInfo | None:
-        fields = _read(self._store, key)
-        return None if fields is None else _PeerInfo(*fields)
+        peer: _PeerInfo | None = self._store.read(key, _PeerInfo)
+        if peer is None:
+            return None
+        if not (peer.settings.get("protocol") and peer.settings.get("size")):
+            raise self._store.reject(key, peer, "it lacks the protocol or the size")
+        if not _NONCE.fullmatch(peer.nonce):  # It becomes a part of other keys.
+            raise self._store.reject(key, peer, "expected a nonce of 16 hexadecimal digits")
+        return peer
 
     def _compare(self, peer: _PeerInfo, names: Iterable[str]) -> None:
         for name in names:
-            here, there = self._info.settings.get(name), peer.settings.get(name)
+            here = self._info.settings.get(name)
+            there = peer.settings.get(name)
             if here and there and here != there:
                 raise ContextError(
                     f"rank {peer.rank} ({peer.process}) and rank {self._rank} disagree: {name} is"
@@ -323,49 +400,76 @@ class Rendezvous:
     def _follow(self, failures: _FailureSlot) -> RendezvousResult | None:
         if not self._has_updates():
             return None
-        if (local_ranks := _read(self._store, f"result/{self._info.nonce}")) is not None:
+        local_ranks = self._read_local_ranks()
+        if local_ranks is not None:
             with suppress(RuntimeError):  # Rank 0 may shut the store down before the reply is sent.
-                self._store.add(f"{self._run}/readers", 1)
-            return RendezvousResult(self._run, tuple(local_ranks))
+                self._store.increment(f"{self._run}/readers")
+            return RendezvousResult(self._run, local_ranks)
         # The leader is read before the error, so that a failed attempt never joins its retry.
         leader = self._read_leader()
         failures.check()
         if leader is not None and leader.nonce != self._run:
             self._run = leader.nonce
-            position = self._store.add(f"{self._run}/queue", 1)
-            self._store.set(f"{self._run}/queue/{position}", json.dumps(self._info))
+            position = self._store.increment(f"{self._run}/queue")
+            self._store.write(f"{self._run}/queue/{position}", self._info)
         return None
+
+    def _read_local_ranks(self) -> tuple[int, ...] | None:
+        """Return the leader's result for this rank, if there is one."""
+        key = f"result/{self._info.nonce}"
+        ranks: tuple[int, ...] | None = self._store.read(key, tuple[int, ...])
+        if ranks is None:
+            return None
+        valid = {rank for rank in ranks if 0 <= rank < self._size}
+        if not self._info.host:  # This rank shares its host with no other.
+            valid = {self._rank}
+        if list(ranks) != sorted(valid | {self._rank}):
+            raise self._store.reject(key, ranks, "expected the ranks on this host, in order")
+        return ranks
 
     # ---- the leader ------------------------------------------------------------------------------
 
     def _lead(self, failures: _FailureSlot) -> RendezvousResult | None:
         if not self._run:
             self._run = self._info.nonce
-            self._store.set("leader", json.dumps(self._info))
+            self._store.write("leader", self._info)
             self._notify()
         # The queue is read before the error, so that a rank's retry is not taken for a duplicate.
         arrivals = self._read_queue()
         if self._has_updates():
             failures.check()
-            if (leader := self._read_leader()) is not None:
+            leader = self._read_leader()
+            if leader is not None:
                 self._check_unique(self._info, leader)
-        for peer in arrivals:
-            self._compare(peer, _SETTINGS)
-            self._check_unique(self._followers.setdefault(peer.rank, peer), peer)
-        if missing := self._missing_followers():
-            # A follower that times out reads this instead of the whole queue.
-            progress = len(self._followers), format_ranks(missing)
-            self._store.set(f"{self._run}/progress", json.dumps(progress))
+        for key, peer in arrivals.items():
+            self._admit(key, peer)
+        missing = self._missing_followers()
+        if missing:
+            progress = _Progress(admitted=len(self._followers), missing=format_ranks(missing))
+            self._store.write(f"{self._run}/progress", progress)
             return None
         return self._publish_results()
 
-    def _read_queue(self) -> list[_PeerInfo]:
-        """Return the entries that have been added since the last poll."""
-        arrivals: list[_PeerInfo] = []
+    def _read_queue(self) -> dict[str, _PeerInfo]:
+        """Return the entries that have been added since the last poll, by key."""
+        arrivals = {}
         start = len(self._followers) + 1
-        while peer := self._read_info(f"{self._run}/queue/{start + len(arrivals)}"):
-            arrivals.append(peer)
+        for position in range(start, start + self._size):
+            key = f"{self._run}/queue/{position}"
+            peer = self._read_info(key)
+            if peer is None:
+                break
+            arrivals[key] = peer
         return arrivals
+
+    def _admit(self, key: str, peer: _PeerInfo) -> None:
+        # This comes first, because another size is the usual reason for a rank out of range.
+        self._compare(peer, _SETTINGS)
+        if not 0 < peer.rank < self._size:
+            problem = f"expected a rank in 1..{self._size - 1}, got {peer.rank}"
+            raise self._store.reject(key, peer, problem)
+        first = self._followers.setdefault(peer.rank, peer)
+        self._check_unique(first, peer)
 
     def _missing_followers(self) -> list[int]:
         return [rank for rank in range(1, self._size) if rank not in self._followers]
@@ -378,27 +482,26 @@ class Rendezvous:
             )
 
     def _publish_results(self) -> RendezvousResult:
-        peers = [self._info, *(self._followers[rank] for rank in range(1, self._size))]
-        ranks_by_host = defaultdict(list)
-        for peer in peers:
-            ranks_by_host[peer.host].append(peer.rank)
-        local_ranks = [ranks_by_host[peer.host] if peer.host else [peer.rank] for peer in peers]
-        keys = [f"result/{peer.nonce}" for peer in peers]
-        values = [json.dumps(ranks) for ranks in local_ranks]
-        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # missing from the stubs
+        followers = [self._followers[rank] for rank in range(1, self._size)]
+        ranks_by_host: defaultdict[str | int, list[int]] = defaultdict(list)
+        results = {}
+        for peer in [self._info, *followers]:
+            host = peer.host or peer.rank  # A rank without a host identity is on its own.
+            ranks_by_host[host].append(peer.rank)
+            results[f"result/{peer.nonce}"] = ranks_by_host[host]
+        self._store.write_all(results)
         self._notify()
-        return RendezvousResult(self._run, tuple(local_ranks[0]))
+        own_host = self._info.host or self._rank
+        return RendezvousResult(self._run, tuple(ranks_by_host[own_host]))
 
     def _wait_for_readers(self) -> None:
         deadline = time.monotonic() + _MAX_LINGER_AFTER_SUCCESS
         key = f"{self._run}/readers"
-        while self._store.add(key, 0) < self._size - 1 and time.monotonic() < deadline:
-            time.sleep(0.005)
-
-
-def _read(store: Store, key: str) -> Any:
-    """Return the JSON value of a key, or ``None`` if it is not set. ``get`` alone would block."""
-    return json.loads(store.get(key)) if store.check([key]) else None
+        try:
+            while self._store.count(key) < self._size - 1 and time.monotonic() < deadline:
+                time.sleep(0.005)
+        except MalformedRecord:  # The followers have their results, so it is too late to fail.
+            self._canceled.wait(_LINGER)
 
 
 def _boot_id() -> str:
@@ -415,7 +518,8 @@ def group_store(group: ProcessGroup, stage: str = "start") -> Store:
     and, among groups with the same ranks, from the order of creation.
     """
     ranks = dist.get_process_group_ranks(group)
-    same_ranks = [g for g in list(process_groups()) if dist.get_process_group_ranks(g) == ranks]
+    groups = list(process_groups())
+    same_ranks = [other for other in groups if dist.get_process_group_ranks(other) == ranks]
     prefix = f"torch-collectives/{digest(ranks):x}/{same_ranks.index(group)}/{stage}"
     assert dist.group.WORLD is not None
     return PrefixStore(prefix, dist.group.WORLD.get_group_store())

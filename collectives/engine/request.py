@@ -327,7 +327,7 @@ class Request:
         outgoing, incoming = call.peers[peer]
         envelope = self._communicator.control.receive_envelope(peer, deadline, self.label)
         self._unverified.remove(peer)
-        bits = self._envelopes.verify(peer, outgoing.digest, incoming.digest, envelope)
+        bits = self._envelopes.verify(peer, outgoing.digest, incoming, envelope)
         if call.plan.collective and not call.plan.native and not call.is_backward:
             self._check_grad_modes(peer, bits)
         self._matched.add(peer)

@@ -466,6 +466,9 @@ def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
     if None in values:
         problem = f"a list has None on only some ranks: {values!r:.80}"
         raise call.error(problem, "pass a number on all ranks", kind=ExchangeMismatch)
+    if any(isinstance(value, (str, dict)) for value in values):
+        problem = f"another rank sent a value that is not a number: {values!r:.80}"
+        raise call.error(problem, "pass a number on all ranks", kind=ExchangeMismatch)
     if op == "sum":
         return sum(values)
     if op == "mean":

@@ -116,7 +116,7 @@ def decode_tree(
         raise reject_metadata(
             exchange,
             operation,
-            f"the sender's pytree is {signature[:200]}, but this rank's is"
+            f"the sender's pytree is {_excerpt(signature)}, but this rank's is"
             f" {spec.signature[:200] or 'a tensor'}",
             "pass a placeholder with the sender's structure, or send only tuples, lists and dicts"
             " whose keys are strings or numbers",
@@ -157,7 +157,12 @@ def _dump(data: object) -> bytes:
 
 
 def _malformed(reason: object) -> str:
-    return f"another rank sent a malformed description: {str(reason)[:200]}"
+    return f"another rank sent a malformed description: {_excerpt(reason)}"
+
+
+def _excerpt(text: object) -> str:
+    """Return the beginning of text from another rank, in a form that can always be printed."""
+    return str(text)[:200].encode(errors="backslashreplace").decode()
 
 
 def _encode_structure(node: Any) -> Any:

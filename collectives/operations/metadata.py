@@ -88,6 +88,8 @@ def gather_sizes(
     table = np.zeros((len(group.ranks), len(sizes)), dtype=np.int64)
     table[group.position] = sizes
     rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
+    if rows[group.position] != table[group.position].tolist():
+        raise reject_metadata(exchange, subject.operation, "another rank changed this rank's sizes")
     return rows
 
 

@@ -7,7 +7,6 @@ create a second local rank.
 
 from __future__ import annotations
 
-import json
 import os
 import resource
 import shutil
@@ -40,6 +39,7 @@ from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from ..runtime.store import connect_store, hosts_store
 from ..topology import Ring
+from ..utils.records import add_to_counter, encode, parse
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 
@@ -214,14 +214,14 @@ class Diagnosis:
         """Report to rank 0, and run the test exchange if no rank found a problem."""
         store = self.open_store()
         store.set_timeout(timedelta(seconds=3 * self.seconds))
-        store.set(f"found {self.rank}", json.dumps(self.report))
+        store.set(f"found {self.rank}", encode(self.report).decode())
         if self.rank == 0:
             self.gather(store, "found")
             store.set("exchange", str(not any(finding.problem for finding in self.findings())))
         if store.get("exchange") == b"True":
             self.reports = {self.rank: self.report}
             result = self.exchange(PrefixStore("group", store))
-            store.set(f"tried {self.rank}", json.dumps(result))
+            store.set(f"tried {self.rank}", encode(result).decode())
             if self.rank == 0:
                 self.gather(store, "tried")
 
@@ -239,8 +239,8 @@ class Diagnosis:
         missing, end = set(range(self.size)), time.monotonic() + self.seconds
         while missing and time.monotonic() < end:
             for rank in [rank for rank in missing if store.check([f"{step} {rank}"])]:
-                findings, *fields = json.loads(store.get(f"{step} {rank}"))
-                self.reports[rank] = Report([Finding(*found) for found in findings], *fields)
+                what = f"doctor: the report of rank {rank}"
+                self.reports[rank] = parse(Report, store.get(f"{step} {rank}"), what)
                 missing.remove(rank)
             time.sleep(0.02)
 
@@ -267,9 +267,8 @@ class Diagnosis:
             assert dist.group.WORLD is not None
             registry.shut_down(dist.group.WORLD, "finished", self.seconds)
         except (CollectivesError, RuntimeError, ValueError) as error:
-            return self.report._replace(
-                latency="failed", error=str(error), error_index=store.add("errors", 1)
-            )
+            index = add_to_counter(store, "errors", 1, "doctor: the count of errors")
+            return self.report._replace(latency="failed", error=str(error), error_index=index)
         latency, bandwidth = f"{small * 1e6:.0f} us", f"{2**20 / large / 1e9:.2f} GB/s"
         return self.report._replace(device=str(device), latency=latency, bandwidth=bandwidth)
 

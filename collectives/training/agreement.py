@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..engine.rendezvous import group_store
 from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Exchange
-from ..operations.metadata import Subject, gather_bytes, gather_sizes
+from ..operations.metadata import MAX_MESSAGE_BYTES, Subject, gather_bytes, gather_sizes
 from ..topology.group import whole_group
+from ..utils.records import parse
 from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
@@ -50,11 +51,22 @@ def companion(exchange: Exchange) -> Exchange:
     )
 
 
-def gather_json(exchange: Exchange, operation: str, value: object) -> list[Any]:
-    """Return the ``value`` of each rank. ``operation`` names the call in error messages."""
+def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:
+    """Return the ``value`` of each rank.
+
+    Args:
+        exchange: An Exchange over all ranks.
+        operation: The call to name in error messages.
+        value: What this rank contributes.
+        kind: The type that the value of every rank must have, as in ``records.parse``.
+    """
     group = whole_group(exchange.topology, exchange.rank)
     messages = gather_bytes(exchange, group, Subject(operation), json.dumps(value).encode())
-    return [json.loads(message) for message in messages]
+    values = []
+    for rank, message in enumerate(messages):
+        what = f"{operation} {at_rank(exchange)}: the message of rank {rank}"
+        values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
+    return values
 
 
 def gather_integers(exchange: Exchange, operation: str, *values: int) -> list[list[int]]:
@@ -73,7 +85,7 @@ def missing_somewhere(exchange: Exchange, operation: str, names: Sequence[str]) 
     """Return the names that some ranks pass and others do not."""
     if is_equal_everywhere(exchange, operation, sorted(names)):
         return []
-    by_rank = [set(own) for own in gather_json(exchange, operation, list(names))]
+    by_rank = [set(own) for own in gather_json(exchange, operation, list(names), list[str])]
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
 
@@ -84,9 +96,11 @@ def run_on_all_ranks(
     try:
         result = function()
     except Exception as error:
-        gather_json(exchange, operation, f"{type(error).__name__}: {str(error)[:2000]}")
+        text = f"{type(error).__name__}: {str(error)[:2000]}"
+        printable = text.encode(errors="backslashreplace").decode()
+        gather_json(exchange, operation, printable, str | None)
         raise
-    for rank, problem in enumerate(gather_json(exchange, operation, None)):
+    for rank, problem in enumerate(gather_json(exchange, operation, None, str | None)):
         if problem is not None:
             raise kind(
                 f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."

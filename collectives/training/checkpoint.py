@@ -34,6 +34,7 @@ from torch import Tensor
 
 from ..engine.description import format_ranks
 from ..errors import CheckpointError
+from ..utils.records import PathText
 from .agreement import gather_json, run_on_all_ranks
 from .origin import split_state_dict
 
@@ -170,11 +171,12 @@ def save_parts(
     """
     operation = "save_checkpoint"
     rank = exchange.rank
-    proposal = None
+    proposal: tuple[str, bool, str, list[str]] = ("", False, "", [])  # Only that of rank 0 counts.
     if rank == 0:
         shared = _find_saved(checkpoint, shared)
         proposal = str(path), is_directory(path), secrets.token_hex(8), list(shared)
-    directory, exists, stamp, shared_names = gather_json(exchange, operation, proposal)[0]
+    kind = tuple[PathText, bool, str, list[str]]
+    directory, exists, stamp, shared_names = gather_json(exchange, operation, proposal, kind)[0]
     header: dict[str, Any]
     if rank == 0:
         # torch.save writes a storage only once, so the shared tensors take no space here.

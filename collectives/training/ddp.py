@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from ..errors import ContextError, ExchangeMismatch
-from ..utils.reporting import RankAndSize, rank_error
+from ..utils.records import add_to_counter, read_counter
+from ..utils.reporting import RankAndSize, at_rank, rank_error
 from ..utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
 from .agreement import counters, gather_json, missing_somewhere
 from .gradients import before_accumulation, copy_from_first
@@ -113,7 +114,7 @@ class ReductionGuard:
         shared = shared_parameters(ddp.module)
         self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
         self._reached: set[str] = set()
-        self._run = gather_json(exchange, "start_training", secrets.token_hex(8))[0]
+        self._run = gather_json(exchange, "start_training", secrets.token_hex(8), str)[0]
         self._has_reduced_nothing = False
         self._splits_backward = False
         self._must_complete = False
@@ -190,12 +191,13 @@ class ReductionGuard:
         store = counters(group)
         key = f"{self._run}/{self._reductions}"
         has_accumulated = any(x.grad is not None for x in parameters)
-        store.add(key, 1 + _ACCUMULATED * has_accumulated)
+        what = f"backward {at_rank(self._where)}: the count of idle ranks in the store"
+        add_to_counter(store, key, 1 + _ACCUMULATED * has_accumulated, what)
         self._run_hooks(parameters)
         device = parameters[0].device
         if device.type != "cpu":  # The count is final only once the all-reduce has ended.
             torch.accelerator.current_stream(device).synchronize()
-        with_accumulated, idle_ranks = divmod(store.add(key, 0), _ACCUMULATED)
+        with_accumulated, idle_ranks = divmod(read_counter(store, key, what), _ACCUMULATED)
         if idle_ranks == group.size():
             self._has_reduced_nothing = True
             rebuild_ddp_buckets(self._ddp)

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ..errors import ArgumentError, CheckpointError, ContextError
 from ..exchange import Exchange
 from ..utils.compiler import assume_constant_result
+from ..utils.records import PathText
 from ..utils.reporting import at_rank, rank_error
 from ..utils.torch_internals import active_ddp, with_metadata
 from . import checkpoint as checkpoints
@@ -541,7 +542,9 @@ class LocalParts:
         world = self._companion
         place = self._selection.find_place(world)
         own = str(path), checkpoints.is_directory(path)
-        first_path, is_directory = gather_json(world, "load_checkpoint", own)[0]
+        first_path, is_directory = gather_json(
+            world, "load_checkpoint", own, tuple[PathText, bool]
+        )[0]
         if is_directory:
             self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
             shared = set(shared_tensors(self.module)) - set(self._selection.tensors())

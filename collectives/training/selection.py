@@ -126,10 +126,11 @@ class Selection:
             )
         keys = list(self.tensors())
         found = [name for name in self.names if any(_matches(key, name) for key in keys)]
-        by_rank = gather_json(exchange, self.operation, [found, self.axis])
+        kind = tuple[list[str], str]
+        by_rank = gather_json(exchange, self.operation, [found, repr(self.axis)], kind)
         axes = [axis for _, axis in by_rank]
         if len(set(axes)) > 1:
-            problem = f"the ranks differ in axis=: {axes}"
+            problem = f"the ranks differ in axis=: [{', '.join(axes)}]"
             raise rank_error(exchange, self.operation, problem, "pass the same on all of them")
         missing = set(self.names).difference(*[names for names, _ in by_rank])
         if missing and not self.independent:

@@ -4,15 +4,18 @@ Each pair of ranks shares a Unix socket, which buffers their envelopes. For a pa
 address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
 the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
 an exchange completes its payloads while it posts them.
+
+Other users can write to the store and connect to these sockets. A process ID for that call
+therefore comes only from the kernel, and an address only from the socket of that process.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
-import json
 import math
 import os
+import re
 import secrets
 import select
 import socket
@@ -25,10 +28,11 @@ from contextlib import ExitStack, suppress
 from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ..utils.records import encode, malformed, parse
 from ..utils.settings import same_host_enabled
-from . import ConnectionLostError, TransportTimeoutError
+from . import MAX_EAGER_BYTES, MAX_HEADER_BYTES, ConnectionLostError, TransportTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -36,18 +40,26 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
+    from ..errors import MalformedRecord
     from . import Message, Work
 
     Frame = Sequence[bytes | memoryview]
 
-T = TypeVar("T")
-
 # The first byte of a frame says what it is.
-_FRAGMENT, _ENVELOPE, _PAYLOAD, _ACKNOWLEDGMENT = b"F", b"E", b"P", b"A"
+_FRAGMENT = b"F"
+_ENVELOPE = b"E"
+_PAYLOAD = b"P"
+_ACKNOWLEDGMENT = b"A"
 # For a larger frame, Linux needs contiguous memory, which a long-running host may not have.
 _MAX_FRAME_BYTES = 66 << 10
+_MAX_FRAGMENTS = (MAX_HEADER_BYTES + MAX_EAGER_BYTES) // _MAX_FRAME_BYTES
+# A peer sends an envelope only once it has the answer to its last, so it is at most one ahead.
+_MAX_UNREAD_ENVELOPES = 2
+_MAX_UNREAD_OFFERS = 1 << 20
 _LOCATION = struct.Struct("<QQ")  # the address and size of a payload in the sender's memory
 _CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
+_GREETING = struct.Struct("<QQ32s")  # the sender's rank, the address of its token, and that token
+_TOKEN = re.compile("[0-9a-f]{32}")
 # The number of socket reads before falling back to poll(), which costs more than a short spin.
 _SPIN_COUNT = 20
 
@@ -74,7 +86,9 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
         if copied <= 0:
             code = ctypes.get_errno()
             raise OSError(code, f"process_vm_readv: {os.strerror(code)}")
-        local, remote, size = local + copied, remote + copied, size - copied
+        local += copied
+        remote += copied
+        size -= copied
 
 
 class _SocketWork:
@@ -84,7 +98,10 @@ class _SocketWork:
     in_background = False
 
     def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor) -> None:
-        self.host, self.connection, self.peer, self.done = host, connection, connection.peer, False
+        self.host = host
+        self.connection = connection
+        self.peer = connection.peer
+        self.done = False
         self.tensor = tensor  # This reference keeps the memory alive.
 
     def wait(self, deadline: float) -> None:
@@ -93,15 +110,27 @@ class _SocketWork:
 
 
 class _Connection:
-    """A non-blocking socket to one peer, with its pending operations, all matched by order."""
+    """A non-blocking socket to one peer, with its pending operations, all matched by order.
 
-    def __init__(self, peer: int, pid: int, sock: socket.socket) -> None:
-        self.peer, self.pid, self.socket = peer, pid, sock
-        self.closed = self.expects_envelope = False
+    Args:
+        rank: The rank of this process.
+        peer: The rank at the other end.
+        pid: Its process ID, according to the kernel.
+        sock: The socket.
+    """
+
+    def __init__(self, rank: int, peer: int, pid: int, sock: socket.socket) -> None:
+        self._rank = rank
+        self.peer = peer
+        self.pid = pid
+        self.socket = sock
+        self.closed = False
+        self.expects_envelope = False
         self.envelopes: deque[bytes] = deque()
         # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
-        self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES))
+        # The kernel silently cuts off a frame that is too long, so one spare byte reveals it.
+        self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES + 1))
         self._fragments: list[bytes] = []  # The beginning of an envelope that needs several frames.
         self._receives: deque[_SocketWork] = deque()
         self._locations: deque[tuple[int, int]] = deque()
@@ -116,7 +145,8 @@ class _Connection:
     def send(self, work: _SocketWork) -> None:
         """Offer a tensor to the peer."""
         self._unacknowledged.append(work)
-        self.write((_PAYLOAD, _LOCATION.pack(work.tensor.data_ptr(), work.tensor.nbytes)))
+        location = _LOCATION.pack(work.tensor.data_ptr(), work.tensor.nbytes)
+        self.write((_PAYLOAD, location))
 
     def receive(self, work: _SocketWork) -> None:
         """Post a receive, which completes immediately if the peer has made its offer."""
@@ -124,7 +154,11 @@ class _Connection:
         self._deliver()
 
     def read(self) -> bool:
-        """Process one incoming frame, if any, and return whether another may follow."""
+        """Process one incoming frame, if any, and return whether another may follow.
+
+        Raises:
+            MalformedRecord: The frame is invalid, or the protocol does not allow it now.
+        """
         try:
             length = self.socket.recv_into(self._buffer)
         except BlockingIOError:
@@ -134,23 +168,36 @@ class _Connection:
         if not length:
             self.closed = True
             return False
-        kind, content = self._buffer[:1], self._buffer[1:length]
-        if kind == _ENVELOPE:
+        kind = self._buffer[:1]
+        content = self._buffer[1:length]
+        size = length - 1
+        if kind == _ENVELOPE and size <= _MAX_FRAME_BYTES:
+            if len(self.envelopes) >= _MAX_UNREAD_ENVELOPES:
+                raise self._malformed(kind, "the earlier envelopes have not been answered")
             self.envelopes.append(b"".join([*self._fragments, content]))
             self._fragments.clear()
-        elif kind == _FRAGMENT:
+        elif kind == _FRAGMENT and size == _MAX_FRAME_BYTES:
+            if len(self._fragments) >= _MAX_FRAGMENTS:
+                raise self._malformed(kind, "the envelope is too long")
             self._fragments.append(bytes(content))
-        elif kind == _PAYLOAD:
+        elif kind == _PAYLOAD and size == _LOCATION.size:
+            if len(self._locations) >= _MAX_UNREAD_OFFERS:
+                raise self._malformed(kind, "too many payloads are on offer")
             self._locations.append(_LOCATION.unpack(content))
             self._deliver()
-        else:
+        elif kind == _ACKNOWLEDGMENT and size == 0:
+            if not self._unacknowledged:
+                raise self._malformed(kind, "it acknowledges a payload that was not offered")
             self._unacknowledged.popleft().done = True
+        else:
+            raise self._malformed(kind, f"no frame of this kind has {size} bytes")
         return True
 
     def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
         """Send a frame now or, if the socket is full, later. That completes ``work``."""
         if self.backlog or not self._try_write(frame, work):
-            self.backlog.append(((b"".join(frame),), work))
+            copy = (b"".join(frame),)
+            self.backlog.append((copy, work))
 
     def progress(self) -> None:
         """Send and receive as much as possible without blocking."""
@@ -163,11 +210,11 @@ class _Connection:
         """Copy the next payload, if it has been both offered and asked for."""
         if not (self._receives and self._locations):
             return
-        work, (address, size) = self._receives.popleft(), self._locations.popleft()
+        work = self._receives.popleft()
+        address, size = self._locations.popleft()
         if size != work.tensor.nbytes:
-            raise RuntimeError(
-                f"expected {work.tensor.nbytes} bytes from rank {self.peer}, got {size}"
-            )
+            problem = f"expected {work.tensor.nbytes} bytes from rank {self.peer}, got {size}"
+            raise self._malformed(_PAYLOAD, problem)
         try:
             _read_remote(self.pid, address, work.tensor.data_ptr(), size)
         except OSError as error:
@@ -176,7 +223,14 @@ class _Connection:
             self.closed = True
             return
         # The receive completes only once the acknowledgment, which the sender needs, is written.
+        # That fails if the sender has exited, so a process that has reused its ID delivers nothing.
         self.write((_ACKNOWLEDGMENT,), work)
+
+    def _malformed(self, kind: bytes | memoryview, problem: str) -> MalformedRecord:
+        """Close the connection, and return the error. It omits the frame's tensor values."""
+        self.closed = True
+        what = f"a frame on the Unix socket from rank {self.peer} to rank {self._rank}"
+        return malformed(what, bytes(kind), problem)
 
     def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
         try:
@@ -200,14 +254,17 @@ class SameHost:
     """
 
     def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
-        self.connections, self._remote_reads = connections, remote_reads
+        self.connections = connections
+        self._remote_reads = remote_reads
         # The finalizer must not hold the connections, whose pending works refer to this object.
-        weakref.finalize(self, _close, _sockets(connections)).atexit = False
+        finalizer = weakref.finalize(self, _close, _sockets(connections))
+        finalizer.atexit = False
         _instances.add(self)
 
     def send_envelope(self, peer: int, parts: Frame) -> None:
         """Send the concatenation of ``parts``."""
-        connection, data = self.connections[peer], memoryview(b"".join(parts))
+        connection = self.connections[peer]
+        data = memoryview(b"".join(parts))
         while len(data) > _MAX_FRAME_BYTES:
             connection.write((_FRAGMENT, data[:_MAX_FRAME_BYTES]))
             data = data[_MAX_FRAME_BYTES:]
@@ -233,7 +290,10 @@ class SameHost:
                 remaining.append(message)
                 continue
             work = _SocketWork(self, connection, message.tensor)
-            (connection.receive if message.receive else connection.send)(work)
+            if message.receive:
+                connection.receive(work)
+            else:
+                connection.send(work)
             works.append(work)
         return works, remaining
 
@@ -255,11 +315,19 @@ class SameHost:
 
     def _progress(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds for any active connection to be ready, and advance it."""
-        active = {c.socket.fileno(): c for c in self.connections.values() if c.active}
+        active = {}
         poll = select.poll()
-        for descriptor, connection in active.items():
-            poll.register(descriptor, select.POLLIN | (select.POLLOUT if connection.backlog else 0))
-        for descriptor, _ in poll.poll(math.ceil(min(1000 * timeout, 1e6))):
+        for connection in self.connections.values():
+            if not connection.active:
+                continue
+            events = select.POLLIN
+            if connection.backlog:
+                events |= select.POLLOUT
+            descriptor = connection.socket.fileno()
+            poll.register(descriptor, events)
+            active[descriptor] = connection
+        milliseconds = math.ceil(min(1000 * timeout, 1e6))
+        for descriptor, _ in poll.poll(milliseconds):
             active[descriptor].progress()
 
     def abort(self) -> None:
@@ -307,7 +375,8 @@ def host_identity() -> str:
         spaces = [Path(f"/proc/self/ns/{kind}").stat().st_ino for kind in ("net", "user", "pid")]
     except OSError:
         return ""
-    return sha256(repr((kernel, spaces, os.geteuid())).encode()).hexdigest()[:16]
+    identity = repr((kernel, spaces, os.geteuid()))
+    return sha256(identity.encode()).hexdigest()[:16]
 
 
 def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> SameHost | None:
@@ -320,96 +389,202 @@ def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> 
         timeout: The timeout of each step in seconds.
 
     Returns:
-        The connections, or ``None`` on all ranks if any of them failed to open a socket.
+        The connections, or ``None`` on all ranks if any of them failed to open a socket or to
+        authenticate a peer.
 
     Raises:
         RuntimeError: A rank timed out, or the store is unreachable.
+        MalformedRecord: The store has a value that no rank writes.
     """
     connector = _Connector(store, rank, sorted(ranks), timeout)
-    with ExitStack() as stack:
+    with ExitStack() as listener, ExitStack() as on_failure:
+        on_failure.callback(connector.close)
         try:
-            endpoints = connector.all_gather("listen", lambda: connector.listen(stack))
-            readable = connector.all_gather("connect", lambda: connector.connect(endpoints))
-            connector.all_gather("accept", connector.accept)
+            connector.gather_endpoints(listener)
+            connector.all_gather("connect", connector.connect, bool)
+            connector.all_gather("accept", connector.accept, bool)
+            readable = connector.all_gather("probe", connector.probe, bool)
         except ConnectionRefusedError:
-            _close(_sockets(connector.connections))
             return None
-    return SameHost(connector.connections, remote_reads=all(readable))
+        on_failure.pop_all()
+    return SameHost(connector.connections, remote_reads=all(readable.values()))
+
+
+class _Endpoint(NamedTuple):
+    """What a rank publishes about itself. Anyone could have written it, so it is only a claim.
+
+    Args:
+        token: A random name for its listening socket.
+        pid: Its process ID, which is only ever compared with the one that the kernel reports.
+    """
+
+    token: str
+    pid: int
 
 
 class _Connector:
-    """One rank's side of the connection setup."""
+    """One rank's side of the connection setup. All ranks end a step before any begins the next.
+
+    1. ``listen`` opens a socket, whose endpoint the rank publishes.
+    2. ``connect`` connects to each lower rank, and greets it.
+    3. ``accept`` accepts the higher ranks, and greets them in return.
+    4. ``probe`` tries to read the token of each peer at the address in its greeting.
+
+    The other end of a socket counts as a rank if the kernel reports this user and the process ID
+    in that rank's endpoint, and if its greeting has that rank's number and token. Nothing is sent
+    to a process before the first of these checks, and no memory is read before both.
+    """
 
     def __init__(self, store: Store, rank: int, ranks: list[int], timeout: float) -> None:
-        self._store, self._rank, self._ranks, self._timeout = store, rank, ranks, timeout
-        self._name = f"torch-collectives/{secrets.token_hex(16)}"
-        self._probe = ctypes.create_string_buffer(self._name.encode())  # Peers try to read this.
-        self._pids: dict[int, int] = {}
+        self._store = store
+        self._rank = rank
+        self._ranks = ranks
+        self._timeout = timeout
+        self._token = secrets.token_hex(16)
+        self._probe = ctypes.create_string_buffer(self._token.encode())  # Peers try to read this.
+        self._endpoints: dict[int, _Endpoint] = {}
+        self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
+        self._sockets: list[socket.socket] = []
         self.connections: dict[int, _Connection] = {}
 
-    def all_gather(self, name: str, step: Callable[[], T]) -> list[T]:
-        """Run a step and gather its result from all ranks through the store.
+    def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
+        """Run a step, and return its result on each rank, which has the type ``kind``.
 
         Raises:
             ConnectionRefusedError: The step failed on some rank.
         """
         try:
-            result = [step()]
+            result = step()
         except OSError:
-            result = []
+            result = None
         keys = [f"{name}/{rank}" for rank in self._ranks]
-        self._store.set(f"{name}/{self._rank}", json.dumps(result))
+        self._store.set(f"{name}/{self._rank}", encode(result).decode())
         self._store.wait(keys, timedelta(seconds=self._timeout))
-        results = [json.loads(value) for value in self._store.multi_get(keys)]
-        if not all(results):
+        values = self._store.multi_get(keys)
+        results = {}
+        for rank, value in zip(self._ranks, values, strict=True):
+            results[rank] = parse(kind | None, value, self._name_record(name, rank))
+        # This rank does not depend on the store to learn of its own failure.
+        if result is None or None in results.values():
             raise ConnectionRefusedError
-        return [value for (value,) in results]
+        return results
 
-    def listen(self, stack: ExitStack) -> tuple[str, int, int]:
-        """Open a listening socket. Return its name, our PID and the address of the probe."""
+    def gather_endpoints(self, stack: ExitStack) -> None:
+        """Listen until ``stack`` is closed, and learn where the other ranks do."""
+        self._endpoints = self.all_gather("listen", lambda: self.listen(stack), _Endpoint)
+        for rank, endpoint in self._endpoints.items():
+            # Any other name could lead to a socket of another program of this user.
+            if not _TOKEN.fullmatch(endpoint.token) or endpoint.pid <= 0:
+                what = self._name_record("listen", rank)
+                raise malformed(what, encode(endpoint), "expected a token and a process ID")
+
+    def listen(self, stack: ExitStack) -> _Endpoint:
+        """Open a listening socket."""
         self._listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         self._listener.settimeout(0)
-        self._listener.bind(f"\0{self._name}")
+        self._listener.bind(_socket_name(self._token))
         self._listener.listen(socket.SOMAXCONN)
-        return self._name, os.getpid(), ctypes.addressof(self._probe)
+        return _Endpoint(self._token, os.getpid())
 
-    def connect(self, endpoints: list[tuple[str, int, int]]) -> bool:
-        """Connect to all lower ranks, and return whether the memory of all ranks is readable."""
-        for rank, (name, pid, _) in zip(self._ranks, endpoints, strict=True):
-            self._pids[rank] = pid
-            if rank < self._rank:
-                sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-                self._add(rank, sock)
-                sock.connect(f"\0{name}")
-                if not self._is_trusted(sock):
-                    raise PermissionError(f"the socket of rank {rank} belongs to another process")
-                sock.send(str(self._rank).encode())
-        return all(_is_readable(*endpoint) for endpoint in endpoints)
+    def connect(self) -> bool:
+        """Connect to all lower ranks."""
+        for rank, endpoint in self._endpoints.items():
+            if rank >= self._rank:
+                continue
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._sockets.append(sock)
+            sock.settimeout(0)
+            sock.connect(_socket_name(endpoint.token))
+            pid = _pid_of_same_user(sock)
+            if pid != endpoint.pid:
+                raise PermissionError(f"the socket of rank {rank} belongs to another process")
+            self._add(rank, pid, sock)
+        return True
 
-    def accept(self) -> None:
+    def accept(self) -> bool:
         """Accept the connections of all higher ranks, which are already queued."""
-        while len(self.connections) < len(self._ranks) - 1:
+        # Any user can connect to an abstract socket, but the queue has only this many places.
+        for _ in range(socket.SOMAXCONN + 1):
+            if len(self.connections) == len(self._ranks) - 1:
+                return True
             sock, _ = self._listener.accept()
-            if self._is_trusted(sock):
-                self._add(int(sock.recv(16)), sock)
-            else:
+            self._sockets.append(sock)
+            try:
+                self._admit(sock)
+            except OSError:
                 sock.close()
+        raise PermissionError("other processes keep connecting")
 
-    def _is_trusted(self, sock: socket.socket) -> bool:
-        """Return whether the other end is a rank. Any user can connect to an abstract socket."""
-        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        pid, uid, _ = _CREDENTIALS.unpack(credentials)
-        return uid == os.geteuid() and pid in self._pids.values()
+    def probe(self) -> bool:
+        """Return whether the memory of all peers is readable."""
+        for rank, connection in self.connections.items():
+            if rank < self._rank:
+                self._receive_greeting(connection.socket, connection.pid, candidates=[rank])
+        for rank, connection in self.connections.items():
+            token = self._endpoints[rank].token
+            if not _is_readable(token, connection.pid, self._addresses[rank]):
+                return False
+        return True
 
-    def _add(self, rank: int, sock: socket.socket) -> None:
+    def close(self) -> None:
+        """Close all connections."""
+        _close(self._sockets)
+
+    def _admit(self, sock: socket.socket) -> None:
         sock.settimeout(0)
+        pid = _pid_of_same_user(sock)
+        higher = [rank for rank in self._ranks if rank > self._rank]
+        missing = [rank for rank in higher if rank not in self.connections]
+        rank = self._receive_greeting(sock, pid, candidates=missing)
+        self._add(rank, pid, sock)
+
+    def _receive_greeting(self, sock: socket.socket, pid: int, candidates: list[int]) -> int:
+        """Return which of the candidates the process ``pid`` is, and note the address of its token.
+
+        Raises:
+            OSError: It is none of them, or has sent nothing.
+        """
+        greeting = sock.recv(_GREETING.size + 1)
+        if len(greeting) != _GREETING.size:
+            raise PermissionError(f"process {pid} has sent no greeting")
+        rank, address, token = _GREETING.unpack(greeting)
+        claim = _Endpoint(token.decode(errors="replace"), pid)
+        if rank not in candidates or claim != self._endpoints[rank]:
+            raise PermissionError(f"process {pid} is not rank {rank}")
+        self._addresses[rank] = address
+        return int(rank)
+
+    def _add(self, rank: int, pid: int, sock: socket.socket) -> None:
+        """Greet a peer, and keep the connection to it."""
         # The kernel may cap the requested buffer size.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
-        self.connections[rank] = _Connection(rank, self._pids[rank], sock)
+        greeting = _GREETING.pack(self._rank, ctypes.addressof(self._probe), self._token.encode())
+        sock.send(greeting, socket.MSG_NOSIGNAL)
+        self.connections[rank] = _Connection(self._rank, rank, pid, sock)
+
+    def _name_record(self, name: str, rank: int) -> str:
+        return f"the value of '{name}/{rank}' that rank {self._rank} read from the store"
 
 
-def _is_readable(expected: str, pid: int, address: int) -> bool:
-    buffer = ctypes.create_string_buffer(len(expected))
+def _socket_name(token: str) -> str:
+    return f"\0torch-collectives/{token}"
+
+
+def _pid_of_same_user(sock: socket.socket) -> int:
+    """Return the ID of the process at the other end, as the kernel reports it.
+
+    Raises:
+        PermissionError: That process belongs to another user.
+    """
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, _ = _CREDENTIALS.unpack(credentials)
+    if uid != os.geteuid():
+        raise PermissionError(f"process {pid} belongs to user {uid}")
+    return int(pid)
+
+
+def _is_readable(token: str, pid: int, address: int) -> bool:
+    buffer = ctypes.create_string_buffer(len(token))
     with suppress(OSError):
-        _read_remote(pid, address, ctypes.addressof(buffer), len(expected))
-    return buffer.raw == expected.encode()
+        _read_remote(pid, address, ctypes.addressof(buffer), len(token))
+    return buffer.raw == token.encode()

@@ -9,23 +9,39 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import types
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    overload,
+)
 
 from .. import errors
-from ..errors import CollectivesError, ExchangeError
+from ..errors import CollectivesError, ExchangeError, MalformedRecord
+
+if TYPE_CHECKING:
+    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 T = TypeVar("T")
+# Unlike other text, a path may have the lone surrogates that stand for its undecodable bytes.
+PathText = NewType("PathText", str)
 
 MAX_RECORD_BYTES = 1 << 20
 _MAX_INTEGER = 1 << 64
+_MAX_COUNTER = 1 << 62  # The store adds signed integers of 64 bits.
 _EXCERPT_BYTES = 60
-
-
-class MalformedRecord(ExchangeError):  # noqa: N818
-    """Bytes from another process do not have the form that this version of the library writes."""
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
+_NOT_IN_PATH = re.compile(r"[\0\ud800-\udc7f\udd00-\udfff]")
 
 
 def malformed(what: str, data: bytes, problem: str) -> MalformedRecord:
@@ -55,18 +71,19 @@ def encode(record: object) -> bytes:
 
 
 @overload
-def parse(kind: type[T], data: bytes, what: str) -> T: ...
+def parse(kind: type[T], data: bytes, what: str, *, max_bytes: int = ...) -> T: ...
 @overload
-def parse(kind: object, data: bytes, what: str) -> Any: ...
-def parse(kind: object, data: bytes, what: str) -> Any:
+def parse(kind: object, data: bytes, what: str, *, max_bytes: int = ...) -> Any: ...
+def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_BYTES) -> Any:
     """Decode JSON from another process, and check that it has the given type.
 
     Args:
-        kind: ``int``, ``float``, ``str``, ``bool``, a ``Literal``, or a ``NamedTuple``,
-            ``X | None``, ``list[X]``, ``tuple[X, Y]``, ``tuple[X, ...]`` or ``Mapping[str, X]``
-            of these.
-        data: The result of :func:`encode`, or a counter of the store.
+        kind: ``int``, ``float``, ``str``, ``bool``, ``PathText``, a ``Literal``, or a
+            ``NamedTuple``, ``X | None``, ``list[X]``, ``Sequence[X]``, ``tuple[X, Y]``,
+            ``tuple[X, ...]`` or ``Mapping[str, X]`` of these.
+        data: The result of :func:`encode`.
         what: What is being read, for the error message.
+        max_bytes: The length of the longest valid record.
 
     Raises:
         MalformedRecord: ``data`` is anything else.
@@ -75,8 +92,8 @@ def parse(kind: object, data: bytes, what: str) -> Any:
         >>> parse(list[tuple[int, str]], b'[[1, "a"]]', "the list of names")
         [(1, 'a')]
     """
-    if len(data) > MAX_RECORD_BYTES:
-        raise malformed(what, data, f"it has {len(data)} bytes, more than {MAX_RECORD_BYTES}")
+    if len(data) > max_bytes:
+        raise malformed(what, data, f"it has {len(data)} bytes, more than {max_bytes}")
     try:
         value = json.loads(data.decode())
     except (ValueError, RecursionError):
@@ -87,10 +104,30 @@ def parse(kind: object, data: bytes, what: str) -> Any:
         raise malformed(what, data, f"expected {error}") from None
 
 
+def read_counter(store: Store, key: str, what: str) -> int:
+    """Return the value of a counter, which starts at 0, in one request.
+
+    The usual ``store.add(key, 0)`` is not safe. If the value is not a number, a ``TCPStore`` closes
+    the connection of this client, which the user's process groups share.
+
+    Raises:
+        MalformedRecord: The value is not a count.
+    """
+    data = store.compare_set(key, "", "0")
+    count = parse(int, data, what)
+    if not 0 <= count < _MAX_COUNTER:
+        raise malformed(what, data, "expected a count")
+    return count
+
+
+def add_to_counter(store: Store, key: str, amount: int, what: str) -> int:
+    """Check a counter as :func:`read_counter` does, add to it, and return its new value."""
+    read_counter(store, key, what)
+    return store.add(key, amount)
+
+
 def error_class(name: str) -> type[CollectivesError]:
     """Return the exception class that another rank has named, or ``ExchangeError`` if unknown."""
-    if name == MalformedRecord.__name__:
-        return MalformedRecord
     found = vars(errors).get(name)
     if isinstance(found, type) and issubclass(found, CollectivesError):
         return found
@@ -101,7 +138,7 @@ class _WrongTypeError(Exception):
     """A value does not have its type. The message is what was expected."""
 
 
-def _expect(condition: bool, expected: str) -> None:
+def _expect(condition: object, expected: str) -> None:
     if not condition:
         raise _WrongTypeError(expected)
 
@@ -123,14 +160,20 @@ def _convert(kind: Any, value: Any) -> Any:
     if origin is Mapping:
         _expect(type(value) is dict, "a mapping")
         return {_convert(str, key): _convert(arguments[1], item) for key, item in value.items()}
-    if origin is list or (origin is tuple and arguments[-1] is ...):
-        _expect(type(value) is list, "a list")
-        return origin([_convert(arguments[0], item) for item in value])
+    if origin in (list, Sequence):
+        return _convert_items(arguments[0], value)
+    if origin is tuple and arguments[-1] is ...:
+        return tuple(_convert_items(arguments[0], value))
     if origin is tuple:
         return tuple(_convert_fields(arguments, value))
-    if issubclass(kind, tuple):
+    if kind is not PathText and issubclass(kind, tuple):
         return kind(*_convert_fields(_field_types(kind), value))
     return _convert_scalar(kind, value)
+
+
+def _convert_items(kind: Any, value: Any) -> list[Any]:
+    _expect(type(value) is list, "a list")
+    return [_convert(kind, item) for item in value]
 
 
 def _convert_fields(kinds: tuple[Any, ...], value: Any) -> list[Any]:
@@ -138,7 +181,10 @@ def _convert_fields(kinds: tuple[Any, ...], value: Any) -> list[Any]:
     return [_convert(kind, item) for kind, item in zip(kinds, value, strict=True)]
 
 
-def _convert_scalar(kind: type, value: Any) -> Any:
+def _convert_scalar(kind: Any, value: Any) -> Any:
+    if kind is PathText:
+        _expect(type(value) is str and not _NOT_IN_PATH.search(value), "a path")
+        return value
     if kind is float and type(value) is int:
         value = float(_convert_scalar(int, value))
     _expect(type(value) is kind, f"a value of type {kind.__name__}")
@@ -147,12 +193,12 @@ def _convert_scalar(kind: type, value: Any) -> Any:
     elif kind is float:
         _expect(math.isfinite(value), "a finite number")
     elif kind is str:
-        _expect(value.encode(errors="replace").decode() == value, "text without lone surrogates")
+        _expect(not _SURROGATE.search(value), "text without lone surrogates")
     return value
 
 
 @cache
 def _field_types(record: type) -> tuple[Any, ...]:
-    # Modules usually import Mapping only for type checkers.
-    hints = get_type_hints(record, localns={"Mapping": Mapping})
+    # Modules usually import these only for type checkers.
+    hints = get_type_hints(record, localns={"Mapping": Mapping, "Sequence": Sequence})
     return tuple(hints.values())

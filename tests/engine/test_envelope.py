@@ -19,6 +19,7 @@ from collectives import Context, Exchange, Mesh, Ring, even_steps
 from collectives.engine import request
 from collectives.engine.description import Description, Label
 from collectives.engine.envelope import MAX_GRADIENTS, Envelopes
+from collectives.engine.messages import Payload
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import ClipLoss, ring_attention
 from collectives.testing import SimulatedAdapter, Simulation, simulate
@@ -66,7 +67,8 @@ def test_longest_header_fits_into_the_posted_receive() -> None:
     envelopes, absent = Envelopes(0, label, {}), 2**MAX_GRADIENTS - 1
     header = envelopes.header(1, 0, 0, absent)
     assert len(header) == MAX_HEADER_BYTES
-    assert envelopes.verify(1, 0, 0, header) == absent
+    incoming = Payload(indices=tuple(range(MAX_GRADIENTS)))
+    assert envelopes.verify(1, 0, incoming, header) == absent
 
 
 def test_more_gradients_than_a_header_can_describe_are_rejected() -> None:

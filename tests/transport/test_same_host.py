@@ -201,13 +201,13 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
     listen = same_host._Connector.listen
     intruder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
-    def listen_and_intrude(self: same_host._Connector, stack: ExitStack) -> tuple[str, int, int]:
+    def listen_and_intrude(self: same_host._Connector, stack: ExitStack) -> same_host._Endpoint:
         endpoint = listen(self, stack)
         if self._rank == 0:
             if not (child := os.fork()):
                 if os.geteuid() == 0:
                     os.setuid(65534)
-                intruder.connect(f"\0{endpoint[0]}")
+                intruder.connect(same_host._socket_name(endpoint.token))
                 intruder.send(b"1")
                 os._exit(0)
             assert os.waitpid(child, 0)[1] == 0
