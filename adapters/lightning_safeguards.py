@@ -12,6 +12,7 @@ from torch import distributed as dist
 
 from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from collectives import Exchange, Ring
+from collectives.errors import MalformedRecord
 from collectives.runtime.bind import GroupAdapter, default_group
 from collectives.training.agreement import PATIENCE, counters, gather_integers
 from collectives.training.ddp import (
@@ -23,6 +24,7 @@ from collectives.training.ddp import (
 )
 from collectives.training.parts import find_parts
 from collectives.utils.classes import is_instance
+from collectives.utils.records import add_to_counter
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,7 +83,8 @@ class Safeguards:
         """Reset the count for the next run."""
         if self._has_answered:
             self._has_answered = False
-            with suppress(dist.DistError):  # The run may be ending because the store is gone.
+            # The run may be ending because of the store.
+            with suppress(dist.DistError, MalformedRecord):
                 _count(-1)
 
     def find_world(self, *, on_all_ranks: bool = False) -> None:
@@ -243,7 +246,8 @@ class Safeguards:
 def _count(increment: int) -> int:
     group = default_group()
     assert group is not None
-    return counters(group).add(_ROLL_CALL, increment)
+    what = f"the count of Trainers that rank {group.rank()} read from the store"
+    return add_to_counter(counters(group), _ROLL_CALL, increment, what)
 
 
 def _wraps_in_its_own_way(strategy: object) -> bool:

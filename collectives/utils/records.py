@@ -115,7 +115,7 @@ def read_counter(store: Store, key: str, what: str) -> int:
     """
     data = store.compare_set(key, "", "0")
     count = parse(int, data, what)
-    if not 0 <= count < _MAX_COUNTER:
+    if abs(count) >= _MAX_COUNTER:
         raise malformed(what, data, "expected a count")
     return count
 

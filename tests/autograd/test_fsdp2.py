@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import Tensor, nn
+from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
@@ -24,7 +25,8 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.autograd import fsdp
 from collectives.engine.rendezvous import group_store
-from collectives.errors import ExchangeMismatch, PeerLost
+from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
+from collectives.utils import torch_internals
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment
 
@@ -344,6 +346,21 @@ def test_steps_do_not_fill_the_store(rank: int, monkeypatch: pytest.MonkeyPatch)
         exchange.join(model(data(rank), exchange.shift)).backward()
     assert store.num_keys() - keys_before < 20
     dist.barrier()
+
+
+@pytest.mark.ranks(2)
+def test_malformed_record_of_the_check_fails_the_backward_pass(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = HashStore()
+    store.set("1/7", '[0, [["first", "once", false]]]')
+    monkeypatch.setattr(fsdp, "group_store", lambda *_, **__: store)
+    monkeypatch.setattr(torch_internals, "count_collectives", lambda _: 7)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    loss = exchange.join(sharded_net()(data(rank), exchange.shift))
+    dist.barrier()  # Otherwise a rank could learn of the error in its forward pass.
+    with pytest.raises(MalformedRecord, match="FSDP2 check in the store is malformed"):
+        loss.backward()
 
 
 # ---- parameters that FSDP2 does not manage -------------------------------------------------------

@@ -1,0 +1,285 @@
+"""Whatever a peer sends as an envelope or a description, the result is right or an error."""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.engine.description import Description, Label
+from collectives.engine.diagnosis import Side, diagnose, diagnose_tensors, remedy_for_absence
+from collectives.engine.envelope import ANY_FORWARD, REPEATED, Envelopes, truncate
+from collectives.engine.messages import Payload
+from collectives.errors import CollectivesError, ExchangeError, ExchangeMismatch, MalformedRecord
+from collectives.operations import discovery, metadata, participants
+from collectives.operations.trees import flatten, unflatten
+from collectives.testing import simulate
+from collectives.transport import memory_of
+from collectives.transport.host import HostTransport
+from collectives.transport.simulator import SimulatedTransport
+from tests.support import accelerator
+from tests.support.fuzz import JSON_VALUES, corruptions, spliced
+
+# ---- envelopes -----------------------------------------------------------------------------------
+
+LENGTHS = struct.Struct("<HH")  # of the description and of the bits
+LENGTHS_START = 48
+TEXT_START = 52
+
+
+def with_lengths(envelope: bytes, *, text: int = 0, bits: int = 0) -> bytes:
+    text_bytes, bit_bytes = LENGTHS.unpack_from(envelope, LENGTHS_START)
+    lengths = LENGTHS.pack(text_bytes + text, bit_bytes + bits)
+    return envelope[:LENGTHS_START] + lengths + envelope[TEXT_START:]
+
+
+def with_extra_bits(envelope: bytes) -> bytes:
+    header_bytes = TEXT_START + sum(LENGTHS.unpack_from(envelope, LENGTHS_START))
+    return with_lengths(envelope[:header_bytes] + b"\x08" + envelope[header_bytes:], bits=1)
+
+
+def with_text(envelope: bytes, old: bytes, new: bytes) -> bytes:
+    return envelope[:TEXT_START] + envelope[TEXT_START:].replace(old, new, 1)
+
+
+DAMAGE: dict[str, Callable[[bytes], bytes]] = {
+    "truncated": lambda envelope: envelope[:-4],
+    "overlong": lambda envelope: envelope + bytes(4),
+    "only a key": lambda envelope: envelope[:40],
+    "empty": lambda _: b"",
+    "long text": lambda envelope: with_lengths(envelope, text=60_000),
+    "short text": lambda envelope: with_lengths(envelope, text=-1),
+    "long bits": lambda envelope: with_lengths(envelope, bits=4),
+    "extra bits": with_extra_bits,
+    "too few fields": lambda envelope: with_text(envelope, b"\0", b" "),
+    "too many fields": lambda envelope: with_text(envelope, b"s", b"\0"),
+    "other key and fields": lambda envelope: b"\1" + with_text(envelope, b"s", b"\0")[1:],
+}
+
+
+def damage_envelopes(transport: Any, case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Damage what rank 1 sends."""
+    send = transport.send_envelope
+
+    def send_damaged(self: Any, peer: int, header: bytes, payload: Any, label: object) -> None:
+        envelope = b"".join([header, *map(memory_of, payload)])
+        if self.rank == 1:
+            envelope = DAMAGE[case](envelope)
+        send(self, peer, envelope, [], label)
+
+    monkeypatch.setattr(transport, "send_envelope", send_damaged)
+
+
+MALFORMED_ENVELOPE = r"envelope from rank 1 to rank 0 in shift.* is malformed.*same version"
+
+
+@pytest.mark.usefixtures("payloads")
+@pytest.mark.parametrize("case", DAMAGE)
+@pytest.mark.parametrize("size", [2, 3])
+def test_damaged_envelope_in_the_simulator(
+    size: int, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    damage_envelopes(SimulatedTransport, case, monkeypatch)
+    with pytest.raises(MalformedRecord, match=r"envelope from rank 1 to rank . in shift"):
+        simulate(size, lambda adapter: Exchange(Ring, adapter).shift(torch.ones(4)))
+
+
+def shift_until_it_fails(exchange: Exchange) -> None:
+    for _ in range(2):  # Rank 1 receives a valid envelope, so it may fail only in its next call.
+        exchange.shift(torch.ones(4))
+        assert exchange.rank == 1
+
+
+@pytest.mark.parametrize("case", ["truncated", "overlong", "only a key", "extra bits"])
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2)
+def test_damaged_envelope_between_processes(
+    same_host: str, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    damage_envelopes(HostTransport, case, monkeypatch)
+    with pytest.raises(MalformedRecord, match=MALFORMED_ENVELOPE):
+        shift_until_it_fails(Exchange(Ring, RawDDPAdapter(), timeout=20))
+
+
+OWN = Description("shift(offset=1)", "kv", "Ring(2)", "forward", "grad", "3", tensors="(int8[4])")
+INCOMING = Payload(digest=7, indices=(0,), nbytes=4, inline=(0,))
+
+
+def envelopes_of(rank: int, description: Description, forward: int = 0) -> Envelopes:
+    return Envelopes(rank, Label(1, description, "", {1 - rank: 1}), {1 - rank: forward})
+
+
+@settings(max_examples=300)
+@given(spliced(envelopes_of(1, OWN).header(0, 7, 0, 0b100) + b"data"))
+def test_envelope_that_is_accepted_has_the_whole_payload(envelope: bytes) -> None:
+    with suppress(ExchangeMismatch, MalformedRecord):
+        bits = envelopes_of(0, OWN).verify(1, 0, INCOMING, envelope)
+        assert bits < 0b1000
+        header_bytes = TEXT_START + sum(LENGTHS.unpack_from(envelope, LENGTHS_START))
+        assert len(envelope) - header_bytes == 4
+
+
+@pytest.mark.parametrize(("phase", "valid"), [("forward", 0b111), ("backward", 0b1)])
+def test_bits_are_limited_to_the_tensors(phase: str, valid: int) -> None:
+    description = OWN._replace(phase=phase)
+    sender = envelopes_of(1, description)
+    receiver = envelopes_of(0, description)
+    assert receiver.verify(1, 0, INCOMING, sender.header(0, 7, 0, valid) + b"data") == valid
+    with pytest.raises(MalformedRecord, match="bits for more than its 1 tensors"):
+        receiver.verify(1, 0, INCOMING, sender.header(0, 7, 0, valid + 1) + b"data")
+
+
+def test_error_does_not_show_the_payload() -> None:
+    envelope = envelopes_of(1, Description()).header(0, 7, 0, 0) + b"secret"
+    with pytest.raises(MalformedRecord) as caught:
+        envelopes_of(0, Description()).verify(1, 0, INCOMING, envelope)
+    assert "secret" not in str(caught.value)
+
+
+# ---- the descriptions of exchanges ---------------------------------------------------------------
+
+# What the diagnosis looks for.
+WORDS = st.sampled_from(
+    [
+        *("shift", "all_gather", "halo_", "shapes='discover'", "dtype=", "names_and_shapes="),
+        *("backward", "metadata", "tangent", "value", "even_steps iteration", "float32[2]"),
+        *(
+            "(",
+            ")",
+            "[",
+            ", ",
+            " -> ",
+            " | ",
+            " as ",
+            " on ",
+            " 2 times",
+            "...",
+            "-",
+            "7",
+            "²",
+            "\0",
+        ),
+    ]
+)
+TEXTS = st.lists(WORDS | st.text(max_size=2), max_size=4).map("".join)
+CHANGES = st.dictionaries(st.sampled_from(Description._fields), TEXTS, max_size=3)
+FORWARDS = st.sampled_from([0, 1, 2, REPEATED, ANY_FORWARD])
+
+
+@settings(max_examples=200)
+@given(CHANGES, CHANGES, FORWARDS, FORWARDS)
+@example({}, {"step": "9" * 5000}, 0, 0)
+@example({}, dict.fromkeys(Description._fields, "键" * 1000), 0, 0)
+def test_any_description_is_worded_as_a_mismatch(
+    both: dict[str, str], only_theirs: dict[str, str], our_forward: int, their_forward: int
+) -> None:
+    ours = OWN._replace(**both)
+    theirs = ours._replace(**only_theirs)
+    envelope = envelopes_of(1, theirs, their_forward).header(0, 8, 0, 0)
+    with pytest.raises(ExchangeMismatch, match=r"rank 1 is in exchange #1"):
+        envelopes_of(0, ours, our_forward).verify(1, 0, INCOMING, envelope)
+    # The watchdog passes on descriptions from the store, which have not been in an envelope.
+    diagnose(Side(0, ours), Side(1, theirs))
+    diagnose_tensors(Side(0, ours), Side(1, truncate(theirs)))
+    assert remedy_for_absence(theirs)
+
+
+# ---- the descriptions of pytrees, and Python values ----------------------------------------------
+
+TREE = {
+    "x": (torch.ones(2, 3), None),
+    1: OrderedDict(y=[torch.ones(0, dtype=torch.int8), 0.5]),
+    "rows": [("a", "b"), {"id": 1}],
+}
+PARTS = JSON_VALUES | st.sampled_from(
+    [
+        *("tensor", "value", "custom", "tuple", "dict", "accelerator", "int1", "qint8", 2**40),
+        *(["custom", "\ud800"], ["custom", ""], {"dict": [[[], 1]]}, {"tuple": [[]]}),
+    ]
+)
+
+
+def alone() -> Exchange:
+    """Return an Exchange that no earlier error has failed."""
+    return Exchange(Ring, RawDDPAdapter(alone=True, device="cpu"))
+
+
+def describe(tree: object) -> bytes:
+    return discovery.encode_tree(tree, flatten(tree, alone(), "test"))
+
+
+@settings(max_examples=300)
+@given(st.deferred(lambda: corruptions(describe(TREE), PARTS)))
+@example(b'{"structure": ["custom", "\\ud800"], "tensors": [], "values": []}')
+def test_any_description_of_a_pytree(message: bytes) -> None:
+    exchange = alone()
+    placeholder = flatten(TREE, exchange, "test").spec
+    try:
+        with mock.patch.object(metadata, "total_memory", return_value=2**20):
+            incoming = discovery.decode_tree(exchange, "test", message, placeholder)
+    except ExchangeError as error:
+        str(error).encode()
+        return
+    assert sum(spec.nbytes for spec in incoming.tensors) <= 2**20
+    tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in incoming.tensors]
+    tree = unflatten(incoming.spec, tensors, incoming.values)
+    assert len(flatten(tree, exchange, "test").tensors) == len(tensors)
+
+
+@pytest.mark.parametrize("operation", ["all_reduce", "all_gather", "broadcast", "scatter"])
+@settings(max_examples=40)
+@given(corruptions(discovery.encode_values([[1, 2.5], 3]), PARTS))
+@example(b'[[1, "a"], 3]')
+def test_any_python_values(operation: str, message: bytes) -> None:
+    def program(adapter: Adapter) -> None:
+        tree = {"a": [1, 2.5], "b": 3}
+        root = (1,) if operation in ("broadcast", "scatter") else ()
+        getattr(Exchange(Ring, adapter), operation)(tree, *root)
+
+    messages = [discovery.encode_values([[1, 2.5], 3]), message]
+    forged = mock.patch.object(participants, "gather_bytes", return_value=messages)
+    with forged, suppress(CollectivesError):
+        simulate(2, program)
+
+
+@pytest.mark.parametrize("operation", ["shift", "all_gather"])
+@settings(max_examples=40)
+@given(st.integers(0, 1), st.sampled_from([0, 1, 2, 7, 505, 2**24 + 1, 2**62, -1]))
+def test_any_announced_length(operation: str, index: int, length: int) -> None:
+    """A peer can also announce another length for the message of this rank."""
+    exchange_arrays = metadata._exchange_arrays
+
+    def forge(exchange: Exchange, *args: Any, **kwargs: Any) -> Any:
+        received = exchange_arrays(exchange, *args, **kwargs)
+        if exchange.rank == 0 and exchange.stats()["exchanges"] == 1:
+            received[0].reshape(-1).view(np.int64)[index] = length
+        return received
+
+    def program(adapter: Adapter) -> None:
+        result = getattr(Exchange(Ring, adapter), operation)("text")
+        assert result in ("text", ["text", "text"])
+
+    with mock.patch.object(metadata, "_exchange_arrays", forge), suppress(CollectivesError):
+        simulate(2, program)
+
+
+@accelerator.ranks(2)
+def test_damaged_envelope_on_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both envelopes are damaged, because a rank whose peer posts nothing would abort NCCL."""
+    header = Envelopes.header
+    monkeypatch.setattr(Envelopes, "header", lambda *args: header(*args) + b"more")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    with pytest.raises(MalformedRecord, match=r"envelope from rank . to rank . in shift"):
+        exchange.shift(torch.ones(4, device=exchange.device))
