@@ -142,6 +142,8 @@ def try_connecting(host: str, port: int, timeout: float) -> str:
         return interfaces.TIMED_OUT
     except OSError as error:
         return error.strerror or str(error)
+    except (OverflowError, UnicodeError):  # The endpoint may have come from the store.
+        return "not an address and a port"
     return ""
 
 

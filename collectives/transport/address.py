@@ -264,7 +264,7 @@ class AddressSearch:
     def _probe(self, neighbors: Mapping[int, str]) -> dict[str, list[str]]:
         unreachable = defaultdict[str, list[str]](list)
         for rank, host in neighbors.items():
-            endpoints = self.read(list[Endpoint], f"endpoints/{rank}")
+            endpoints = self.read(list[Endpoint], f"endpoints/{rank}")[:_MAX_CANDIDATES]
             failures = interfaces.probe(endpoints, self._probe_seconds, needs_one=True)
             # If all fail, nothing is known. gloo may still connect in the other direction.
             if len(failures) < len(endpoints):

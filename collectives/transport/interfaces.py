@@ -196,6 +196,8 @@ def _check_remote(endpoint: Endpoint, own_addresses: Collection[str]) -> str:
         address = ipaddress.ip_address(endpoint.address)
     except ValueError:
         return "not an IP address"
+    if "%" in endpoint.address:  # A scope names an interface of the other host.
+        return "not a global address"
     if not 0 < endpoint.port < 2**16:
         return "not a port"
     # The connection would stay on this host. For example, docker0 has 172.17.0.1 everywhere.

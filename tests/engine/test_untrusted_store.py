@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
@@ -39,8 +40,12 @@ from collectives.errors import (
 )
 from collectives.runtime.launch import Launch
 from collectives.testing import simulate
-from collectives.tools.doctor import Diagnosis, Finding
+from collectives.tools.doctor import Diagnosis
+from collectives.tools.finding import Finding
+from collectives.tools.reachability import Attempt, Listener, Network
 from collectives.training import agreement
+from collectives.transport import address, interfaces
+from collectives.transport.interfaces import Endpoint
 from collectives.utils import torch_internals
 from collectives.utils.records import (
     MAX_RECORD_BYTES,
@@ -271,9 +276,8 @@ def test_record_that_makes_no_sense(key: str, index: int, value: object, problem
 def test_peer_with_another_protocol_gets_the_message_about_versions(key: str) -> None:
     """Another version may also derive the job differently, and give its records other fields."""
     other = {"protocol": "6", "job": "another", "size": "3"}
-    launch = Launch("test", 0, 3, 0, 0, one_host=True, job="this")
     with (
-        mock.patch.object(rendezvous, "find_launch", return_value=launch),
+        mock.patch.object(rendezvous, "job_id", return_value="this"),
         pytest.raises(ContextError, match=r"protocol is '6' there.*install the same version"),
     ):
         meet(TamperedStore(key, with_field(4, other)))
@@ -287,7 +291,7 @@ def test_first_exchange_reports_a_malformed_store(key: str) -> None:
     assert dist.group.WORLD is not None
     group_store(dist.group.WORLD).set(key, "garbage")
     with (
-        mock.patch.object(rendezvous, "find_launch", return_value=None),
+        mock.patch.object(rendezvous, "job_id", return_value=""),
         pytest.raises(MalformedRecord, match=f"{key}.*garbage"),
     ):
         Exchange(Ring, RawDDPAdapter(), timeout=20).shift(torch.ones(1))
@@ -331,13 +335,58 @@ def test_any_value_under_a_key_of_the_fsdp2_check(key: str, data: st.DataObject)
 @given(data=st.data())
 def test_any_report_to_the_doctor(data: st.DataObject) -> None:
     with mock.patch("collectives.tools.doctor._CHECKS", []):
-        job = Diagnosis(Launch("test", 0, 1, 0, 0, one_host=True, job=""), 20.0)
-    report = job.report._replace(findings=[Finding("a problem", "a remedy")])
+        job = Diagnosis(Launch("test", 0, 2, 0, 0, one_host=True, job=""), 20.0)
+    listener = Listener(Endpoint("192.0.2.1", 5000), "eth0")
+    report = job.report._replace(
+        findings=(Finding("a problem", "a remedy"),),
+        network=Network("host", listener, "a reason", [listener], "1-2"),
+        attempts=(Attempt(0, "refused", ["eth0"]),),
+    )
     store: Any = HashStore()
-    store.set("found 0", data.draw(corruptions(encode(report))))
+    store.set("found 1", data.draw(corruptions(encode(report))))
     with suppress(MalformedRecord), mock.patch("time.sleep"):
-        job.gather(store, "found")
+        job.finish_stage(store, "found")
     str(job).encode()
+
+
+RECORDS_OF_RANK_1 = {
+    "host": "other",
+    "endpoints": [["192.0.2.2", 5000]],
+    "offer": ["other", ["192.0.2.2"], {"own": ["192.0.2.3"]}],
+}
+
+
+def search_address(records: Mapping[str, bytes], connect: mock.Mock) -> None:
+    """Run rank 0 of the search for gloo's address. ``connect`` keeps it off the network."""
+    store: Any = HashStore()
+    for name, record in RECORDS_OF_RANK_1.items():
+        store.set(f"address/{name}/1", records.get(name, encode(record)))
+    connect.side_effect = ConnectionRefusedError
+    with (
+        mock.patch.object(interfaces, "network_identity", return_value="own"),
+        mock.patch.object(address, "list_candidates", return_value=["192.0.2.1"]),
+        mock.patch.object(socket.socket, "connect", connect),
+    ):
+        found = address.AddressSearch(store, rank=0, size=2, timeout=20).run()
+    assert found in ("192.0.2.1", "127.0.0.1", "::1")
+
+
+@pytest.mark.parametrize("name", RECORDS_OF_RANK_1)
+@settings(max_examples=40)
+@given(data=st.data())
+def test_any_value_under_a_key_of_the_search_for_an_address(name: str, data: st.DataObject) -> None:
+    value = data.draw(corruptions(encode(RECORDS_OF_RANK_1[name])))
+    with suppress(RuntimeError):  # The transport turns this into a ContextError.
+        search_address({name: value}, mock.Mock())
+
+
+def test_forged_endpoints_open_only_a_few_sockets() -> None:
+    """A scope with a null byte would make ``connect`` raise a TypeError."""
+    endpoints = [("2001:db8::1%\0", 1), *[("192.0.2.2", port) for port in range(1, 500)]]
+    connect = mock.Mock()
+    search_address({"endpoints": encode(endpoints)}, connect)
+    assert 0 < connect.call_count <= address._MAX_CANDIDATES
+    assert {call.args[0].address for call in connect.call_args_list} == {"192.0.2.2"}
 
 
 @pytest.mark.ranks(2)
