@@ -21,9 +21,9 @@ import threading
 import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from ..errors import CollectivesError
+from ..errors import CollectivesError, MalformedRecord
 from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
-from ..utils.records import MalformedRecord, encode, parse
+from ..utils.records import encode, parse
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .diagnosis import remedy_for_absence

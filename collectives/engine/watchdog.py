@@ -24,7 +24,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..utils.records import MalformedRecord, encode, malformed, parse
+from ..errors import MalformedRecord
+from ..utils.records import encode, malformed, parse
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon

@@ -365,6 +365,7 @@ def search_address(records: Mapping[str, bytes], connect: mock.Mock) -> None:
     with (
         mock.patch.object(interfaces, "network_identity", return_value="own"),
         mock.patch.object(address, "list_candidates", return_value=["192.0.2.1"]),
+        mock.patch.object(interfaces, "list_addresses", return_value=[]),
         mock.patch.object(socket.socket, "connect", connect),
     ):
         found = address.AddressSearch(store, rank=0, size=2, timeout=20).run()
