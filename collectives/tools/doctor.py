@@ -272,7 +272,7 @@ class Diagnosis:
         try:
             yield
         except (CollectivesError, RuntimeError, ValueError) as error:
-            index = store.add("errors", 1)
+            index = records.add_to_counter(store, "errors", 1, "the count of errors")
             self.report = self.report._replace(
                 latency="failed", error=str(error), error_index=index
             )
@@ -311,13 +311,14 @@ class Diagnosis:
 
     def leave(self, store: Store) -> None:
         """Keep the store of rank 0 alive until the other ranks have read its last decision."""
+        what = "the count of ranks that have left"
         if self.rank != 0:
             with suppress(RuntimeError):  # Rank 0 may exit before the reply is sent.
-                store.add("left", 1)
+                records.add_to_counter(store, "left", 1, what)
             return
         deadline = time.monotonic() + _GOODBYE_TIMEOUT
         peers = self.size - 1 - len(self.missing)
-        while store.add("left", 0) < peers and time.monotonic() < deadline:
+        while records.read_counter(store, "left", what) < peers and time.monotonic() < deadline:
             time.sleep(0.02)
 
     def try_addresses(self, store: Store, plan: Plan, sockets: ExitStack) -> None:
