@@ -1,7 +1,8 @@
 """Lint rules that ruff and import-linter cannot express. ``make lint`` runs this script.
 
 1. The library uses private PyTorch API only in ``collectives/utils/torch_internals.py``.
-2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests.
+2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
+   except for the test hosts.
 3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 """
 
@@ -15,6 +16,7 @@ from pathlib import Path
 
 TORCH_INTERNALS = Path("collectives/utils/torch_internals.py")
 REPORTING = Path("collectives/utils/reporting.py")
+TEST_HOSTS = ["tests", "support", "hosts"]
 # The rank in an f-string whose replacement fields are written as {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 # Public standard-library API that starts with an underscore.
@@ -22,7 +24,7 @@ STANDARD_NAMES = frozenset(
     {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
 )
 # A line with this comment uses a private attribute of a package other than PyTorch.
-OTHER_PACKAGE = re.compile(r"# private (Lightning|transformers) API")
+OTHER_PACKAGE = re.compile(r"# private (Lightning|transformers|libc) API")
 
 
 def parse(*directories: str) -> dict[Path, ast.Module]:
@@ -113,7 +115,7 @@ def violations() -> Iterator[str]:
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):
-            if parts[0] == forbidden:
+            if parts[0] == forbidden and parts[:3] != TEST_HOSTS:
                 yield f"{path}:{line}: {path.parts[0]} must not import {forbidden}"
             elif parts[0] == "tests" and any(part.startswith("test_") for part in parts):
                 yield f"{path}:{line}: imports a test module; move shared code to tests/support"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 import warnings
@@ -308,9 +309,17 @@ class Communicator:
         store = group_store(host.group, stage)
         has_exited = partial(peer_has_exited, host.group)
         name = host.group.group_name
-        rendezvous = Rendezvous(store, self.rank, self.size, settings, name, has_exited)
+        health = default_store_health()
+        rendezvous = Rendezvous(store, self.rank, self.size, settings, name, has_exited, health)
+        deadline = time.monotonic() + timeout
+
+        def check() -> None:
+            # As long as the store responds, the rendezvous ends with a more specific error.
+            if health.is_silent and time.monotonic() > deadline:
+                raise CallTimeoutError
+
         try:
-            return self._run_blocking(partial(rendezvous.run, timeout, purpose), timeout)
+            return self._run_blocking(partial(rendezvous.run, timeout, purpose), math.inf, check)
         except CallTimeoutError as error:
             raise rank_error(
                 self,
@@ -325,7 +334,8 @@ class Communicator:
     def _open_host(self, host: HostTransport, rendezvous: RendezvousResult, timeout: float) -> None:
         store = PrefixStore(rendezvous.run, group_store(host.group))
         try:
-            self._run_blocking(partial(host.open, store, rendezvous.local_ranks, timeout), timeout)
+            open_host = partial(host.open, store, rendezvous.local_ranks, timeout)
+            self._run_blocking(open_host, timeout + _GRACE)
         except CallTimeoutError as error:
             raise host.connection_error(error) from error
 
@@ -345,12 +355,20 @@ class Communicator:
             )
         return StagedTransport(host)
 
-    def _run_blocking(self, function: Callable[[], T], timeout: float) -> T:
+    def _run_blocking(
+        self, function: Callable[[], T], seconds: float, check: Callable[[], None] | None = None
+    ) -> T:
         """Run a setup step on a helper thread, so that signals and failures can end the wait."""
-        check = partial(self._check_failure, earlier=self.failure)
+        earlier = self.failure
+
+        def check_all() -> None:
+            self._check_failure(earlier=earlier)
+            if check is not None:
+                check()
+
         try:
             with self._waiting_for_setup():
-                return call_with_timeout(function, timeout + _GRACE, check)
+                return call_with_timeout(function, seconds, check_all)
         except dist.DistError as error:
             raise PeerLost(
                 f"lost the connection to the rendezvous store {at_rank(self)}: its host, usually"

@@ -149,12 +149,12 @@ class Progress:
     def leave(self, reason: str) -> None:
         """Record why this rank will post no more exchanges. The first reason is kept."""
         if not self.exit_reason:
-            self.exit_reason = self.after_count(reason[:_MAX_TEXT_LENGTH])
+            self.exit_reason = f"{reason[:_MAX_TEXT_LENGTH]} after {self.format_count()}"
 
-    def after_count(self, event: str) -> str:
-        """Return a phrase such as ``exited after 3 exchanges``."""
+    def format_count(self) -> str:
+        """Return a phrase such as ``3 exchanges``."""
         plural = "" if self.count == 1 else "s"
-        return f"{event} after {self.count} exchange{plural}"
+        return f"{self.count} exchange{plural}"
 
     def status(self, wait: Wait | None) -> Status:
         """Return the status of this rank in a wait, or outside of one."""

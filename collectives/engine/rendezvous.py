@@ -38,9 +38,10 @@ from ..runtime.launch import job_id
 from ..transport.same_host import host_identity
 from ..utils.records import add_to_counter, encode, error_class, malformed, parse, read_counter
 from ..utils.reporting import RankAndSize, at_rank
+from ..utils.timeouts import patience
 from ..utils.torch_internals import process_groups
 from .description import digest, format_ranks
-from .store import default_store_health
+from .store import StoreHealth, default_store_health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -58,9 +59,9 @@ _POLL_INTERVAL = 0.05  # The longest interval of the leader, and of followers in
 _MAX_POLL_INTERVAL = 0.75  # This is less than _LINGER, so that every rank polls during that time.
 _PROBE_INTERVAL = 0.5  # The interval between checks for ranks that have exited.
 # Rank 0 usually hosts the store, so it stays alive for the others to read the outcome.
-_LINGER = 1.0
+_LINGER = 1.0  # Ranks that have not joined yet get this long.
+_MAX_LINGER_AFTER_FAILURE = 2.5
 _MAX_LINGER_AFTER_SUCCESS = 5.0
-_REQUESTS_TO_FAIL = 4  # The requests to the store in Rendezvous.fail that wait for a reply.
 
 # The settings that all ranks must agree on, each with the remedy for a mismatch.
 _SETTINGS = {
@@ -117,29 +118,37 @@ class _Progress(NamedTuple):
 class _CheckedStore:
     """A store whose values are checked. Reading raises ``MalformedRecord`` if one is invalid."""
 
-    def __init__(self, store: Store, where: RankAndSize) -> None:
+    def __init__(self, store: Store, where: RankAndSize, health: StoreHealth) -> None:
+        self.health = health
         self._store = store
         self._where = at_rank(where)
 
     def read(self, key: str, kind: object) -> Any:
         """Return the record under a key, or ``None`` if there is none."""
-        if not self._store.check([key]):  # get() would block.
-            return None
-        return parse(kind, self._store.get(key), self._name(key))
+        data = self.health.read(self._store, key)
+        return None if data is None else parse(kind, data, self._name(key))
+
+    def has_all(self, keys: list[str]) -> bool:
+        with self.health.waiting():
+            return not keys or self._store.check(keys)
 
     def write(self, key: str, record: object) -> None:
-        self._store.set(key, encode(record).decode())
+        with self.health.waiting():
+            self._store.set(key, encode(record).decode())
 
     def write_all(self, records: Mapping[str, object]) -> None:
         keys = list(records)
         values = [encode(record) for record in records.values()]
-        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # missing from the stubs
+        with self.health.waiting():
+            self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # not in the stubs
 
     def count(self, key: str) -> int:
-        return read_counter(self._store, key, self._name(key))
+        with self.health.waiting():
+            return read_counter(self._store, key, self._name(key))
 
     def increment(self, key: str) -> int:
-        return add_to_counter(self._store, key, 1, self._name(key))
+        with self.health.waiting(requests=2):
+            return add_to_counter(self._store, key, 1, self._name(key))
 
     def reject(self, key: str, record: object, problem: str) -> MalformedRecord:
         """Return the error for a record that has the right type, but makes no sense."""
@@ -206,6 +215,7 @@ class Rendezvous:
         settings: Values that must be equal on all ranks, such as the topology.
         group_name: The name of the process group, used to recognize errors of earlier groups.
         has_exited: Returns whether a rank is known to have exited.
+        health: Learns whether the store responds.
     """
 
     def __init__(
@@ -216,8 +226,9 @@ class Rendezvous:
         settings: Mapping[str, str] | None = None,
         group_name: str = "",
         has_exited: Callable[[int], bool] = lambda _: False,
+        health: StoreHealth | None = None,
     ) -> None:
-        self._store = _CheckedStore(store, RankAndSize(rank, size))
+        self._store = _CheckedStore(store, RankAndSize(rank, size), health or StoreHealth())
         self._rank = rank
         self._size = size
         self._has_exited = has_exited
@@ -263,10 +274,11 @@ class Rendezvous:
         except CollectivesError as error:
             # Another rank's error is published again, for the ranks that took it to be stale.
             with suppress(RuntimeError):
+                self._store.write(f"{self._run}/failed/{self._rank}", record=True)
                 with suppress(MalformedRecord):  # The other ranks then read that value too.
                     self.fail(error)
                 if self._rank == 0:
-                    self._canceled.wait(_LINGER)
+                    self._wait_for_followers_to_fail()
             raise
         if self._rank == 0:
             self._wait_for_readers()
@@ -339,11 +351,14 @@ class Rendezvous:
         if self._rank == 0:
             return format_ranks(self._missing_followers())
         queued = self._store.count(f"{self._run}/queue")
-        time.sleep(5 * _POLL_INTERVAL)  # This lets the leader read the latest entries.
-        progress: _Progress | None = self._store.read(f"{self._run}/progress", _Progress)
-        if progress is None or progress.admitted < queued:
-            return "rank 0"
-        return progress.missing
+        deadline = time.monotonic() + patience(self._store.health.round_trip)
+        while True:  # The leader may have yet to read the latest entries.
+            progress: _Progress | None = self._store.read(f"{self._run}/progress", _Progress)
+            if progress is not None and progress.admitted >= queued:
+                return progress.missing
+            if not self._run or time.monotonic() > deadline:
+                return "rank 0"
+            time.sleep(_POLL_INTERVAL)
 
     def _stale_error(self) -> str:
         stale = self._failures().stale
@@ -496,6 +511,14 @@ class Rendezvous:
         own_host = self._info.host or self._rank
         return RendezvousResult(self._run, tuple(ranks_by_host[own_host]))
 
+    def _wait_for_followers_to_fail(self) -> None:
+        deadline = time.monotonic() + _MAX_LINGER_AFTER_FAILURE
+        keys = [f"{self._run}/failed/{rank}" for rank in self._followers]
+        self._canceled.wait(_LINGER)
+        while not self._store.has_all(keys) and time.monotonic() < deadline:
+            if self._canceled.wait(_POLL_INTERVAL):
+                return
+
     def _wait_for_readers(self) -> None:
         deadline = time.monotonic() + _MAX_LINGER_AFTER_SUCCESS
         key = f"{self._run}/readers"
@@ -529,14 +552,13 @@ def group_store(group: ProcessGroup, stage: str = "start") -> Store:
 
 def announce_exit(groups: Iterable[ProcessGroup], reason: str, stage: str = "start") -> None:
     """Tell the other ranks not to wait for this one at a rendezvous, unless the store is silent."""
-
-    def announce(group: ProcessGroup) -> None:
-        store = group_store(group, stage)
-        health.read(store, "leader")  # This measures the round trip, and extends the patience.
-        rendezvous = Rendezvous(store, group.rank(), group.size(), group_name=group.group_name)
-        with health.waiting(_REQUESTS_TO_FAIL):
-            rendezvous.fail(PeerLost(f"rank {group.rank()} {reason}"))
-
     for group in groups:
         health = default_store_health()
-        health.attempt(partial(announce, group))
+        rendezvous = Rendezvous(
+            group_store(group, stage),
+            group.rank(),
+            group.size(),
+            group_name=group.group_name,
+            health=health,
+        )
+        health.attempt(partial(rendezvous.fail, PeerLost(f"rank {group.rank()} {reason}")))

@@ -25,12 +25,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..errors import MalformedRecord
-from ..utils.records import encode, malformed, parse
+from ..utils.records import add_to_counter, encode, malformed, parse
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .description import digest, format_ranks
 from .diagnosis import Side, diagnose, remedy_for_absence
+from .envelope import truncate
 from .progress import Cause, Status
 from .store import StoreHealth
 
@@ -100,14 +101,11 @@ class Watchdog:
         """Poll on a thread, which calls ``on_destroyed`` and ends once ``alive()`` is false."""
 
         def watch() -> None:
-            # Without the store, timeouts still apply.
-            with suppress(RuntimeError, ValueError):
-                self.health.read(self._store, "cause")  # This measures the round trip.
             while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
                 if not alive():
                     on_destroyed()
                     return
-                with suppress(RuntimeError, ValueError):
+                with suppress(RuntimeError, ValueError):  # Without the store, timeouts still apply.
                     self.poll(time.monotonic())
 
         start_daemon(watch, "collectives-watchdog")
@@ -232,7 +230,7 @@ class Watchdog:
         is_closed = waiter.previous in last_numbers
         # The backward pass is still allowed after close().
         if is_closed and not waiter.payload and not waiter.description.is_backward:
-            reason = self._progress.after_count("closed that Exchange")
+            reason = f"closed that Exchange after {self._progress.format_count()}"
             return self._peer_lost(rank, waiter, reason)
         return None
 
@@ -316,7 +314,9 @@ class Watchdog:
 
     def _get_status(self, rank: int) -> Status:
         status: Status | None = self._read(Status, f"status/{rank}")
-        return status or Status()
+        if status is None:
+            return Status()
+        return status._replace(description=truncate(status.description))  # diagnose() relies on it.
 
     def _get_holders(self, rank: int) -> list[tuple[int, int]]:
         """Return who holds back payloads from ``rank``, with sequence numbers, latest first."""
@@ -333,8 +333,8 @@ class Watchdog:
         return first or cause
 
     def _count_readers(self, increment: int) -> int:
-        with self.health.waiting():
-            return self._store.add(_READERS, increment)
+        with self.health.waiting(requests=2):
+            return add_to_counter(self._store, _READERS, increment, self._name(_READERS))
 
     def _write(self, key: str, record: object) -> None:
         with self.health.waiting():
@@ -349,8 +349,7 @@ class Watchdog:
 
         These records only explain stalls, so a bad one is no reason to fail a job that may be well.
         """
-        here = at_rank(RankAndSize(self._rank, self._size))
-        what = f"the watchdog's key {key!r} in the store {here}"
+        what = self._name(key)
         try:
             record = parse(kind, data, what)
             if isinstance(record, Cause) and not record.text.strip():
@@ -361,3 +360,6 @@ class Watchdog:
                 _log.warning("%s", error)
             return None
         return record
+
+    def _name(self, key: str) -> str:
+        return f"the value of {key!r} in the store {at_rank(RankAndSize(self._rank, self._size))}"

@@ -54,15 +54,15 @@ def _parked_at_exit() -> Iterator[None]:
     it runs before the first frame is unwound.
     """
     libc = ctypes.CDLL(None) if sys.platform == "linux" else None
-    if libc is None or not hasattr(libc, "_pthread_cleanup_push"):
+    if libc is None or not hasattr(libc, "_pthread_cleanup_push"):  # private libc API
         yield
         return
     buffer = ctypes.create_string_buffer(_CLEANUP_BUFFER_BYTES)
-    libc._pthread_cleanup_push(buffer, libc.pause, None)
+    libc._pthread_cleanup_push(buffer, libc.pause, None)  # private libc API
     try:
         yield
     finally:
-        libc._pthread_cleanup_pop(buffer, 0)
+        libc._pthread_cleanup_pop(buffer, 0)  # private libc API
 
 
 def call_with_timeout(

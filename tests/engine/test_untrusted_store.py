@@ -209,7 +209,9 @@ def meet(store: Any, *, fails: bool = False) -> None:
         if result is not None:
             assert rank in result.local_ranks
             assert list(result.local_ranks) == sorted({0, 1, 2} & set(result.local_ranks))
-    with mock.patch.multiple(rendezvous, _MAX_LINGER_AFTER_SUCCESS=0, _LINGER=0):
+    with mock.patch.multiple(
+        rendezvous, _MAX_LINGER_AFTER_SUCCESS=0, _MAX_LINGER_AFTER_FAILURE=0, _LINGER=0
+    ):
         ranks[0]._wait_for_readers()
 
 

@@ -297,26 +297,21 @@ FAILS_WITHOUT_STORE = Expected((errors.ExchangeError,), SHORT_TIMEOUT + 3, leaks
 DEATH_AFTER_ENVELOPE = {
     ACCELERATOR: "Only NCCL's timeout detects a death between an envelope and the end of a payload."
 }
-DEATH_IN_TRANSFER = {
-    GLOO: "gloo does not report a death in the middle of a message, so the peer times out.",
-    **DEATH_AFTER_ENVELOPE,
-}
 
 LOSSES = (
     Fault("SIGKILL", loop(die), peer_lost("rank 2"), EXCEPT_2),
     Fault("SIGKILL during a 64 MiB message",
           loop(die_while_receiving, normal=shift_64_mib, rank=1, at=1),
-          peer_lost("rank 1"), {1: None}, size=2, not_applicable=DEATH_IN_TRANSFER),
+          peer_lost("rank 1"), {1: None}, size=2, not_applicable=DEATH_AFTER_ENVELOPE),
     Fault("SIGKILL with 100 messages in flight",
           loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
-          peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_IN_TRANSFER),
+          peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_AFTER_ENVELOPE),
     # The thread that is blocked in NCCL cannot be stopped, but it must not prevent the exit.
     Fault("SIGKILL before NCCL has connected", loop(die_after_envelope, at=0),
           replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True), EXCEPT_2, size=3,
           leaves_nccl_waiting=True,
           not_applicable=dict.fromkeys((SAME_HOST, GLOO), "CPU tensors do not use NCCL.")),
-    Fault("SIGKILL of the store's host", loop(die, rank=0), peer_lost("rank 0"),
-          {0: None, 2: peer_lost()}),
+    Fault("SIGKILL of the store's host", loop(die, rank=0), peer_lost("rank 0"), {0: None}),
     Fault("early exit", loop(exit_cleanly), peer_lost("rank 2"), RANK_2_EXITS),
     Fault("uncaught exception", loop(raise_error), peer_lost("rank 2"), RANK_2_RAISES),
     Fault("uncaught exception in a block of one rank", loop(raise_alone),
@@ -333,7 +328,7 @@ LOSSES = (
           peer_lost("rank 2", "the disk is full"), EXCEPT_2),
     Fault("early close", loop(chain(lambda worker: worker.exchange.close(), idle)),
           peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
-    # Rank 3 can learn the cause only from the store, which rank 0 takes with it when it exits.
+    # When rank 3 wakes up, rank 0 has exited and taken the store with it.
     Fault("early close while a neighbor is suspended",
           loop(chain(sleep(1.0), suspend(3, 2.5), sleep(0.1),
                      lambda worker: worker.exchange.close(), idle)),
@@ -348,13 +343,14 @@ LOSSES = (
           peer_lost("rank 2 raised ValueError: bad batch"), RANK_2_RAISES),
     Fault("adapter's block left at startup", at_startup(skip),
           peer_lost("rank 2", "block"), {2: peer_lost("exit barrier")}),
-    Fault("frozen rank", loop(freeze), TIMES_OUT, EXCEPT_2, timeout=SHORT_TIMEOUT),
-    Fault("idle rank", loop(idle), TIMES_OUT, EXCEPT_2, timeout=SHORT_TIMEOUT),
+    Fault("frozen rank", loop(freeze), replace(TIMES_OUT, mentions=("cannot reach rank 2",)),
+          EXCEPT_2, timeout=SHORT_TIMEOUT),
+    Fault("idle rank", loop(idle), replace(TIMES_OUT, mentions=("rank 2 is not in an exchange",)),
+          EXCEPT_2, timeout=SHORT_TIMEOUT),
     Fault("idle rank at startup", at_startup(idle),
           replace(TIMES_OUT, mentions=("rank 2", "harness.py:")), EXCEPT_2, timeout=SHORT_TIMEOUT),
-    # On an accelerator, rank 2 begins its failing exchange only after its neighbors have timed out.
-    Fault("frozen store host", loop(freeze, rank=0), FAILS_WITHOUT_STORE,
-          {0: None, 2: replace(FAILS_WITHOUT_STORE, latency=2 * (SHORT_TIMEOUT + 3))},
+    Fault("frozen store host", loop(freeze, rank=0),
+          replace(FAILS_WITHOUT_STORE, mentions=("cannot reach rank 0",)), {0: None},
           timeout=SHORT_TIMEOUT),
     Fault("skipped call with a killed store", loop(chain(send_signal(STORE, SIGKILL), sleep(0.2))),
           FAILS_WITHOUT_STORE, external_store=True, timeout=SHORT_TIMEOUT),
@@ -444,10 +440,9 @@ PROCESSES = (
     Fault("Ctrl-C at startup", at_startup(interrupt), peer_lost("rank 1"),
           {**INTERRUPTED, 2: peer_lost("rank ")}),
     Fault("SIGTERM handler sets a flag", chain(on_sigterm(skip), loop(terminate))),
-    # Over gloo, a handler runs only once the exchange has completed, as after dist.barrier().
     Fault("SIGTERM handler exits",
           chain(on_sigterm(lambda _: sys.exit(1)), loop(terminate, enter=True)),
-          peer_lost("rank 1", latency=2), {1: Expected((SystemExit,), latency=2)},
+          peer_lost("rank 1", latency=2), {1: Expected((SystemExit,), latency=0.5)},
           external_store=True),
     Fault("SIGTERM handler blocks", chain(on_sigterm(block), loop(terminate, enter=True)),
           replace(TIMES_OUT, latency=SHORT_TIMEOUT + 2, mentions=("rank 1 has received SIGTERM",)),

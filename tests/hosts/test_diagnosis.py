@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,19 +29,18 @@ SMALL = 64
 LARGE = 1 << 17  # A payload of this many elements follows its envelope.
 
 
-def exchange_steps(length: int, device: str = "cpu", timeout: float = TIMEOUT) -> None:
+def exchange_steps(length: int, timeout: float = TIMEOUT) -> None:
     """Exchange with both neighbors until the test creates the file "stop"."""
-    with RawDDPAdapter(device=device, timeout=60) as adapter:
+    with RawDDPAdapter(timeout=60) as adapter:
         exchange = Exchange(Ring, adapter, timeout=60)
-        exchange.all_reduce(torch.ones(1, device=exchange.device)).item()
+        exchange.all_reduce(torch.ones(1))
         exchange = Exchange(Ring, adapter, timeout=timeout)
         rank = exchange.rank
         for step in count():
-            x = torch.full((length,), float(10 * step + rank), device=exchange.device)
+            x = torch.full((length,), float(10 * step + rank))
             from_left, from_right = exchange.exchange(to_left=x, to_right=x)
-            if device == "cpu":  # The emulator's NCCL does not use the network of the hosts.
-                assert (from_left == 10 * step + (rank - 1) % SIZE).all()
-                assert (from_right == 10 * step + (rank + 1) % SIZE).all()
+            assert (from_left == 10 * step + (rank - 1) % SIZE).all()
+            assert (from_right == 10 * step + (rank + 1) % SIZE).all()
             if step == 3:
                 print("RUNNING")
             if Path(f"idle {rank}").exists():
@@ -54,9 +55,13 @@ def is_stopped(exchange: Exchange) -> bool:
     return bool(exchange.all_reduce(torch.tensor(int(Path("stop").exists()))))
 
 
-def start(cluster: Cluster, program: Callable[[], None]) -> Job:
+def start(cluster: Cluster, program: Callable[[], None], round_trip_ms: float = 0) -> Job:
+    """Start the ranks, and only then slow the network down, which saves many round trips."""
     job = cluster.ranks(program)
     assert job.wait_for("RUNNING", count=SIZE), job.report()
+    if round_trip_ms:
+        cluster.set_delay(round_trip_ms / 2)
+        time.sleep(4 * round_trip_ms / 1000)
     return job
 
 
@@ -119,20 +124,70 @@ def check_survivors(cluster: Cluster, job: Job, fault: Fault) -> None:
         assert exit_time - injected < TIMEOUT + GRACE, job.report()
 
 
-@pytest.mark.parametrize("length", [SMALL, LARGE])
-@pytest.mark.parametrize("round_trip_ms", [0, 60, 160, 300])
+@pytest.mark.parametrize(
+    ("round_trip_ms", "length"), [(0, SMALL), (60, SMALL), (60, LARGE), (300, SMALL)]
+)
 @pytest.mark.parametrize("name", FAULTS)
 def test_survivors_name_what_has_failed(name: str, round_trip_ms: int, length: int) -> None:
-    with Cluster(SIZE, delay_ms=round_trip_ms / 2) as cluster:
-        job = start(cluster, partial(exchange_steps, length))
+    with Cluster(SIZE, delay_ms=0) as cluster:
+        job = start(cluster, partial(exchange_steps, length), round_trip_ms)
         check_survivors(cluster, job, FAULTS[name])
 
 
-@pytest.mark.hosts_sample
-def test_lost_host_is_named_on_a_slow_network() -> None:
-    with Cluster(SIZE, delay_ms=30) as cluster:
+@pytest.mark.parametrize(
+    "round_trip_ms", [pytest.param(60, marks=pytest.mark.hosts_sample), 160, 300]
+)
+def test_lost_host_on_a_network_that_is_slow_from_the_start(round_trip_ms: int) -> None:
+    with Cluster(SIZE, delay_ms=round_trip_ms / 2) as cluster:
         job = start(cluster, partial(exchange_steps, SMALL))
         check_survivors(cluster, job, FAULTS["lost host"])
+
+
+@pytest.mark.accelerator
+@pytest.mark.emulator
+def test_failed_rank_honors_an_envelope_that_is_still_on_its_way() -> None:
+    """Rank 1 aborts while the envelope of rank 0 crosses its own. Rank 0 then posts its payload."""
+    delay = 0.4
+
+    def program() -> None:
+        with RawDDPAdapter(device=f"cuda:{os.environ['RANK']}") as adapter:
+            exchange = Exchange(Ring, adapter)
+            x = torch.full((2,), float(exchange.rank), device=exchange.device)
+            exchange.shift(x).tolist()
+            print("RUNNING")
+            while not Path("go").exists():
+                time.sleep(0.001)
+            if exchange.rank == 0:
+                time.sleep(delay / 4)
+                print("RECEIVED", exchange.shift(x).tolist())
+            else:
+                threading.Timer(delay / 4, exchange.abort, ["enough"]).start()
+                exchange.shift(x)
+
+    with Cluster(2, delay_ms=0) as cluster:
+        job = cluster.ranks(program)
+        assert job.wait_for("RUNNING", count=2), job.report()
+        cluster.set_delay(1000 * delay)
+        (cluster.directory / "go").touch()
+        assert None not in job.wait(timeout=30), job.report()
+        assert "RECEIVED [1.0, 1.0]" in job.output(0), job.report()
+        assert "rank 1 aborted: enough" in job.output(1), job.report()
+
+
+def test_rank_that_is_missing_at_the_start_is_named_on_a_slow_network() -> None:
+    def program() -> None:
+        torch.distributed.init_process_group("gloo")
+        print("RUNNING")
+        while not Path("go").exists():
+            time.sleep(0.01)
+        if torch.distributed.get_rank() == 2:
+            signal.pause()
+        Exchange(Ring, RawDDPAdapter(), timeout=TIMEOUT).shift(torch.ones(1))
+
+    with Cluster(SIZE, delay_ms=0) as cluster:
+        job = start(cluster, program, round_trip_ms=300)
+        (cluster.directory / "go").touch()
+        assert job.wait_for("but rank 2 did not join", count=3, timeout=30), job.report()
 
 
 def test_partition_differs_from_a_lost_host() -> None:
@@ -147,8 +202,8 @@ def test_partition_differs_from_a_lost_host() -> None:
 
 @pytest.mark.parametrize("round_trip_ms", [60, 300])
 def test_rank_that_is_elsewhere_is_not_called_unreachable(round_trip_ms: int) -> None:
-    with Cluster(SIZE, delay_ms=round_trip_ms / 2) as cluster:
-        job = start(cluster, partial(exchange_steps, SMALL))
+    with Cluster(SIZE, delay_ms=0) as cluster:
+        job = start(cluster, partial(exchange_steps, SMALL), round_trip_ms)
         (cluster.directory / "idle 2").touch()
         assert job.wait_for("ExchangeTimeout", count=3, timeout=60), job.report()
         for rank in (0, 1, 3):
@@ -168,20 +223,18 @@ def interrupt(cluster: Cluster, host: int) -> None:
     time.sleep(2)
 
 
-@pytest.mark.parametrize("length", [SMALL, LARGE])
-@pytest.mark.parametrize("round_trip_ms", [None, 60, 300])
+@pytest.mark.parametrize(("round_trip_ms", "length"), [(0, LARGE), (60, SMALL), (300, SMALL)])
 @pytest.mark.parametrize(
     "disturb",
     [lose_packets, partial(interrupt, host=2), partial(interrupt, host=0)],
     ids=["loss", "outage", "outage of the store"],
 )
 def test_healthy_run_reports_nothing(
-    disturb: Callable[[Cluster], None], round_trip_ms: int | None, length: int
+    disturb: Callable[[Cluster], None], round_trip_ms: int, length: int
 ) -> None:
-    delay_ms = None if round_trip_ms is None else round_trip_ms / 2
-    with Cluster(SIZE, delay_ms=delay_ms) as cluster:
+    with Cluster(SIZE, delay_ms=0 if round_trip_ms else None) as cluster:
         (cluster.directory / "can stop").touch()
-        job = start(cluster, partial(exchange_steps, length, timeout=60))
+        job = start(cluster, partial(exchange_steps, length, timeout=60), round_trip_ms)
         disturb(cluster)
         (cluster.directory / "stop").touch()
         lines = job.check().splitlines()

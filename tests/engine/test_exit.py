@@ -1,0 +1,73 @@
+"""No thread of the library keeps a process from exiting normally."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from functools import partial
+from pathlib import Path
+
+import pytest
+from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
+    FileStore,
+    HashStore,
+    PrefixStore,
+    TCPStore,
+)
+
+from collectives.engine.store import StoreHealth, read_key
+
+# At any moment of the shutdown, one of these abandoned calls returns from C++.
+ABANDONS_CALLS = """
+import contextlib, datetime, functools, sys
+import torch.distributed as dist
+from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
+
+store = dist.HashStore()
+for number in range(200):
+    wait = functools.partial(store.wait, ["key"], datetime.timedelta(seconds=0.02 * (number + 1)))
+    with contextlib.suppress(CallTimeoutError, RuntimeError):
+        call_with_timeout(wait, 0)
+sys.exit(3)
+"""
+
+
+def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> None:
+    command = [sys.executable, "-c", ABANDONS_CALLS]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 3, result.stderr
+
+
+@pytest.mark.parametrize("kind", ["hash", "file", "tcp"])
+def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> None:
+    stores = {
+        "hash": HashStore,
+        "file": partial(FileStore, str(tmp_path / "store"), 1),
+        "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True),
+    }
+    store = PrefixStore("prefix", stores[kind]())
+    assert read_key(store, "key") is None
+    assert not store.check(["key"])
+    for value in ("", "value"):
+        store.set("key", value)
+        assert read_key(store, "key") == value.encode()
+
+
+def test_silent_store_is_waited_for_once_and_used_again_when_it_recovers() -> None:
+    health = StoreHealth()
+    recovered = threading.Event()
+    calls = []
+
+    def request() -> str:
+        calls.append(threading.current_thread())
+        with health.waiting():
+            recovered.wait()
+        return "answer"
+
+    assert health.attempt(request) is None
+    assert health.attempt(request) is None
+    (blocked,) = calls
+    recovered.set()
+    blocked.join()
+    assert health.attempt(request) == "answer"
