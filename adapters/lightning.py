@@ -66,6 +66,10 @@ class _LightningModule(Protocol):
 class LightningAdapter:
     """Provides the rank, world size, device and process group of a LightningModule or Trainer.
 
+    During ``fit`` on several ranks, it **defers the handlers for SIGTERM and for SLURM's requeue
+    signal**, including your own that Lightning calls, until all ranks have ended the current batch.
+    After SIGTERM, it also silences the handler for SIGCHLD. Both end with ``fit``.
+
     The adapter can be created in the module's ``__init__``. It queries the Trainer (or Fabric) at
     the first exchange, which must happen in ``setup()`` or later. On a single device without a
     process group, every exchange is a local copy.
@@ -88,6 +92,7 @@ class LightningAdapter:
     - A module without trainable parameters is not wrapped in DDP.
     - In manual optimization, ``global_step`` is that of the rank that has stepped most.
     - There is a warning if no rank gets a gradient.
+    - If any rank receives one of the two signals, all ranks handle it after the same batch.
 
     When the module is deep-copied or pickled, the new adapter refers to the new module. A module
     without a Trainer uses the default process group.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -10,6 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters import lightning_safeguards
 from adapters.lightning_figures import Figures
 from adapters.lightning_safeguards import Safeguards, optimizes_something
+from adapters.lightning_signals import DeferredSignals
 from adapters.lightning_strategy import extend_trainer, is_plain_ddp
 from collectives.integration import Tracker
 from collectives.training.parts import find_parts
@@ -102,8 +104,53 @@ def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher:
     callback = _find_callback(loop.trainer)
     if callback is None:
         validate(data_fetcher)
-    else:
-        callback.safeguards.advance(loop, validate, data_fetcher)
+        return
+    safeguards = callback.safeguards
+    if callback.signals is not None:
+        has_epochs = not safeguards.ignores_epochs
+        validate = partial(callback.signals.advance, loop, validate, has_epochs=has_epochs)
+    safeguards.advance(loop, validate, data_fetcher)
+
+
+def _find_signals(trainer: Any) -> DeferredSignals | None:
+    callback = _find_callback(trainer)
+    return None if callback is None else callback.signals
+
+
+def _register_signal_handlers(connector: Any, register: Callable[[], None]) -> None:
+    register()
+    callback = _find_callback(connector.trainer)
+    if callback is not None:
+        callback.defer_signals(connector.trainer)
+
+
+def _broadcast_sigterm(loop: Any, broadcast: Callable[[], None]) -> None:
+    """Skip Lightning's broadcast before each batch, if the ranks meet after each instead."""
+    if _find_signals(loop.trainer) is None:
+        broadcast()
+
+
+def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    step(*args, **kwargs)
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.end_validation_batch(is_last=loop.batch_progress.is_last_batch)
+
+
+def _store_dataloader_outputs(loop: Any, store: Callable[[], None]) -> None:
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.end_validation_loader()
+    store()
+
+
+def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
+    run_hooks()
+    callback = _find_callback(loop.trainer)
+    if callback is None or callback.safeguards.ignores_epochs:
+        return
+    if callback.signals is not None:
+        callback.signals.end_epoch()
 
 
 def _evaluation_loop(trainer: Any) -> Any:
@@ -117,7 +164,7 @@ class ExchangeHooks:
     """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
-        self._base_type = package.Callback
+        self._package = package
         # The number of evaluation batches so far, and the position of the last one.
         self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
         self._swapped_leaf: tuple[Tensor, Tensor] | None = None
@@ -131,6 +178,7 @@ class ExchangeHooks:
         profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
         self.tracker = Tracker(profiler)
         self.safeguards = Safeguards(trainer)
+        self.signals: DeferredSignals | None = None
         self._figures = Figures(trainer, self.tracker)
         self._overridden: list[tuple[object, str]] = []
         self._parts = find_parts(trainer.lightning_module)
@@ -138,7 +186,7 @@ class ExchangeHooks:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
-        return self._base_type, ()
+        return self._package.Callback, ()
 
     def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
         """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
@@ -172,6 +220,8 @@ class ExchangeHooks:
             return
         self.safeguards.answer_roll_call()
         self._override(trainer.fit_loop.epoch_loop, "on_advance_end", _on_advance_end)
+        connector = trainer._signal_connector  # private Lightning API
+        self._override(connector, "register_signal_handlers", _register_signal_handlers)
         strategy = trainer.strategy
         if is_plain_ddp(strategy):
             self._override(strategy, "configure_ddp", _configure_ddp)
@@ -187,6 +237,19 @@ class ExchangeHooks:
         if is_automatic and is_plain_ddp(trainer.strategy) and not optimizes_something(trainer):
             self._override(trainer.strategy, "training_step", lightning_safeguards.training_step)
 
+    def defer_signals(self, trainer: Any) -> None:
+        """Take over the signal handlers that Lightning has installed, if all ranks take part."""
+        world = self.safeguards.world
+        if world is None:
+            return
+        self.signals = DeferredSignals(trainer, world, self._package)
+        epoch_loop = trainer.fit_loop.epoch_loop
+        self._override(trainer.fit_loop, "on_advance_end", _end_epoch)
+        # private Lightning API
+        self._override(epoch_loop, "_broadcast_sigterm_tensor", _broadcast_sigterm)
+        self._override(epoch_loop.val_loop, "_evaluation_step", _evaluation_step)
+        self._override(epoch_loop.val_loop, "_store_dataloader_outputs", _store_dataloader_outputs)
+
     def on_train_start(self, *_: object) -> None:
         """Start the checks of the batches. All ranks have read the roll call by now."""
         self.safeguards.start_training()
@@ -197,6 +260,7 @@ class ExchangeHooks:
             self.setup(trainer)
             self.safeguards.find_world(on_all_ranks=True)
             self.safeguards.start_training()
+            self.defer_signals(trainer)
 
     def _override(self, target: object, name: str, function: Callable[..., Any]) -> None:
         override(target, name, function)
@@ -219,6 +283,8 @@ class ExchangeHooks:
         """Check the batch, and log the traffic."""
         self.safeguards.end_batch(batch_idx)
         self._figures.end_batch()
+        if self.signals is not None:
+            self.signals.end_training_batch()
 
     def on_train_epoch_end(self, *_: object) -> None:
         """Check that the epoch has ended on the other ranks too."""
@@ -238,6 +304,11 @@ class ExchangeHooks:
         self._evaluation_batch = count, (dataloader_idx, batch_idx)
 
     on_test_batch_start = on_predict_batch_start = on_validation_batch_start
+
+    def on_validation_epoch_end(self, *_: object) -> None:
+        """Wait for the ranks that have more validation loaders, in case they get a signal."""
+        if self.signals is not None:
+            self.signals.end_validation()
 
     # ---- backward --------------------------------------------------------------------------------
 
@@ -317,3 +388,5 @@ class ExchangeHooks:
         for target, name in self._overridden:
             restore(target, name)
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
+        if self.signals is not None:
+            self.signals.close()

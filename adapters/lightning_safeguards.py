@@ -22,7 +22,6 @@ from collectives.training.ddp import (
     shared_parameters,
 )
 from collectives.training.parts import find_parts
-from collectives.utils.classes import is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,7 +51,6 @@ class Safeguards:
         self.ignores_epochs = False
         self._trainer = trainer
         self._has_answered = False
-        self._saves_on_exception = False
         self._guard: ReductionGuard | None = None
         self._handles: list[RemovableHandle] = []
         self._batch_count = 0
@@ -96,7 +94,6 @@ class Safeguards:
     def start_training(self) -> None:
         """Start to compare the batches, if all ranks take part. This may be repeated."""
         self.end_roll_call()
-        self._saves_on_exception = _saves_on_exception(self._trainer)
         if self.world is not None and self.batches is None:
             self.ignores_epochs = ignores_epochs(self._trainer)
             if not self.ignores_epochs:
@@ -175,10 +172,6 @@ class Safeguards:
 
     def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
         """Run the validation that may follow a batch, after all hooks of that batch."""
-        # If no rank starts a batch before all have ended the previous one, an exception finds the
-        # ranks at the same step, and in an exchange, where they learn of it in time to save.
-        if self.world is not None and self._saves_on_exception:
-            gather_integers(self.world, "end_batch")
         if self.batches is None:
             validate(fetcher)
         else:
@@ -249,15 +242,6 @@ def _count(increment: int) -> int:
 def _wraps_in_its_own_way(strategy: object) -> bool:
     methods = [getattr(type(strategy), name) for name in ("configure_ddp", "_setup_model")]
     return not all(method.__qualname__.startswith("DDPStrategy.") for method in methods)
-
-
-def _saves_on_exception(trainer: Any) -> bool:
-    for callback in trainer.checkpoint_callbacks:
-        if is_instance(callback, "OnExceptionCheckpoint"):
-            return True
-        if getattr(callback, "save_on_exception", False):
-            return True
-    return False
 
 
 # ---- ranks without parameters --------------------------------------------------------------------

@@ -6,10 +6,12 @@ import json
 import zlib
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
+
 from ..engine.rendezvous import group_store
 from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Exchange
-from ..operations.metadata import Subject, gather_bytes, gather_sizes
+from ..operations.metadata import Subject, all_reduce_max, gather_bytes, gather_sizes
 from ..topology.group import whole_group
 from ..utils.reporting import at_rank
 
@@ -61,6 +63,14 @@ def gather_integers(exchange: Exchange, operation: str, *values: int) -> list[li
     """Return the non-negative integers of each rank, in half the time of :func:`gather_json`."""
     group = whole_group(exchange.topology, exchange.rank)
     return gather_sizes(exchange, group, Subject(operation), values)
+
+
+def max_integers(exchange: Exchange, operation: str, *values: int) -> list[int]:
+    """Return the maximum of each integer over the ranks. The messages do not grow with them."""
+    group = whole_group(exchange.topology, exchange.rank)
+    own = np.array(values, dtype=np.int64)
+    maxima: list[int] = all_reduce_max(exchange, group, Subject(operation), own).tolist()
+    return maxima
 
 
 def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bool:

@@ -1,0 +1,545 @@
+"""SIGTERM and SLURM's requeue signal leave a checkpoint, wherever they find the ranks.
+
+tests/hosts/test_preemption.py sends them at random moments, to ranks on several hosts.
+"""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytorch_lightning
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
+from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.utils.data import DataLoader, IterableDataset
+
+from collectives import compat
+from collectives.errors import PeerLost
+from tests.support import accelerator
+from tests.support.lightnings import GroupRanks, make_runtime
+from tests.support.preemption import (
+    BATCHES,
+    EPOCHS,
+    JOB_ID,
+    LARGE,
+    SMALL,
+    Preemptible,
+    PreemptibleHooks,
+    fake_scontrol,
+    loader,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+SIGTERM = signal.SIGTERM
+REQUEUE = signal.SIGUSR1
+ALL_BATCHES = list(product(range(EPOCHS), range(BATCHES)))
+
+
+def send(model: Any, place: str, position: tuple[int, int], number: int, *ranks: int) -> None:
+    """Have these ranks signal themselves, once, when they come to a place."""
+    previous = model.visit
+    is_due = dist.get_rank() in ranks
+
+    def visit(name: str) -> None:
+        nonlocal is_due
+        previous(name)
+        if is_due and name == place and model.position == position:
+            is_due = False
+            signal.raise_signal(number)
+
+    model.visit = visit
+
+
+def send_while_peers_wait(model: Any, position: tuple[int, int], number: int, *ranks: int) -> None:
+    """Have rank 0 signal these ranks while it computes, and the others wait for its tensor."""
+    pids = [0] * dist.get_world_size()
+    dist.all_gather_object(pids, os.getpid())
+    side = dist.new_group(backend="gloo")
+
+    def visit(name: str) -> None:
+        if name != "before the exchange" or model.position != position:
+            return
+        dist.barrier(side)
+        if dist.get_rank() == 0:
+            time.sleep(0.2)  # The outcome is the same if a peer is not yet waiting.
+            for rank in ranks:
+                os.kill(pids[rank], number)
+            time.sleep(0.1)
+
+    model.visit = visit
+
+
+def fit(model: Any, folder: Path, *loaders: Any, **options: Any) -> Any:
+    """Train, or resume from the checkpoint in the folder, and save one on an exception."""
+    callbacks = importlib.import_module(
+        f"{options.get('namespace', 'lightning.pytorch')}.callbacks"
+    )
+    saver = callbacks.OnExceptionCheckpoint(folder)
+    options["callbacks"] = [*options.get("callbacks", []), saver]
+    options = {"max_epochs": EPOCHS, "enable_checkpointing": True, **options}
+    trainer = make_runtime("Trainer", default_root_dir=folder, **options)
+    path = saver.ckpt_path if Path(saver.ckpt_path).exists() else None
+    dist.barrier()
+    trainer.fit(model, *(loaders or [loader()]), ckpt_path=path)
+    dist.barrier()
+    return trainer
+
+
+def fit_under_slurm(
+    model: Any, folder: Path, *loaders: Any, number: int = REQUEUE, **options: Any
+) -> None:
+    """Train, or resume from the checkpoint that Lightning finds by itself."""
+    environment = type("Slurm", (GroupRanks, SLURMEnvironment), {})(requeue_signal=number)
+    options = {"max_epochs": EPOCHS, "plugins": [environment], **options}
+    trainer = make_runtime("Trainer", default_root_dir=folder, **options)
+    trainer.fit(model, *(loaders or [loader()]))
+    dist.barrier()
+
+
+@pytest.fixture
+def requeues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Pretend to run under SLURM, and return the file that lists the calls of scontrol."""
+    for name, value in {**fake_scontrol(tmp_path / "bin"), "SLURM_NTASKS": "1"}.items():
+        monkeypatch.setenv(name, value)
+    return tmp_path / "bin" / "scontrol.log"
+
+
+def assert_same_weights(actual: Any, expected: Any) -> None:
+    torch.testing.assert_close(actual.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
+
+
+def check_sigterm(
+    folder: Path,
+    arrange: Callable[[Any], None],
+    *loaders: Any,
+    last: tuple[int, int],
+    make: Callable[[], Any] = Preemptible,
+    **options: Any,
+) -> Any:
+    """Check that all ranks stop after the batch ``last``, and resume with the one after it."""
+    expected = make()
+    fit(expected, folder / "uninterrupted", *loaders, **options)
+    stopped = make()
+    arrange(stopped)
+    with pytest.raises(SystemExit) as caught:
+        fit(stopped, folder, *loaders, **options)
+    assert caught.typename == "SIGTERMException"
+    assert stopped.trained[-1] == last
+    resumed = make()
+    fit(resumed, folder, *loaders, **options)
+    assert stopped.trained + resumed.trained == expected.trained
+    assert_same_weights(resumed, expected)
+    return stopped
+
+
+def check_requeue(
+    folder: Path,
+    arrange: Callable[[Any], None],
+    *loaders: Any,
+    last: tuple[int, int],
+    make: Callable[[], Any] = Preemptible,
+    **options: Any,
+) -> None:
+    """Check that training goes on, and that the next job starts after the batch ``last``."""
+    signaled = make()
+    arrange(signaled)
+    fit_under_slurm(signaled, folder, *loaders, **options)
+    assert signaled.trained == ALL_BATCHES
+    assert [path.name for path in folder.glob("*.ckpt")] == ["hpc_ckpt_1.ckpt"]
+    resumed = make()
+    fit_under_slurm(resumed, folder, *loaders, **options)
+    assert resumed.trained == [position for position in ALL_BATCHES if position > last]
+    assert_same_weights(resumed, signaled)
+
+
+# ---- while a rank waits in an exchange -----------------------------------------------------------
+
+
+def check_while_peers_wait(
+    check: Callable[..., object], number: int, folder: Path, **options: Any
+) -> None:
+    everyone = range(dist.get_world_size())
+    cases = [
+        (SMALL, False, everyone),
+        (LARGE, True, everyone),
+        (SMALL, True, [1]),
+        (LARGE, False, [0]),
+    ]
+    for index, (rows, has_parts, ranks) in enumerate(cases):
+        check(
+            folder / str(index),
+            lambda model, ranks=ranks: send_while_peers_wait(model, (1, 1), number, *ranks),
+            last=(1, 1),
+            make=lambda rows=rows, parts=has_parts: Preemptible(rows=rows, has_parts=parts),
+            **options,
+        )
+
+
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2, 3, timeout=120)
+def test_sigterm_in_an_exchange(
+    same_host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    check_while_peers_wait(check_sigterm, SIGTERM, tmp_path)
+
+
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2, timeout=120)
+def test_requeue_signal_in_an_exchange(
+    same_host: str, tmp_path: Path, requeues: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    check_while_peers_wait(check_requeue, REQUEUE, tmp_path)
+    assert (tmp_path / "0" / "hpc_ckpt_1.ckpt").is_file()
+    assert (tmp_path / "1" / "hpc_ckpt_1.ckpt").is_dir()
+    assert requeues.read_text().splitlines() == [f"requeue {JOB_ID}"] * 4
+
+
+@accelerator.lightning_ddp
+@accelerator.ranks(3, timeout=200)
+def test_sigterm_while_a_stream_waits(tmp_path: Path) -> None:
+    check_while_peers_wait(check_sigterm, SIGTERM, tmp_path, accelerator="gpu")
+
+
+@accelerator.lightning_ddp
+@pytest.mark.usefixtures("requeues")
+@accelerator.ranks(2, timeout=200)
+def test_requeue_signal_while_a_stream_waits(tmp_path: Path) -> None:
+    check_while_peers_wait(check_requeue, REQUEUE, tmp_path, accelerator="gpu")
+
+
+# ---- at other places -----------------------------------------------------------------------------
+
+# The place, the latest training batch at that time, and the last one before the checkpoint.
+PLACES = [
+    ("sanity check 0.0", (0, -1), (0, 0)),
+    ("after backward", (0, 0), (0, 0)),
+    ("after the exchange", (0, 3), (0, 3)),
+    ("validation 0.1", (1, 3), (1, 3)),
+    ("validation 0.3", (1, 3), (1, 3)),
+    ("epoch end", (1, 3), (1, 3)),
+    ("after backward", (2, 3), (2, 3)),
+    ("epoch end", (2, 3), (2, 3)),
+]
+
+
+@pytest.mark.parametrize("validates", [False, True])
+@pytest.mark.parametrize("number", [SIGTERM, REQUEUE], ids=["SIGTERM", "requeue"])
+@pytest.mark.usefixtures("requeues")
+@pytest.mark.ranks(2, timeout=120)
+def test_signal_to_one_rank_at_any_place(number: int, validates: bool, tmp_path: Path) -> None:
+    check = check_sigterm if number == SIGTERM else check_requeue
+    loaders = [loader(), loader()] if validates else [loader()]
+    for index, (place, position, last) in enumerate(PLACES):
+        if validates or not place.startswith(("sanity", "validation")):
+            check(
+                tmp_path / str(index),
+                lambda model, where=(place, position): send(model, *where, number, 1),  # type: ignore[misc]
+                *loaders,
+                last=last,
+                make=lambda: Preemptible(has_parts=True),
+                num_sanity_val_steps=2,
+            )
+
+
+class Stream(IterableDataset[int]):
+    def __init__(self, batches: int) -> None:
+        self.batches = batches
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(self.batches))
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.ranks(3, timeout=120)
+def test_uneven_validation_does_not_postpone_the_checkpoint(
+    rank: int, is_stream: bool, tmp_path: Path
+) -> None:
+    """Rank 2 stops in its second loader, which the other ranks have finished by then."""
+    lengths = [[5, 1], [1, 2], [3, 50]][rank]
+    validation = [DataLoader(Stream(n)) if is_stream else loader(n) for n in lengths]
+    stopped = check_sigterm(
+        tmp_path,
+        lambda model: send(model, "validation 1.4", (0, 1), SIGTERM, 2),
+        loader(),
+        validation,
+        last=(0, 1),
+        val_check_interval=2,
+    )
+    assert stopped.validated == [6, 3, 8][rank]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_only_one_rank_validates(rank: int, tmp_path: Path) -> None:
+    def make() -> Any:
+        model: Any = Preemptible()
+        model.log = lambda *_, **__: None
+        return model
+
+    def arrange(model: Any) -> None:
+        send(model, "validation 0.1", (1, 1), SIGTERM, 1)
+
+    options: dict[str, Any] = {"val_check_interval": 2 if rank == 1 else BATCHES}
+    stopped = check_sigterm(
+        tmp_path, arrange, loader(), loader(), last=(1, 1), make=make, **options
+    )
+    assert stopped.validated == [4, 10][rank]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_sigterm_while_a_checkpoint_is_saved(tmp_path: Path) -> None:
+    """The first comes in a regular save, and the second in the one that it causes."""
+    calls = []
+    signal.signal(SIGTERM, lambda *_: calls.append(dist.get_rank()))
+
+    def save(trainer: Any, model: Any, *_: object) -> None:
+        if model.position == (1, 1):
+            trainer.save_checkpoint(tmp_path / "regular")
+
+    def arrange(model: Any) -> None:
+        model.visit = lambda place: place == "saving" and signal.raise_signal(SIGTERM)
+
+    check_sigterm(
+        tmp_path,
+        arrange,
+        last=(1, 1),
+        make=lambda: Preemptible(has_parts=True),
+        callbacks=[LambdaCallback(on_train_batch_end=save)],
+    )
+    assert len(calls) == 1
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_signals_after_the_last_meeting_are_served(tmp_path: Path, requeues: Path) -> None:
+    calls = []
+    signal.signal(SIGTERM, lambda number, _: calls.append(number))
+    model = Preemptible(has_parts=True)
+    send(model, "train end", ALL_BATCHES[-1], SIGTERM, 0, 1)
+    send(model, "train end", ALL_BATCHES[-1], REQUEUE, 0, 1)
+    fit_under_slurm(model, tmp_path)
+    assert model.trainer.received_sigterm
+    assert calls == [SIGTERM]
+    assert (tmp_path / "hpc_ckpt_1.ckpt").is_dir()
+    assert requeues.exists()
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_signals_before_an_exception_are_not_dropped_silently(
+    tmp_path: Path, requeues: Path
+) -> None:
+    def fail(place: str) -> None:
+        if place == "after the exchange":
+            signal.raise_signal(SIGTERM)
+            signal.raise_signal(REQUEUE)
+            dist.barrier()
+            raise ZeroDivisionError
+
+    calls = []
+    signal.signal(SIGTERM, lambda number, _: calls.append(number))
+    model = Preemptible()
+    model.visit = fail
+    warns = pytest.warns(UserWarning, match="has received SIGUSR1, but .* is not requeued")
+    with warns, pytest.raises(ZeroDivisionError):
+        fit_under_slurm(model, tmp_path)
+    assert calls == [SIGTERM]
+    assert not requeues.exists()
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_sigterm_as_the_requeue_signal(tmp_path: Path, requeues: Path) -> None:
+    model = Preemptible(has_parts=True)
+    send_while_peers_wait(model, (1, 1), SIGTERM, 0, 1)
+    with pytest.raises(SIGTERMException):
+        fit_under_slurm(model, tmp_path, number=SIGTERM)
+    dist.barrier()
+    assert requeues.read_text() == f"requeue {JOB_ID}\n"
+    resumed = Preemptible(has_parts=True)
+    fit_under_slurm(resumed, tmp_path, number=SIGTERM)
+    assert model.trained + resumed.trained == ALL_BATCHES
+
+
+# ---- the workers of a DataLoader -----------------------------------------------------------------
+
+
+def terminate_workers() -> None:
+    """Send SIGTERM to the workers from a process that is not their parent, as SLURM does."""
+    workers = multiprocessing.active_children()
+    assert workers
+    subprocess.run(["/bin/sh", "-c", f"kill {' '.join(str(x.pid) for x in workers)}"], check=True)
+    for worker in workers:
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
+
+
+class Integers(torch.utils.data.Dataset[int]):
+    def __len__(self) -> int:
+        return BATCHES
+
+    def __getitem__(self, index: int) -> int:
+        return index
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.ranks(2, timeout=120)
+def test_sigterm_that_also_ends_the_workers(tmp_path: Path) -> None:
+    def arrange(model: Any) -> None:
+        def visit(place: str) -> None:
+            if place == "after backward" and model.position == (1, 1):
+                signal.raise_signal(SIGTERM)
+                terminate_workers()
+
+        model.visit = visit
+
+    batches = DataLoader(Integers(), num_workers=1, multiprocessing_context="fork")
+    check_sigterm(tmp_path, arrange, batches, last=(1, 1))
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_loader_that_fails_because_of_sigterm(rank: int, tmp_path: Path) -> None:
+    """If the workers die while a rank waits for them, its peers save because of their PeerLost."""
+    model = Preemptible(has_parts=True)
+
+    def collate(samples: list[torch.Tensor]) -> torch.Tensor:
+        if rank == 1 and model.position == (1, 1):
+            signal.raise_signal(SIGTERM)
+            raise RuntimeError("DataLoader worker exited unexpectedly")
+        return samples[0]
+
+    with pytest.raises(RuntimeError if rank == 1 else PeerLost, match="exited unexpectedly"):
+        fit(model, tmp_path, loader(collate_fn=collate))
+    resumed = Preemptible(has_parts=True)
+    fit(resumed, tmp_path)
+    assert resumed.trained == ALL_BATCHES[6:]
+    expected = Preemptible(has_parts=True)
+    fit(expected, tmp_path / "uninterrupted")
+    assert_same_weights(resumed, expected)
+
+
+# ---- other Trainers ------------------------------------------------------------------------------
+
+
+def after_backward(model: Any) -> None:
+    send(model, "after backward", (1, 1), SIGTERM, 1)
+
+
+class OldName(PreemptibleHooks, pytorch_lightning.LightningModule):  # type: ignore[misc]
+    """The module for the ``pytorch_lightning`` package."""
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_sigterm_under_other_settings(tmp_path: Path) -> None:
+    def with_compat() -> Any:
+        model = Preemptible(has_adapter=False)  # The first exchange then installs the callback.
+        peer = 1 - dist.get_rank()
+        model.shift = lambda x: compat.neighbour_exchange_with_grad(peer, peer, x)
+        return model
+
+    settings: list[dict[str, Any]] = [
+        {"make": lambda: Preemptible(is_manual=True)},
+        {"make": OldName, "namespace": "pytorch_lightning"},
+        {"make": with_compat},
+        {"accumulate_grad_batches": 2},
+    ]
+    for index, options in enumerate(settings):
+        check_sigterm(tmp_path / str(index), after_backward, last=(1, 1), **options)
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_sigterm_does_not_wait_for_accumulated_batches(tmp_path: Path) -> None:
+    """As in Lightning alone, the gradients of the unfinished step are lost."""
+    weights = []
+    for has_adapter in (False, True):
+        folder = tmp_path / str(has_adapter)
+        model = Preemptible(has_adapter=has_adapter)
+        model.shift = torch.clone
+        send(model, "after backward", (1, 1), SIGTERM, 0, 1)
+        with pytest.raises(SIGTERMException):
+            fit(model, folder, accumulate_grad_batches=BATCHES)
+        assert model.trained[-1] == (1, 1)
+        weights.append(Preemptible(has_adapter=False))
+        fit(weights[-1], folder, accumulate_grad_batches=BATCHES)
+    assert_same_weights(*weights)
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_sigterm_when_only_one_rank_ends_its_epoch(rank: int, tmp_path: Path) -> None:
+    def run(model: Any) -> Any:
+        options = {"default_root_dir": tmp_path, "max_epochs": -1, "max_steps": 9}
+        saver = OnExceptionCheckpoint(tmp_path)
+        trainer = make_runtime("Trainer", callbacks=[saver], enable_checkpointing=True, **options)
+        path = saver.ckpt_path if Path(saver.ckpt_path).exists() else None
+        trainer.fit(model, loader([5, 3][rank]), ckpt_path=path)
+
+    model = Preemptible()
+    send(model, "after backward", (0, 2), SIGTERM, 0)
+    with pytest.raises(SIGTERMException):
+        run(model)
+    assert len(model.trained) == 3
+    resumed = Preemptible()
+    run(resumed)
+    assert len(resumed.trained) == 6
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_handlers_run_on_all_ranks_and_are_restored(tmp_path: Path, requeues: Path) -> None:
+    def on_sigterm(_number: int, _frame: object) -> None:
+        total = model.exchange.all_reduce(torch.ones(()))  # Nothing else is in flight.
+        events.append((SIGTERM, model.trainer.global_step, total.item()))
+
+    events: list[object] = []
+    signal.signal(SIGTERM, on_sigterm)
+    signal.signal(REQUEUE, lambda *_: events.append((REQUEUE, model.trainer.global_step)))
+    before = {number: signal.getsignal(number) for number in signal.valid_signals()}
+    model = Preemptible()
+    send(model, "before the exchange", (0, 1), REQUEUE, 0, 1)
+    send(model, "before the exchange", (0, 2), SIGTERM, 1)
+    with pytest.raises(SIGTERMException):
+        fit_under_slurm(model, tmp_path)
+    # Lightning does not replace a handler for the requeue signal, so that one is not deferred.
+    assert events == [(REQUEUE, 1), (SIGTERM, 3, 2)]
+    assert not requeues.exists()
+    assert {number: signal.getsignal(number) for number in before} == before
+    fit_loop = model.trainer.fit_loop
+    epoch_loop = fit_loop.epoch_loop
+    for target in (fit_loop, epoch_loop, epoch_loop.val_loop, model.trainer._signal_connector):
+        assert not [name for name in vars(target) if callable(getattr(type(target), name, None))]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_fit_in_another_thread(tmp_path: Path) -> None:
+    model = Preemptible()
+    thread = threading.Thread(target=fit, args=(model, tmp_path, loader(), loader()))
+    thread.start()
+    thread.join()
+    assert model.trained == ALL_BATCHES
+    assert model.trainer.state.finished
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_meeting_replaces_the_broadcast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    broadcasts = []
+    model = Preemptible()
+
+    def start_counting(place: str) -> None:
+        if place == "after backward":
+            monkeypatch.setattr(dist, "broadcast", lambda *_, **__: broadcasts.append(place))
+
+    model.visit = start_counting
+    fit(model, tmp_path)
+    assert not broadcasts

@@ -1,0 +1,125 @@
+"""A Lightning job that can be preempted, and whose resumed run equals an uninterrupted one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Ring, rank_local
+
+SMALL = 2
+LARGE = 20_000  # With this many rows, a tensor has more than 256 KiB and travels by itself.
+BATCHES = 4
+EPOCHS = 3
+JOB_ID = "37"
+
+
+class PreemptibleHooks(nn.Module):
+    """The body of a LightningModule of either package.
+
+    Its samples depend only on the position in the run, so it needs no resumable loader.
+
+    Attributes:
+        visit: Called with the name of each place at which a test may send a signal.
+        position: The epoch and the index of the latest training batch.
+        trained: The positions of all training batches so far.
+        validated: The number of validation batches so far.
+    """
+
+    trainer: Any
+    log: Any
+    optimizers: Any
+    manual_backward: Any
+
+    def __init__(
+        self,
+        *,
+        rows: int = SMALL,
+        has_parts: bool = False,
+        is_manual: bool = False,
+        has_adapter: bool = True,
+    ) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.trunk = nn.Linear(4, 4)
+        self.expert = nn.Linear(4, 4)
+        self.rows = rows
+        self.automatic_optimization = not is_manual
+        self.visit: Callable[[str], object] = lambda _: None
+        self.position = (0, -1)
+        self.trained: list[tuple[int, int]] = []
+        self.validated = 0
+        self.shift: Callable[[Tensor], Tensor] = torch.clone
+        if has_adapter:
+            self.exchange = Exchange(Ring, LightningAdapter(self))  # type: ignore[arg-type]
+            self.shift = self.exchange.shift
+        if has_parts:
+            rank_local(self, self.exchange, "expert")
+
+    def compute_loss(self, seed: int) -> Tensor:
+        generator = torch.Generator().manual_seed(10 * seed + self.trainer.global_rank)
+        x = torch.randn(self.rows, 4, generator=generator).to(self.trunk.weight.device)
+        hidden = self.trunk(x)
+        self.visit("before the exchange")
+        received = self.shift(hidden)
+        received.sum().item()  # On an accelerator, the host now waits for the peer's stream.
+        self.visit("after the exchange")
+        loss: Tensor = (self.expert(received) - x).square().mean()
+        return loss
+
+    def training_step(self, _batch: Tensor, batch_idx: int) -> Tensor:
+        self.position = (self.trainer.current_epoch, batch_idx)
+        self.trained.append(self.position)
+        loss = self.compute_loss(seed=100 * self.trainer.current_epoch + batch_idx)
+        if not self.automatic_optimization:
+            optimizer = self.optimizers()
+            optimizer.zero_grad()
+            self.manual_backward(loss)
+            optimizer.step()
+        return loss
+
+    def validation_step(self, batch: Tensor, batch_idx: int, dataloader_idx: int = 0) -> None:
+        self.validated += 1
+        stage = "sanity check" if self.trainer.sanity_checking else "validation"
+        self.visit(f"{stage} {dataloader_idx}.{batch_idx}")
+        self.log("loss", batch.float().mean(), sync_dist=True, batch_size=1)
+
+    def on_after_backward(self) -> None:
+        self.visit("after backward")
+
+    def on_train_epoch_end(self) -> None:
+        self.visit("epoch end")
+
+    def on_save_checkpoint(self, _checkpoint: object) -> None:
+        self.visit("saving")
+
+    def on_train_end(self) -> None:
+        self.visit("train end")
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
+
+
+class Preemptible(PreemptibleHooks, pl.LightningModule):  # type: ignore[misc]
+    """The module for the ``lightning`` package."""
+
+
+def loader(batches: int = BATCHES, **options: Any) -> DataLoader[Tensor]:
+    return DataLoader(torch.arange(batches), **options)  # type: ignore[arg-type]
+
+
+def fake_scontrol(folder: Path) -> dict[str, str]:
+    """Return the variables under which ``scontrol`` appends its arguments to ``scontrol.log``."""
+    folder.mkdir(parents=True, exist_ok=True)
+    program = folder / "scontrol"
+    program.write_text(f'#!/bin/sh\necho "$@" >> "{folder}/scontrol.log"\n')
+    program.chmod(0o755)
+    return {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "SLURM_JOB_ID": JOB_ID}
