@@ -592,18 +592,7 @@ def test_step_that_trains_nothing_warns_once(epochs: int, rank: int) -> None:
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("marked", [False, True])
 def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
-    """Lightning itself synchronizes in every batch, so the same Trainer is the baseline."""
-
-    class Baseline(pl.LightningModule):
-        def __init__(self) -> None:
-            super().__init__()
-            self.layer = linear(0)
-
-        def training_step(self, x: Tensor) -> Any:
-            return self.layer(x).sum()
-
-        def configure_optimizers(self) -> Any:
-            return adam(self.parameters())
+    """Lightning alone synchronizes in every batch, to broadcast whether it has received SIGTERM."""
 
     def count_syncs(module: pl.LightningModule) -> int:
         """Count over two epochs of a stream, in which the ranks compare every batch."""
@@ -622,4 +611,4 @@ def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
         return len(found[0])
 
     module = Module(JOBS["classes"], part=(rank, 2)) if marked else Model()
-    assert count_syncs(module) == count_syncs(Baseline())
+    assert count_syncs(module) == 0
