@@ -24,12 +24,15 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
 
-from collectives import compat
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring, compat, read_checkpoint
 from collectives.errors import PeerLost
-from tests.support import accelerator
+from tests.support import accelerator, docs
 from tests.support.lightnings import GroupRanks, make_runtime
 from tests.support.preemption import (
     BATCHES,
@@ -543,3 +546,56 @@ def test_meeting_replaces_the_broadcast(tmp_path: Path, monkeypatch: pytest.Monk
     model.visit = start_counting
     fit(model, tmp_path)
     assert not broadcasts
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_signals_under_fsdp2(tmp_path: Path, requeues: Path) -> None:
+    class Sharded(Preemptible):
+        def configure_model(self) -> None:
+            for layer in (self.trunk, self.expert):
+                fully_shard(layer, mesh=self.device_mesh["data_parallel"])
+
+    def run(model: Any) -> None:
+        strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+        fit_under_slurm(model, tmp_path, strategy=strategy)
+
+    stopped = Sharded()
+    send(stopped, "before the exchange", (1, 1), REQUEUE, 1)
+    send(stopped, "after backward", (1, 2), SIGTERM, 0)
+    with pytest.raises(SIGTERMException):
+        run(stopped)
+    assert stopped.trained == ALL_BATCHES[:7]
+    assert requeues.exists()
+    resumed = Sharded()
+    run(resumed)
+    assert resumed.trained == ALL_BATCHES[6:]
+
+
+# ---- without a Trainer ---------------------------------------------------------------------------
+
+
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_documented_loop_for_fabric(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Net(Preemptible):
+        def forward(self, step: int) -> torch.Tensor:
+            self.position = (0, step)
+            hidden = self.trunk(torch.ones(4))
+            self.visit("before the exchange")
+            loss: torch.Tensor = self.expert(exchange.shift(hidden)).sum()
+            return loss
+
+    monkeypatch.chdir(tmp_path)
+    blocks = docs.blocks("docs/howto/lightning.md")
+    (code,) = (code for _, code in blocks if "def train_until_preempted" in code)
+    namespace: dict[str, Any] = {"torch": torch}
+    exec(code, namespace)
+    fabric = make_runtime("Fabric")
+    fabric.launch()
+    exchange = Exchange(Ring, FabricAdapter(fabric))
+    net = Net(has_adapter=False)
+    send_while_peers_wait(net, (0, 2), SIGTERM, 1)
+    model, optimizer = fabric.setup(net, net.configure_optimizers())
+    namespace["train_until_preempted"](fabric, model, optimizer, exchange, range(5))
+    (checkpoint,) = read_checkpoint("last.ckpt")
+    assert checkpoint["step"] == 2
+    torch.testing.assert_close(checkpoint["model"], net.state_dict())
