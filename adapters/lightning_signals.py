@@ -20,6 +20,7 @@ import signal
 import threading
 import warnings
 from enum import IntEnum
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from collectives.training.agreement import max_integers
@@ -145,7 +146,10 @@ class DeferredSignals:
             has_epochs: Whether all ranks end their epochs together, and call :meth:`end_epoch`.
         """
         if not self._is_after_batch:
-            validate(fetcher)  # A rank that resumes at a validation comes here without a batch.
+            # A rank that resumes at a validation comes here without a batch. Later checkpoints
+            # must not carry the mark that has made it repeat the validation.
+            loop.val_loop.batch_progress.total.reset_on_restart()
+            validate(fetcher)
             return
         if loop._should_check_val_fx(fetcher):  # private Lightning API
             self._meet_in_validation(_Place.BEFORE_A_BATCH)
@@ -188,15 +192,32 @@ class DeferredSignals:
             hindmost, any_may_stop, *noted_anywhere = max_integers(
                 self._world, operation, place, may_stop, *noted
             )
+            numbers = list(compress(self._numbers, noted_anywhere))
             has_batches_left = hindmost == _Place.BEFORE_A_BATCH
-            if has_batches_left or (hindmost == _Place.STEP_END and any_may_stop):
-                for number, is_noted in zip(self._numbers, noted_anywhere, strict=True):
-                    if is_noted:
-                        self._run_handlers(number)
+            is_between_steps = hindmost == _Place.STEP_END and any_may_stop
+            if numbers and (has_batches_left or is_between_steps):
+                self._serve(numbers, is_validating=place != _Place.STEP_END)
             if has_batches_left and self._trainer.received_sigterm:
                 raise self._exception_type
             if hindmost == place:
                 return
+
+    def _serve(self, numbers: list[int], *, is_validating: bool) -> None:
+        """Run the handlers, so that their checkpoint repeats a validation that it interrupts.
+
+        From a checkpoint between two batches, Lightning would skip the validation, and then miss
+        the metrics that its callbacks monitor. So it is told that the first batch is under way.
+        """
+        progress = self._trainer.fit_loop.epoch_loop.val_loop.batch_progress
+        actual = progress.state_dict()
+        if is_validating:
+            progress.reset()
+            progress.total.ready = 1
+            progress.total.started = 1
+        for number in numbers:
+            self._run_handlers(number)
+        if not self._trainer.received_sigterm:  # The checkpoint for SIGTERM is still to be saved.
+            progress.load_state_dict(actual)
 
 
 def _flatten(handler: Any) -> list[Handler]:

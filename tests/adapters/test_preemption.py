@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -22,8 +23,8 @@ import pytest
 import pytorch_lightning
 import torch
 import torch.distributed as dist
-from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
-from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, OnExceptionCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
@@ -66,6 +67,10 @@ def send(model: Any, place: str, position: tuple[int, int], number: int, *ranks:
             signal.raise_signal(number)
 
     model.visit = visit
+
+
+def send_to_rank_1(model: Any, place: str, position: tuple[int, int], number: int) -> None:
+    send(model, place, position, number, 1)
 
 
 def send_while_peers_wait(model: Any, position: tuple[int, int], number: int, *ranks: int) -> None:
@@ -253,12 +258,37 @@ def test_signal_to_one_rank_at_any_place(number: int, validates: bool, tmp_path:
         if validates or not place.startswith(("sanity", "validation")):
             check(
                 tmp_path / str(index),
-                lambda model, where=(place, position): send(model, *where, number, 1),  # type: ignore[misc]
+                partial(send_to_rank_1, place=place, position=position, number=number),
                 *loaders,
                 last=last,
                 make=lambda: Preemptible(has_parts=True),
                 num_sanity_val_steps=2,
             )
+
+
+@pytest.mark.parametrize("number", [SIGTERM, REQUEUE], ids=["SIGTERM", "requeue"])
+@pytest.mark.usefixtures("requeues")
+@pytest.mark.ranks(2, timeout=60)
+def test_interrupted_validation_is_repeated(number: int, tmp_path: Path) -> None:
+    """If the resumed run skipped it, EarlyStopping would raise for lack of its metric."""
+
+    class StopsEarly(Preemptible):
+        def configure_callbacks(self) -> Any:
+            return EarlyStopping("loss", patience=EPOCHS)
+
+    def make() -> Any:
+        models.append(StopsEarly())
+        return models[-1]
+
+    check = check_sigterm if number == SIGTERM else check_requeue
+    for place in ("after backward", "validation 0.1"):
+        models: list[Any] = []
+        arrange = partial(send_to_rank_1, place=place, position=(1, 3), number=number)
+        check(tmp_path / place, arrange, loader(), loader(), last=(1, 3), make=make)
+        resumed = models[-1]
+        assert resumed.validated == 2 * BATCHES
+        if number == REQUEUE:
+            assert models[0].validated == EPOCHS * BATCHES
 
 
 class Stream(IterableDataset[int]):
@@ -316,7 +346,11 @@ def test_sigterm_while_a_checkpoint_is_saved(tmp_path: Path) -> None:
             trainer.save_checkpoint(tmp_path / "regular")
 
     def arrange(model: Any) -> None:
-        model.visit = lambda place: place == "saving" and signal.raise_signal(SIGTERM)
+        def visit(place: str) -> None:
+            if place == "saving":
+                signal.raise_signal(SIGTERM)
+
+        model.visit = visit
 
     check_sigterm(
         tmp_path,
@@ -386,6 +420,7 @@ def terminate_workers() -> None:
     assert workers
     subprocess.run(["/bin/sh", "-c", f"kill {' '.join(str(x.pid) for x in workers)}"], check=True)
     for worker in workers:
+        assert worker.pid is not None
         with suppress(ChildProcessError):
             os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
 
@@ -441,7 +476,7 @@ def after_backward(model: Any) -> None:
     send(model, "after backward", (1, 1), SIGTERM, 1)
 
 
-class OldName(PreemptibleHooks, pytorch_lightning.LightningModule):  # type: ignore[misc]
+class OldName(PreemptibleHooks, pytorch_lightning.LightningModule):
     """The module for the ``pytorch_lightning`` package."""
 
 
@@ -483,7 +518,7 @@ def test_sigterm_does_not_wait_for_accumulated_batches(tmp_path: Path) -> None:
 @pytest.mark.ranks(2, timeout=60)
 def test_sigterm_when_only_one_rank_ends_its_epoch(rank: int, tmp_path: Path) -> None:
     def run(model: Any) -> Any:
-        options = {"default_root_dir": tmp_path, "max_epochs": -1, "max_steps": 9}
+        options: dict[str, Any] = {"default_root_dir": tmp_path, "max_epochs": -1, "max_steps": 9}
         saver = OnExceptionCheckpoint(tmp_path)
         trainer = make_runtime("Trainer", callbacks=[saver], enable_checkpointing=True, **options)
         path = saver.ckpt_path if Path(saver.ckpt_path).exists() else None
@@ -552,6 +587,7 @@ def test_meeting_replaces_the_broadcast(tmp_path: Path, monkeypatch: pytest.Monk
 def test_signals_under_fsdp2(tmp_path: Path, requeues: Path) -> None:
     class Sharded(Preemptible):
         def configure_model(self) -> None:
+            assert self.device_mesh is not None
             for layer in (self.trunk, self.expert):
                 fully_shard(layer, mesh=self.device_mesh["data_parallel"])
 

@@ -108,7 +108,7 @@ class PreemptibleHooks(nn.Module):
         return torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
 
 
-class Preemptible(PreemptibleHooks, pl.LightningModule):  # type: ignore[misc]
+class Preemptible(PreemptibleHooks, pl.LightningModule):
     """The module for the ``lightning`` package."""
 
 
