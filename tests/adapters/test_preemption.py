@@ -436,16 +436,20 @@ class Integers(torch.utils.data.Dataset[int]):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.ranks(2, timeout=120)
 def test_sigterm_that_also_ends_the_workers(tmp_path: Path) -> None:
-    def arrange(model: Any) -> None:
-        def visit(place: str) -> None:
-            if place == "after backward" and model.position == (1, 1):
-                signal.raise_signal(SIGTERM)
-                terminate_workers()
+    def visit(place: str) -> None:
+        if place == "after backward" and stopped.position == (1, 1):
+            assert callable(signal.getsignal(signal.SIGCHLD))  # torch installs it only once.
+            signal.raise_signal(SIGTERM)
+            terminate_workers()
 
-        model.visit = visit
-
+    stopped = Preemptible()
+    stopped.visit = visit
     batches = DataLoader(Integers(), num_workers=1, multiprocessing_context="fork")
-    check_sigterm(tmp_path, arrange, batches, last=(1, 1))
+    with pytest.raises(SIGTERMException):
+        fit(stopped, tmp_path, batches)
+    resumed = Preemptible()
+    fit(resumed, tmp_path)
+    assert stopped.trained + resumed.trained == ALL_BATCHES
 
 
 @pytest.mark.ranks(2, timeout=60)
