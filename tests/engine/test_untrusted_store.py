@@ -179,8 +179,8 @@ class TamperedStore:
         return self._store.add(key, amount)
 
     def compare_set(self, key: str, expected: str, desired: str) -> Any:
-        self._store.compare_set(key, expected, desired)
-        return self.get(key)
+        value = self._store.compare_set(key, expected, desired)
+        return self.get(key) if self._store.check([key]) else value
 
     def _before_read(self, key: str) -> None:
         if self._part in f"{key}$" and not self.has_tampered:
@@ -202,16 +202,14 @@ def meet(store: Any, *, fails: bool = False) -> None:
     if fails:
         ranks[2].fail(PeerLost("rank 2 raised ValueError"))
         ranks[1].poll()
-    with mock.patch.object(rendezvous, "_POLL_INTERVAL", 0):
+    with mock.patch.object(rendezvous, "patience", return_value=0):
         assert isinstance(ranks[1]._name_missing_ranks(), str)
     for rank in (2, 0, 1, 2):
         result = ranks[rank].poll()
         if result is not None:
             assert rank in result.local_ranks
             assert list(result.local_ranks) == sorted({0, 1, 2} & set(result.local_ranks))
-    with mock.patch.multiple(
-        rendezvous, _MAX_LINGER_AFTER_SUCCESS=0, _MAX_LINGER_AFTER_FAILURE=0, _LINGER=0
-    ):
+    with mock.patch.multiple(rendezvous, _MAX_LINGER_AFTER_SUCCESS=0, _LINGER=0):
         ranks[0]._wait_for_readers()
 
 
