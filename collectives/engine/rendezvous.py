@@ -351,14 +351,15 @@ class Rendezvous:
         if self._rank == 0:
             return format_ranks(self._missing_followers())
         queued = self._store.count(f"{self._run}/queue")
-        deadline = time.monotonic() + patience(self._store.health.round_trip)
+        seconds = patience(self._store.health.round_trip)
+        deadline = time.monotonic() + seconds
         while True:  # The leader may have yet to read the latest entries.
             progress: _Progress | None = self._store.read(f"{self._run}/progress", _Progress)
             if progress is not None and progress.admitted >= queued:
                 return progress.missing
-            if not self._run or time.monotonic() > deadline:
+            if not self._run or time.monotonic() >= deadline:
                 return "rank 0"
-            time.sleep(_POLL_INTERVAL)
+            time.sleep(seconds / 4)
 
     def _stale_error(self) -> str:
         stale = self._failures().stale
