@@ -249,7 +249,7 @@ class AddressSearch:
     def _read_all(self, kind: type[T], keys: list[str]) -> list[T]:
         seconds = max(0.001, self._deadline - time.monotonic())  # A store treats 0 as no timeout.
         self._store.wait(keys, timedelta(seconds=seconds))
-        values = self._store.multi_get(keys)  # type: ignore[attr-defined]  # missing from the stubs
+        values = self._store.multi_get(keys)
         return [
             records.parse(kind, value, f"the record address/{key} {self._here}")
             for key, value in zip(keys, values, strict=True)

@@ -137,6 +137,7 @@ def test_a_fork_cannot_write_into_the_pipes_of_its_caller() -> None:
         assert pipe.read() == ""
 
 
+@pytest.mark.hosts_sample
 def test_nothing_is_left() -> None:
     with Cluster(2, delay_ms=1) as cluster:
         cluster.start(0, ["sh", "-c", "setsid sleep 600 &"]).check()

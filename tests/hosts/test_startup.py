@@ -148,6 +148,14 @@ def test_bridges_of_containers_are_skipped(ipv6: bool) -> None:
 
 
 @pytest.mark.accelerator
+def test_search_works_between_distant_hosts() -> None:
+    with Cluster(2, interfaces=2, own_address=DEBIAN, delay_ms=150) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        assert run(cluster) == addresses_of(cluster, 1)
+
+
+@pytest.mark.accelerator
 def test_all_ranks_use_one_address_family() -> None:
     """Each hostname resolves to IPv6, which the second host has lost."""
     with Cluster(2, ipv6=True) as cluster:

@@ -314,7 +314,7 @@ class Cluster:
         if callable(program):
             program()
         else:
-            os.execvp(program[0], list(program))
+            os.execvp(program[0], [str(argument) for argument in program])
 
 
 class _DelayLine:
