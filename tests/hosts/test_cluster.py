@@ -74,7 +74,8 @@ def test_a_partition_drops_only_the_packets_of_its_pair(ipv6: bool) -> None:
     with Cluster(3, ipv6=ipv6) as cluster:
         listen(cluster, 1)
         cluster.partition(0, 1)
-        assert connect(cluster, 0, 1, timeout=0.5) is None
+        # After 3 s without an answer from a neighbor, the kernel would report an error.
+        assert connect(cluster, 0, 1, timeout=4) is None
         assert connect(cluster, 2, 1) is not None
         cluster.heal()
         assert connect(cluster, 0, 1) is not None

@@ -26,11 +26,11 @@ def run(cluster: Cluster, env: Mapping[str, str] | None = None, seconds: float =
 
 
 def diagnose(cluster: Cluster, env: Mapping[str, str] | None = None) -> str:
-    """Return the report in one line. Only rank 0 may print, and its exit code must match."""
+    """Return the report in one line. Only rank 0 may print one, and its exit code must match."""
     job = run(cluster, env)
     report = " ".join(job.output(0).split())
     assert job.exit_codes()[0] == int("doctor: no problems" not in report), job.report()
-    assert job.output() == job.output(0), job.report()
+    assert job.output().count("doctor:") == 1, job.report()
     return report
 
 

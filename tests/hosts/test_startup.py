@@ -37,6 +37,7 @@ def init_process_group(backend: str, init_method: str = "env://") -> torch.devic
         rank=rank,
         world_size=int(os.environ["WORLD_SIZE"]),
         timeout=timedelta(seconds=TIMEOUT),
+        device_id=device if device.type == "cuda" else None,
     )
     dist.all_reduce(torch.ones(1, device=device))
     return device

@@ -236,7 +236,9 @@ class Cluster:
 
     def _drop(self, host: int, match: str) -> None:
         """Drop packets as they arrive, so that their sender gets no error from its own kernel."""
-        self.run(host, "nft", f'add rule inet faults input iifname "eth*" {match} drop')
+        # Like ARP, neighbor discovery must pass, or the sender would get "No route to host".
+        is_data = 'iifname "eth*" meta l4proto != ipv6-icmp'
+        self.run(host, "nft", f"add rule inet faults input {is_data} {match} drop")
 
     # ---- building --------------------------------------------------------------------------------
 
