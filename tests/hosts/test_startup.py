@@ -280,7 +280,7 @@ def test_cpu_job_on_one_host_stays_on_loopback(interfaces: int, same_host: str) 
 
 def test_adapter_points_to_the_doctor_where_gloo_itself_fails() -> None:
     with Cluster(2, own_address=DEBIAN) as cluster:
-        job = cluster.ranks(lambda: RawDDPAdapter(timeout=5).__enter__())
+        job = cluster.ranks(lambda: RawDDPAdapter(device="cpu", timeout=5).__enter__())
         assert job.wait() == [1, 1]
         assert "run `python -m collectives doctor`" in job.output()
 
