@@ -37,6 +37,7 @@ def init_process_group(backend: str, init_method: str = "env://") -> torch.devic
         rank=rank,
         world_size=int(os.environ["WORLD_SIZE"]),
         timeout=timedelta(seconds=TIMEOUT),
+        device_id=device if device.type == "cuda" else None,
     )
     dist.all_reduce(torch.ones(1, device=device))
     return device
@@ -145,6 +146,14 @@ def test_bridges_of_containers_are_skipped(ipv6: bool) -> None:
             add_dead_end(cluster, host, "custom0", f"10.99.{host}.1/24")
         init_method = (cluster.directory / "store").as_uri()  # It has no route as a hint.
         assert run(cluster, init_method=init_method) == addresses_of(cluster, 0)
+
+
+@pytest.mark.accelerator
+def test_search_works_between_distant_hosts() -> None:
+    with Cluster(2, interfaces=2, own_address=DEBIAN, delay_ms=150) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        assert run(cluster) == addresses_of(cluster, 1)
 
 
 @pytest.mark.accelerator
@@ -271,7 +280,7 @@ def test_cpu_job_on_one_host_stays_on_loopback(interfaces: int, same_host: str) 
 
 def test_adapter_points_to_the_doctor_where_gloo_itself_fails() -> None:
     with Cluster(2, own_address=DEBIAN) as cluster:
-        job = cluster.ranks(lambda: RawDDPAdapter(timeout=5).__enter__())
+        job = cluster.ranks(lambda: RawDDPAdapter(device="cpu", timeout=5).__enter__())
         assert job.wait() == [1, 1]
         assert "run `python -m collectives doctor`" in job.output()
 
