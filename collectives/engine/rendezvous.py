@@ -60,7 +60,7 @@ _MAX_POLL_INTERVAL = 0.75  # This is less than _LINGER, so that every rank polls
 _PROBE_INTERVAL = 0.5  # The interval between checks for ranks that have exited.
 # Rank 0 usually hosts the store, so it stays alive for the others to read the outcome.
 _LINGER = 1.0  # Ranks that have not joined yet get this long.
-_MAX_LINGER_AFTER_FAILURE = 2.5
+_MAX_LINGER_AFTER_FAILURE = 2.0
 _MAX_LINGER_AFTER_SUCCESS = 5.0
 
 # The settings that all ranks must agree on, each with the remedy for a mismatch.
@@ -517,7 +517,7 @@ class Rendezvous:
         keys = [f"{self._run}/failed/{rank}" for rank in self._followers]
         self._canceled.wait(_LINGER)
         while not self._store.has_all(keys) and time.monotonic() < deadline:
-            if self._canceled.wait(_POLL_INTERVAL):
+            if self._canceled.wait(_PROBE_INTERVAL):
                 return
 
     def _wait_for_readers(self) -> None:

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 # network problems at startup and keeps working if the store goes away later.
 MAX_FULL_MESH_SIZE = 32
 
-# Waking the waiter's thread costs more than looking for an envelope for this many seconds.
-_SPIN_SECONDS = 2e-4
 _CHECK_INTERVAL = 0.02  # Seconds between the checks that can end a wait early.
 _CHECKS_PER_PROBE = 25
 # gloo hands a message of this size to the kernel at once, so its sender need not wait.
@@ -77,6 +75,9 @@ class HostTransport:
         self._envelopes: dict[int, gloo.Channel] = {}
         # For each peer whose envelope is due, the send of ours if that still has to be waited for.
         self._outgoing: dict[int, gloo.Handle | None] = {}
+        # The handles of the latest exchange, whose receives and sends are posted separately.
+        self._batch: list[gloo.Handle] = []
+        self._batch_label: object = None
         self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
         self._is_aborted = False
 
@@ -202,7 +203,7 @@ class HostTransport:
         # Both ranks get each other's envelope, or neither does.
         if channel is None or peer not in self._outgoing:
             raise ConnectionLostError(peer)
-        if not _arrives_soon(channel):
+        if not channel.has_arrived():
             check = partial(self._check_envelope_may_come, peer, channel)
             self.wait(peer, channel.receiving, deadline, check)
         outgoing = self._outgoing.pop(peer)
@@ -223,18 +224,27 @@ class HostTransport:
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages. A closed connection is reported by ``wait``, not here."""
-        del label
         works: list[Work] = []
         if self._same_host is not None:
             works, messages = self._same_host.post(messages)
         by_peer = defaultdict(list)
         for message in messages:
             by_peer[message.peer].append(message)
+        if by_peer and label is not self._batch_label:
+            self._batch_label = label
+            self._batch = []
         for peer, own in by_peer.items():
             self._check_open(peer)
             handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
-            works.append(_GlooWork(self, peer, handle))
+            self._batch.append(handle)
+            works.append(_GlooWork(self, peer, handle, self._batch))
         return works
+
+    def submit(self, handles: Sequence[gloo.Handle]) -> None:
+        """Give these handles to the waiter at once, which then wakes up only once."""
+        if self._waiter is not None and not self._is_aborted:
+            for handle in handles:
+                self._waiter.submit(handle)
 
     def _check_open(self, peer: int) -> None:
         if self._backend is None:  # Another thread has called close().
@@ -330,40 +340,27 @@ class HostTransport:
         self._same_host = None
         self._envelopes = {}
         self._outgoing = {}
+        self._batch = []
         self._barrier_handles = {}
 
 
 class _GlooWork:
     """The :class:`~collectives.transport.Work` of the messages to and from one peer over gloo."""
 
-    __slots__ = ("_handle", "_transport", "peer")
+    __slots__ = ("_batch", "_handle", "_transport", "peer")
     in_background = True
 
-    def __init__(self, transport: HostTransport, peer: int, handle: gloo.Handle) -> None:
+    def __init__(
+        self, transport: HostTransport, peer: int, handle: gloo.Handle, batch: list[gloo.Handle]
+    ) -> None:
+        self._batch = batch
         self._transport = transport
         self._handle = handle
         self.peer = peer
 
     def wait(self, deadline: float) -> None:
+        self._transport.submit(self._batch)
         self._transport.wait(self.peer, self._handle, deadline)
-
-
-def _arrives_soon(channel: gloo.Channel) -> bool:
-    """Return whether the next message is there, or arrives while this thread spins briefly."""
-    deadline = time.perf_counter() + _SPIN_SECONDS
-    while not channel.has_arrived():
-        if time.perf_counter() > deadline:
-            return False
-        _yield_core()
-    return True
-
-
-def _yield_core() -> None:
-    """Let gloo's thread run, in case it shares a core with this one."""
-    if hasattr(os, "sched_yield"):
-        os.sched_yield()
-    else:
-        time.sleep(0)
 
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:
