@@ -60,11 +60,6 @@ class Handle:
         except RuntimeError:
             self.is_lost = True
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether there is nothing left to wait for, provided that no :class:`Waiter` has it."""
-        return not self._works
-
     def complete(self) -> None:
         """Block in gloo until the messages have completed, or the connection is closed."""
         try:
@@ -89,9 +84,7 @@ class Waiter:
         start_daemon(self._serve, "collectives-waiter")
 
     def submit(self, handle: Handle) -> None:
-        """Begin to wait for ``handle``, unless that has been done. See :meth:`Handle.join`."""
-        if handle.finished is not None or handle.is_complete:
-            return
+        """Begin to wait for ``handle``. Use :meth:`Handle.join` to learn when that is over."""
         finished = threading.Lock()
         finished.acquire()
         self._handles.put((handle, finished))

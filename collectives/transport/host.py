@@ -75,9 +75,6 @@ class HostTransport:
         self._envelopes: dict[int, gloo.Channel] = {}
         # For each peer whose envelope is due, the send of ours if that still has to be waited for.
         self._outgoing: dict[int, gloo.Handle | None] = {}
-        # The handles of the latest exchange, whose receives and sends are posted separately.
-        self._batch: list[gloo.Handle] = []
-        self._batch_label: object = None
         self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
         self._is_aborted = False
 
@@ -224,27 +221,18 @@ class HostTransport:
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Post the messages. A closed connection is reported by ``wait``, not here."""
+        del label
         works: list[Work] = []
         if self._same_host is not None:
             works, messages = self._same_host.post(messages)
         by_peer = defaultdict(list)
         for message in messages:
             by_peer[message.peer].append(message)
-        if by_peer and label is not self._batch_label:
-            self._batch_label = label
-            self._batch = []
         for peer, own in by_peer.items():
             self._check_open(peer)
             handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
-            self._batch.append(handle)
-            works.append(_GlooWork(self, peer, handle, self._batch))
+            works.append(_GlooWork(self, peer, handle))
         return works
-
-    def submit(self, handles: Sequence[gloo.Handle]) -> None:
-        """Give these handles to the waiter at once, which then wakes up only once."""
-        if self._waiter is not None and not self._is_aborted:
-            for handle in handles:
-                self._waiter.submit(handle)
 
     def _check_open(self, peer: int) -> None:
         if self._backend is None:  # Another thread has called close().
@@ -340,26 +328,21 @@ class HostTransport:
         self._same_host = None
         self._envelopes = {}
         self._outgoing = {}
-        self._batch = []
         self._barrier_handles = {}
 
 
 class _GlooWork:
     """The :class:`~collectives.transport.Work` of the messages to and from one peer over gloo."""
 
-    __slots__ = ("_batch", "_handle", "_transport", "peer")
+    __slots__ = ("_handle", "_transport", "peer")
     in_background = True
 
-    def __init__(
-        self, transport: HostTransport, peer: int, handle: gloo.Handle, batch: list[gloo.Handle]
-    ) -> None:
-        self._batch = batch
+    def __init__(self, transport: HostTransport, peer: int, handle: gloo.Handle) -> None:
         self._transport = transport
         self._handle = handle
         self.peer = peer
 
     def wait(self, deadline: float) -> None:
-        self._transport.submit(self._batch)
         self._transport.wait(self.peer, self._handle, deadline)
 
 
