@@ -27,7 +27,7 @@ from ..utils.torch_internals import inside_backward
 from .description import Description, Label, describe, format_ranks
 from .heartbeat import Heartbeat
 from .order import BackwardOrder
-from .progress import Cause, Progress, Wait
+from .progress import USUAL_TIMEOUT, Cause, Progress, Wait
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
 from .store import default_store_health
 from .watchdog import Watchdog
@@ -60,6 +60,17 @@ class State(Enum):
 
 class Communicator:
     """Owns the transports of one process group, its progress, and its failure.
+
+    It stops exchanging in one of three ways:
+
+    ====================== ====== =================================================================
+    Method                 State  What the other ranks learn
+    ====================== ====== =================================================================
+    ``leave``              FAILED The reason, from the store, if they wait for this rank.
+    ``explain``, ``leave`` FAILED The cause, from a notice or the store. Both go through ``_fail``,
+    with ``failed=True``          which agrees on the first cause, and ``_abort``, which sends it.
+    ``release``            CLOSED The reason, from a notice, unless they have got a cause.
+    ====================== ====== =================================================================
 
     Args:
         transport: The control-plane transport, or ``None`` in single-process mode.
@@ -108,6 +119,7 @@ class Communicator:
         self._watchdog: Watchdog | None = None
         self._heartbeat: Heartbeat | None = None
         self._shared_failure: Cause | None = None  # The failure that all ranks are to report.
+        self._calls_in_nccl: set[object] = set()
         self._deferred: list[tuple[Callable[[], object], str]] = []
         self._was_initialized = dist.is_initialized()
         self._release_lock = threading.RLock()
@@ -266,12 +278,21 @@ class Communicator:
                     # If the peer has failed, explain() finds its cause.
                     raise PeerLost(f"rank {peer} exited before NCCL had connected; check its logs")
 
-        function = bind_to_current_stream(function, self.device)
+        on_stream = bind_to_current_stream(function, self.device)
+        token = object()
+
+        def run() -> T:
+            try:
+                return on_stream()
+            finally:
+                self._calls_in_nccl.discard(token)
+
+        self._calls_in_nccl.add(token)
         try:
             # A rank that has already failed is only posting what it has agreed on.
             seconds = deadline - time.monotonic()
-            with self._waiting_for_setup():
-                return call_with_timeout(function, seconds, None if self.failure else check)
+            with self._waiting_for_group():
+                return call_with_timeout(run, seconds, None if self.failure else check)
         except CallTimeoutError as error:
             text = (
                 f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
@@ -283,6 +304,11 @@ class Communicator:
         except PeerLost as error:
             _log.warning(_ABANDONED, error)
             raise
+
+    @property
+    def is_blocked_in_nccl(self) -> bool:
+        """Whether a call of :meth:`connect_device` has not returned."""
+        return bool(self._calls_in_nccl)
 
     def _run_rendezvous(
         self, host: HostTransport, settings: dict[str, str], timeout: float
@@ -367,7 +393,7 @@ class Communicator:
                 check()
 
         try:
-            with self._waiting_for_setup():
+            with self._waiting_for_group():
                 return call_with_timeout(function, seconds, check_all)
         except dist.DistError as error:
             raise PeerLost(
@@ -376,10 +402,11 @@ class Communicator:
             ) from error
 
     @contextmanager
-    def _waiting_for_setup(self) -> Iterator[None]:
-        """Record a wait outside of an exchange, so that the watchdog looks for failures."""
+    def _waiting_for_group(self, *, warns: bool = True) -> Iterator[None]:
+        """Record a wait outside of an exchange, so that the failure of another rank ends it."""
         label = Label(self.progress.count, Description("connect"), find_call_site(), {})
-        self.progress.wait = Wait(label, time.monotonic())
+        timeout = USUAL_TIMEOUT if warns else math.inf
+        self.progress.wait = Wait(label, time.monotonic(), timeout=timeout)
         try:
             yield
         finally:
@@ -408,6 +435,8 @@ class Communicator:
             cause = self._fail(self.failure or self._classify(error, wait, heartbeat))
         finally:
             self.progress.wait = None
+            if self._shared_failure is None:  # A second signal has interrupted the diagnosis.
+                self._abort(Cause("ExchangeError", self.rank, describe(error)))
         elapsed = time.monotonic() - (started if wait is None else wait.since)
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
         # The cause comes first, because it is what the reader has to change.
@@ -436,7 +465,7 @@ class Communicator:
     def wait_for_last_envelopes(self, peers: Collection[int]) -> None:
         """After a failure, wait until every envelope that these peers will ever send is here."""
         if self._heartbeat is not None and self._shared_failure is not None:
-            self._heartbeat.wait_for_answers(peers, self._shared_failure)
+            self._heartbeat.wait_for_confirmations(peers, self._shared_failure)
 
     def leave(self, reason: str, *, failed: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
@@ -491,16 +520,11 @@ class Communicator:
         """
         if (host := self._host) is None:
             return
-        heartbeat = self._heartbeat
-
-        def check() -> None:
-            assert heartbeat is not None
-            if cause := heartbeat.received_cause():
-                raise PeerLost(cause.text)
-
         try:
             if host.is_open:
-                host.barrier(timeout, check)
+                # A rank may take long to finish, which is no reason for a warning.
+                with self._waiting_for_group(warns=False):
+                    host.barrier(timeout)
             else:
                 self._wait_for_ranks(host, "exit", {}, "shutdown", timeout)
         except RuntimeError as error:
@@ -511,8 +535,19 @@ class Communicator:
                 f"{reason}\nAs a result, not all ranks reached the exit barrier {at_rank(self)}."
             ) from None
 
-    def release(self, reason: str, *, at_exit: bool = False) -> None:
-        """Free all threads and sockets. The next exchange on the group gets a new communicator."""
+    @property
+    def has_aborted(self) -> bool:
+        """Whether the group has failed, as opposed to this rank having left it."""
+        return self._shared_failure is not None
+
+    def release(self, reason: str, *, at_exit: bool = False, delivers: bool = True) -> None:
+        """Free all threads and sockets. The next exchange on the group gets a new communicator.
+
+        Args:
+            reason: See :meth:`leave`.
+            at_exit: Whether the process is exiting.
+            delivers: Whether to wait until the last messages have arrived, if nothing has failed.
+        """
         if at_exit and isinstance(self._device_transport, DeviceTransport):
             self._device_transport.wait_for_last()
         with self._release_lock:  # The process must not exit while another thread is in here.
@@ -521,13 +556,13 @@ class Communicator:
             self.state = State.CLOSED
             self._set_failure(Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"))
             self.progress.leave(reason)
-            self._say_goodbye()
+            self._say_goodbye(delivers=delivers)
             if self._host is not None:
                 self._host.close()
             self._deferred.clear()
             self.order = BackwardOrder()  # The last token's graph refers back to this object.
 
-    def _say_goodbye(self) -> None:
+    def _say_goodbye(self, *, delivers: bool) -> None:
         """Tell the other ranks why this one closes its connections, and stop the threads."""
         watchdog = self._watchdog
         heartbeat = self._heartbeat
@@ -537,9 +572,12 @@ class Communicator:
         heartbeat.notify(cause)
         if cause is None:
             watchdog.announce_exit()  # This is for the ranks that have yet to connect to this one.
-        elif not self._host.is_open:
+            if delivers:
+                heartbeat.wait_for_delivery()
+        elif self._host.is_open:
+            heartbeat.wait_for_confirmations(self._host.links.peers, cause)
+        else:
             watchdog.wait_for_readers()
-        heartbeat.wait_for_answers(self._host.links.peers, cause)
         heartbeat.stop()
         watchdog.stop()
         self._heartbeat = None

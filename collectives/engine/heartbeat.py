@@ -1,8 +1,8 @@
 """Finds out which rank a stalled exchange is waiting for, and carries failures between peers.
 
-A rank that has stalled asks its peer, over their own connection, who is holding things up. A thread
-of the peer answers, whatever the peer is doing. If the peer is waiting too, it passes on the answer
-that it has got. So the name of the *straggler* travels back along the chain of waits::
+A rank that has waited for a few seconds asks its peer, over their own connection, who is holding
+things up. A thread of the peer answers, whatever the peer is doing. If the peer is waiting too, it
+passes on the answer that it has got. So the name of the *straggler* travels back along the chain::
 
     rank 0  --asks-->  rank 1  --asks-->  rank 2, which does not answer
             <-- "rank 1 cannot reach rank 2"
@@ -24,14 +24,14 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from ..errors import CollectivesError, MalformedRecord
 from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from ..utils.records import encode, parse
-from ..utils.settings import stall_seconds
+from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .diagnosis import remedy_for_absence
 from .progress import USUAL_TIMEOUT, Cause, Status
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from ..transport.host import HostTransport
     from .progress import Progress, Wait
@@ -47,8 +47,10 @@ _POLL_INTERVAL = 0.05
 _MIN_QUESTION_INTERVAL = 0.2
 # A wait is logged after these times. They grow in proportion to a timeout above the usual one.
 _WARN_AFTER = (10.0, 60.0)
-# How long a rank that leaves without a failure waits for its last messages to be delivered.
+# A rank that leaves without a failure assumes that a message has been delivered after this long.
 _DELIVERY_TIMEOUT = 10.0
+# A failing rank waits at most this long for a peer, so that it ends within 3 s of its timeout.
+_MAX_DELAY_OF_A_FAILURE = 1.6
 
 _LONGER_TIMEOUT = "pass a longer timeout, as in Exchange(..., timeout=)."
 
@@ -72,6 +74,15 @@ class Straggler(NamedTuple):
     def broken_link(self) -> tuple[int, int] | None:
         """The asker and the rank, if it is unreachable."""
         return None if self.asker is None else (self.asker, self.rank)
+
+    @classmethod
+    def from_chain(cls, chain: Sequence[tuple[int, Status]]) -> Straggler:
+        """Describe the end of a chain of ranks, each of which waits for the next."""
+        for _, status in chain:
+            if status.broken_link is not None:
+                asker, rank = status.broken_link
+                return cls("unreachable", rank, f"rank {asker} cannot reach rank {rank}", asker)
+        return cls.from_status(*chain[-1])
 
     @classmethod
     def from_status(cls, rank: int, status: Status) -> Straggler:
@@ -131,10 +142,10 @@ class Heartbeat:
         self._progress = progress
         self._watchdog = watchdog
         self._on_failure = on_failure
-        self._lock = threading.RLock()
+        self._lock = host.links.lock
         self._open_questions: dict[int, float] = {}  # When each was asked, by peer.
         self._answers: dict[int, _Answer] = {}
-        self._round_trips: dict[int, float] = {}
+        self._round_trips: dict[int, list[float]] = {}  # The two shortest, by peer.
         self._notices: dict[int, Notice] = {}
         self._notified_at: float | None = None
         self._warned: tuple[float, int] = (0.0, 0)  # The start of a wait, and its warnings so far.
@@ -163,7 +174,7 @@ class Heartbeat:
                 self._progress.broken_link = None
                 return
             # A short timeout would otherwise expire before anything is known.
-            if now - wait.since > min(stall_seconds(), wait.timeout / 4):
+            if now - wait.since > min(silent_seconds(), wait.timeout / 4):
                 self._ask(wait, now)
             straggler = self._find_straggler(wait, now)
         self._progress.broken_link = None if straggler is None else straggler.broken_link
@@ -194,8 +205,8 @@ class Heartbeat:
             elif peer in self._open_questions:
                 asked = self._open_questions.pop(peer)
                 self._answers[peer] = _Answer(_parse_answer(peer, data), asked)
-                seconds = now - asked
-                self._round_trips[peer] = min(seconds, self._round_trips.get(peer, seconds))
+                samples = [now - asked, *self._round_trips.get(peer, [])]
+                self._round_trips[peer] = sorted(samples)[:2]
 
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
         """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
@@ -203,8 +214,10 @@ class Heartbeat:
         further = None if wait is None else self._find_straggler(wait, now)
         if further is None or further.state == "unknown":
             return own
-        # While a handler blocks this rank, its wait may long be over. Only a lost rank is certain.
-        if own.state == "signaled" and further.state not in ("unreachable", "left"):
+        if further.rank == self._rank and further.state != "unreachable":
+            return own  # An old answer of this rank has come back around a cycle.
+        # A rank whose handler blocks inside a wait that is long over seems to be in a cycle.
+        if own.state == "signaled" and further.state == "waiting":
             return own
         return further
 
@@ -214,17 +227,25 @@ class Heartbeat:
         return answer if answer is not None and answer.asked >= wait.since else None
 
     def _patience(self, peer: int) -> float:
-        return patience(self._round_trips.get(peer, self._watchdog.health.round_trip))
+        """Return the seconds after which an answer of ``peer`` is overdue."""
+        samples = self._round_trips.get(peer, [])
+        if len(samples) < 2:  # A single answer may have been late for another reason.
+            return patience(self._watchdog.health.round_trip)
+        return patience(samples[0])
+
+    def _delay_of_a_failure(self, peer: int) -> float:
+        return min(self._patience(peer), _MAX_DELAY_OF_A_FAILURE)
 
     def _find_straggler(self, wait: Wait, now: float) -> Straggler | None:
         """Return what is known about a wait, or ``None`` while the first answer may still come."""
         peer = wait.peer
         if peer is None:
             return Straggler("unknown", self._rank, "the ranks are connecting")
-        published = self._watchdog.peer_status(wait)
+        chain = self._watchdog.chain_of(wait) or [(peer, Status())]
+        _, published = chain[0]
         # gloo sends nothing while it connects, so only the store knows about such a rank.
         if wait.is_connecting or published.is_connecting:
-            return Straggler.from_status(peer, published)
+            return Straggler.from_chain(chain)
         silence = now - self._open_questions.get(peer, now)
         # In a long wait, a peer that holds the GIL for a moment does not count as lost.
         if silence > max(self._patience(peer), (now - wait.since) / 10):
@@ -237,13 +258,11 @@ class Heartbeat:
         assert peer is not None
         text = f"rank {self._rank} cannot reach rank {peer}"
         if published.broken_link in ((self._rank, peer), (peer, self._rank)):
-            text += ", although both are running, so the network between their hosts is broken"
+            text += ", although both are running, so the network between them is broken or full"
         else:
             text += f", which has not answered for {seconds:.0f} s"
             if self._watchdog.health.is_silent:
                 text += ", and neither has the store"
-        if wait.payload:
-            text += " (a large transfer also delays the answers)"
         return Straggler("unreachable", peer, text, asker=self._rank)
 
     # ---- warnings and timeouts -------------------------------------------------------------------
@@ -278,17 +297,21 @@ class Heartbeat:
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
         """Return the straggler, which is known by now unless the timeout was very short."""
+        peer = wait.peer
+        assert peer is not None
         while True:
             now = time.monotonic()
             with self._lock:
                 self._receive_heartbeats(wait, now)
                 self._ask(wait, now)
                 straggler = self._find_straggler(wait, now)
-                is_asking = wait.peer in self._open_questions
+                asked = self._open_questions.get(peer)
             if straggler is not None:
                 return straggler
-            if not is_asking:  # Another thread has closed the transport.
+            if asked is None:  # Another thread has closed the transport.
                 return Straggler("unknown", self._rank, "this rank has closed its connections")
+            if now - asked > _MAX_DELAY_OF_A_FAILURE:
+                return self._describe_silence(wait, Status(), now - asked)
             time.sleep(_POLL_INTERVAL / 5)
 
     # ---- notices ---------------------------------------------------------------------------------
@@ -305,15 +328,18 @@ class Heartbeat:
         self._host.links.send_notices(encode(notice))
         self._notified_at = self._notified_at or time.monotonic()
 
-    def wait_for_answers(self, peers: Iterable[int], cause: Cause | None) -> None:
-        """Wait until these peers have answered :meth:`notify`, or the answers are overdue."""
+    def wait_for_confirmations(self, peers: Iterable[int], cause: Cause) -> None:
+        """Wait until these peers have confirmed the notice of a failure, or that is overdue."""
         assert self._notified_at is not None
-        if cause is None:
-            seconds = _DELIVERY_TIMEOUT
-        else:
-            peers = [peer for peer in peers if not self._is_unreachable(peer, cause)]
-            seconds = max(map(self._patience, peers), default=0.0)
-        self._host.links.wait_for_notices(peers, self._notified_at + seconds)
+        for peer in peers:
+            if not self._is_unreachable(peer, cause):
+                deadline = self._notified_at + self._delay_of_a_failure(peer)
+                self._host.links.wait_for_notice(peer, deadline)
+
+    def wait_for_delivery(self) -> None:
+        """Wait until the peers that have recently been sent data have confirmed the notice."""
+        for peer, sent in list(self._host.last_sent.items()):
+            self._host.links.wait_for_notice(peer, sent + _DELIVERY_TIMEOUT)
 
     def _is_unreachable(self, peer: int, cause: Cause) -> bool:
         if cause.broken_link is None:
@@ -335,11 +361,11 @@ class Heartbeat:
 
         Over gloo, the notice precedes the close. A Unix socket can overtake it.
         """
-        self._host.links.wait_for_notices([peer], time.monotonic() + self._patience(peer))
+        self._host.links.wait_for_notice(peer, time.monotonic() + self._delay_of_a_failure(peer))
 
     def _receive_notices(self) -> dict[int, Notice]:
         with self._lock:
-            for peer, data in self._host.links.receive_notices().items():
+            for peer, data in self._host.links.confirm_notices().items():
                 if peer not in self._notices:
                     self._notices[peer] = self._parse_notice(peer, data)
             return dict(self._notices)
@@ -368,12 +394,15 @@ def _shorten(text: str, capacity: int) -> str:
 def _remedy(wait: Wait, straggler: Straggler) -> str:
     if straggler.state == "unreachable":
         return (
-            f"Check whether the host of rank {straggler.rank} is up, whether the host of rank"
-            f" {straggler.asker} can reach it, and whether its process is suspended. To outlast an"
-            f" outage or a slow transfer, {_LONGER_TIMEOUT}"
+            f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
+            f" {straggler.asker} can reach it. A rank is also silent while it is suspended, holds"
+            f" the GIL, or sends a large tensor over a slow link. To wait for it, {_LONGER_TIMEOUT}"
         )
     if straggler.state == "signaled":
-        return "Let the handler only set a flag that the training loop reads."
+        return (
+            "If that handler calls a collective, let it only set a flag that the training loop"
+            f" reads. If the rank is only slow, {_LONGER_TIMEOUT}"
+        )
     if wait.payload:
         return f"Check the logs of that rank. If the transfer is only slow, {_LONGER_TIMEOUT}"
     description = wait.label.description
@@ -382,4 +411,6 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         remedy = f"{remedy} {stuck}" if description.unjoined else f"{stuck} {remedy}"
+    if wait.is_connecting:  # Without a connection, a dead rank looks like a late one.
+        remedy = f"Check whether rank {wait.peer} is still running. {remedy}"
     return f"{remedy} If a rank is only slow, {_LONGER_TIMEOUT}"

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from ..runtime.context import Context
 
 _SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after Ctrl-C.
+_EXIT_GRACE = 20  # Whole seconds for the rest of the exit, if a thread is blocked in NCCL.
 
 
 class Registry:
@@ -195,10 +196,16 @@ class Registry:
         error = getattr(sys, "last_value", None)  # An uncaught exception sets this.
         if error is not None:
             self._announce_exit(f"raised {describe(error)}", failed=True)
-        for communicator in list(self._communicators.values()):
+        communicators = list(self._communicators.values())
+        for communicator in communicators:
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)
-            communicator.release("exited", at_exit=True)
+        # A rank that one group has lost would not confirm anything in the others either.
+        has_failed = any(communicator.has_aborted for communicator in communicators)
+        if any(communicator.is_blocked_in_nccl for communicator in communicators):
+            _end_process_after(_EXIT_GRACE)
+        for communicator in communicators:
+            communicator.release("exited", at_exit=True, delivers=not has_failed)
         self._signals.stop()
 
     def _after_fork(self) -> None:
@@ -209,6 +216,17 @@ class Registry:
         for communicator in self._inherited:
             communicator.state = State.CLOSED
         self._signals.stop()
+
+
+def _end_process_after(seconds: int) -> None:
+    """Let the kernel end this process if it has not exited by then.
+
+    Whatever destroys an NCCL group may wait forever for a thread that is blocked in it: an exit
+    handler such as Lightning's, or a destructor that runs when no Python thread can any longer.
+    """
+    if hasattr(signal, "alarm"):
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(seconds)
 
 
 def _can_start_afresh(communicator: Communicator) -> bool:

@@ -93,7 +93,7 @@ class Watchdog:
         self._activity: object = None  # The exchange and the wait that the last poll saw.
         self._quiet_since = 0.0
         self._next_poll = 0.0
-        self._peer_status: tuple[Wait | None, Status] = (None, Status())
+        self._chain: tuple[Wait | None, list[tuple[int, Status]]] = (None, [])
         self._has_warned = False
         self._stopped = threading.Event()
 
@@ -141,10 +141,13 @@ class Watchdog:
                 return
             time.sleep(_READERS_POLL_INTERVAL)
 
-    def peer_status(self, wait: Wait) -> Status:
-        """Return what the peer of this wait had published at the last poll. This never blocks."""
-        polled, status = self._peer_status
-        return status if polled is wait else Status()
+    def chain_of(self, wait: Wait) -> list[tuple[int, Status]]:
+        """Return the peer of this wait with its status at the last poll. This never blocks.
+
+        Where heartbeats cannot pass because a rank is connecting, the ranks beyond it follow.
+        """
+        polled, chain = self._chain
+        return chain if polled is wait else []
 
     # ---- the watchdog thread ---------------------------------------------------------------------
 
@@ -239,7 +242,9 @@ class Watchdog:
         if wait.peer is None:
             return None
         peer = self._get_status(wait.peer)
-        self._peer_status = (wait, peer)
+        needs_chain = wait.is_connecting or peer.is_connecting
+        chain = list(self._follow(status)) if needs_chain else [(wait.peer, peer)]
+        self._chain = (wait, chain)
         if peer.exit_reason and wait.is_connecting:  # It may be gone, and unable to answer.
             return self._peer_lost(self._rank, status, peer.exit_reason)
         if peer.exit_reason or peer.has_closed:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 import threading
+import time
 from collections import deque
 from contextlib import suppress
 from datetime import timedelta
@@ -33,7 +34,9 @@ NOTICE_TAG = 0x7FFFFFF3
 HEARTBEAT_TAG = 0x7FFFFFF4
 _PROBE_TAG = 0x7FFFFFF5
 
-_FOREVER = timedelta(days=3650)
+# gloo's own timeout closes all connections, so it comes this many seconds after the library's. It
+# is the only way to end the wait for a message that a close has cut in two.
+_BACKSTOP = 10.0
 _LENGTH = struct.Struct("<I")
 _TRAILER = struct.Struct("<Q")
 _FIRST_TRAILER = 0x9E3779B97F4A7C15  # Any number will do that a tensor is unlikely to contain.
@@ -44,59 +47,68 @@ class Handle:
 
     Attributes:
         is_lost: Whether the connection was closed before the messages had completed.
-        finished: A lock that is held while a :class:`Waiter` waits for the messages.
     """
 
-    __slots__ = ("_works", "finished", "is_lost")
+    __slots__ = ("_finished", "_is_finished", "_works", "is_lost")
 
     def __init__(self, backend: Any, messages: Iterable[Message], tag: int) -> None:
         self._works: list[Any] = []
+        self._finished: threading.Lock | None = None  # It is held while a Waiter has this handle.
+        self._is_finished = False
         self.is_lost = False
-        self.finished: threading.Lock | None = None
-        try:
-            for tensor, peer, receive in messages:
-                post = backend.recv if receive else backend.send
+        for tensor, peer, receive in messages:
+            post = backend.recv if receive else backend.send
+            try:
                 self._works.append(post([tensor], peer, tag))
-        except RuntimeError:
-            self.is_lost = True
-
-    def complete(self) -> None:
-        """Block in gloo until the messages have completed, or the connection is closed."""
-        try:
-            while self._works:
-                self._works.pop().wait(_FOREVER)  # gloo would block in a second wait for one.
-        except RuntimeError:
-            self.is_lost = True
+            except RuntimeError:
+                if not is_closed(backend, peer):  # A signal handler has raised it.
+                    raise
+                self.is_lost = True
+                return
 
     def join(self, timeout: float = -1) -> bool:
         """Return whether the :class:`Waiter` has finished within ``timeout`` seconds."""
-        if self.finished is not None and not self.finished.acquire(timeout=timeout):
-            return False
-        self.finished = None
-        return True
+        assert self._finished is not None
+        return self._is_finished or self._finished.acquire(timeout=timeout)
+
+    def complete(self) -> None:
+        """Wait for messages that are known to have arrived, which takes microseconds."""
+        if self._finished is None:
+            self._wait(time.monotonic())
+        else:
+            self.join()
+
+    def _wait(self, deadline: float) -> None:
+        while self._works:
+            seconds = max(0.0, deadline - time.monotonic()) + _BACKSTOP
+            self._works.pop().wait(timedelta(0, seconds))  # A second wait for one would block.
 
 
 class Waiter:
     """A thread that waits for one :class:`Handle` after the other."""
 
     def __init__(self) -> None:
-        self._handles: SimpleQueue[tuple[Handle, threading.Lock] | None] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[Handle, float, threading.Lock] | None] = SimpleQueue()
         start_daemon(self._serve, "collectives-waiter")
 
-    def submit(self, handle: Handle) -> None:
+    def submit(self, handle: Handle, deadline: float) -> None:
         """Begin to wait for ``handle``. Use :meth:`Handle.join` to learn when that is over."""
         finished = threading.Lock()
         finished.acquire()
-        self._handles.put((handle, finished))
-        handle.finished = finished
+        self._requests.put((handle, deadline, finished))
+        handle._finished = finished
 
     def close(self) -> None:
         """End the thread once its current wait is over."""
-        self._handles.put(None)
+        self._requests.put(None)
 
     def _serve(self) -> None:
-        for handle, finished in iter(self._handles.get, None):
-            handle.complete()
+        for handle, deadline, finished in iter(self._requests.get, None):
+            try:
+                handle._wait(deadline)
+            except RuntimeError:
+                handle.is_lost = True
+            handle._is_finished = True
             del handle  # After a failure, it still holds tensors and sockets.
             finished.release()
 
@@ -109,7 +121,7 @@ class Channel:
     that the next one has arrived completely.
 
     gloo sends nothing until the receiver has announced a buffer. Receives are therefore posted in
-    advance, which saves that trip.
+    advance, which saves that trip. The caller chooses when, with :meth:`post_receives`.
 
     Args:
         backend: The gloo backend.
@@ -129,14 +141,18 @@ class Channel:
         # Each message waits for a reply, so only the last two can still be on their way.
         self._sends: deque[Handle] = deque(maxlen=2)
         self._receives: deque[tuple[Handle, bytearray, Message]] = deque()
+        self._free_buffers: list[tuple[bytearray, Message]] = []
         for _ in range(depth):
             buffer = bytearray(_LENGTH.size + capacity + _TRAILER.size)
             tensor = torch.frombuffer(buffer, dtype=torch.uint8)
-            self._post_receive(buffer, Message(tensor, peer, receive=True))
+            self._free_buffers.append((buffer, Message(tensor, peer, receive=True)))
+        self.post_receives()
 
-    def _post_receive(self, buffer: bytearray, message: Message) -> None:
-        handle = Handle(self._backend, [message], self._tag)
-        self._receives.append((handle, buffer, message))
+    def post_receives(self) -> None:
+        """Post a receive for each buffer that :meth:`take` has freed."""
+        while self._free_buffers:
+            buffer, message = self._free_buffers.pop()
+            self._receives.append((Handle(self._backend, [message], self._tag), buffer, message))
 
     def send(self, parts: Sequence[bytes | memoryview]) -> Handle:
         """Post the concatenation of ``parts``. This does not block."""
@@ -156,6 +172,8 @@ class Channel:
 
     def has_arrived(self) -> bool:
         """Return whether the next message is there. This only reads memory."""
+        if not self._receives:
+            return False
         buffer = self._receives[0][1]
         (length,) = _LENGTH.unpack_from(buffer)
         if length > self._capacity:
@@ -173,14 +191,12 @@ class Channel:
         if not self.has_arrived():
             what = f"a message from rank {self._peer}"
             raise malformed(what, bytes(buffer), "it is shorter than its header says")
-        # gloo's thread is done with the buffer within microseconds.
-        handle.join()
         handle.complete()
         (length,) = _LENGTH.unpack_from(buffer)
         content = bytes(memoryview(buffer)[_LENGTH.size : _LENGTH.size + length])
-        self._post_receive(buffer, message)
         self._receives.popleft()
         self._next_received += 1
+        self._free_buffers.append((buffer, message))
         return content
 
 
@@ -190,11 +206,15 @@ def post_probe(backend: Any, peer: int) -> Any:
 
 
 def is_closed(backend: Any, peer: int) -> bool:
-    """Probe a gloo connection, which rejects new receives once it is closed."""
+    """Probe a gloo connection, which rejects all new receives once it is closed."""
     try:
         post_probe(backend, peer)
-    except RuntimeError:
-        return True
+    except RuntimeError as error:
+        try:
+            post_probe(backend, peer)
+        except RuntimeError:
+            return True
+        raise error from None  # A signal handler has raised it.
     return False
 
 

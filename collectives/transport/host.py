@@ -13,16 +13,16 @@ import weakref
 from collections import defaultdict
 from datetime import timedelta
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not in __all__
 
-from ..errors import ContextError
+from ..errors import ContextError, PeerLost
 from ..utils.dissemination import dissemination
 from ..utils.reporting import at_rank
+from ..utils.settings import silent_seconds
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import new_gloo_backend, process_groups
 from . import (
@@ -51,30 +51,36 @@ if TYPE_CHECKING:
 MAX_FULL_MESH_SIZE = 32
 
 _CHECK_INTERVAL = 0.02  # Seconds between the checks that can end a wait early.
-_CHECKS_PER_PROBE = 25
+_PROBE_INTERVAL = 0.5  # Seconds between the checks for a closed connection.
 # gloo hands a message of this size to the kernel at once, so its sender need not wait.
 _MAX_UNWAITED_BYTES = 8 << 10
+
+# The transports that gloo may still write to, because it never finished connecting to a peer.
+_abandoned: list[HostTransport] = []
 
 
 class HostTransport:
     """The :class:`~collectives.transport.Transport` between the members of a process group.
 
     Attributes:
-        links: The connections, once :meth:`open` has succeeded.
+        links: The gloo connections. There are none until :meth:`open` has succeeded.
+        last_sent: The ``time.monotonic()`` value at which gloo last took data for each peer.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self.rank = group.rank()
         self.size = group.size()
-        self.links = Links(None)
+        self.links = Links()
+        self.last_sent: dict[int, float] = {}
         # A strong reference would keep the sockets of a destroyed group open.
         self._group = weakref.ref(group)
         self._backend: Any = None
         self._same_host: same_host.SameHost | None = None
         self._waiter: gloo.Waiter | None = None
         self._envelopes: dict[int, gloo.Channel] = {}
-        # For each peer whose envelope is due, the send of ours if that still has to be waited for.
-        self._outgoing: dict[int, gloo.Handle | None] = {}
+        self._sent_envelope_to: set[int] = set()  # The peers whose envelope is due in return.
+        self._large_envelopes: dict[int, gloo.Handle] = {}  # The sends that must be waited for.
+        self._unfinished_sends: set[gloo.Handle] = set()  # gloo may still read their tensors.
         self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
         self._is_aborted = False
 
@@ -121,15 +127,13 @@ class HostTransport:
             )
         except (RuntimeError, ValueError) as error:
             raise self.connection_error(error) from error
-        links = Links(backend)
-        if not lazy:
-            for peer in range(self.size):
-                if peer != self.rank:
-                    links.add(peer)
         if len(local_ranks) > 1:
             self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
         self._waiter = gloo.Waiter()
-        self.links = links
+        if not lazy:
+            for peer in range(self.size):
+                if peer != self.rank:
+                    self.links.add(backend, peer)
         self._backend = backend
 
     def connection_error(self, error: Exception) -> ContextError:
@@ -160,9 +164,15 @@ class HostTransport:
             raise TransportTimeoutError from self.connection_error(error)
         except ConnectionLostError:
             raise
+        except dist.DistNetworkError as error:
+            raise PeerLost(
+                f"lost the connection to the rendezvous store while connecting to rank {peer}"
+                f" {at_rank(self)}: its host, usually rank 0, has exited; keep all ranks alive"
+                " until the last exchange, for example with dist.barrier()"
+            ) from error
         except RuntimeError as error:
             raise self.connection_error(error) from error
-        self.links.add(peer)
+        self.links.add(self._backend, peer)
 
     def _check_aborted(self, peer: int) -> None:
         if self._is_aborted:
@@ -186,10 +196,17 @@ class HostTransport:
             self._envelopes[peer] = gloo.Channel(
                 self._backend, peer, gloo.ENVELOPE_TAG, capacity, depth=POSTED_ENVELOPES
             )
-        handle = self.links.send_unless_leaving(peer, self._envelopes[peer], parts)
-        if handle is not None and not handle.is_lost:
-            is_small = sum(map(len, parts)) <= _MAX_UNWAITED_BYTES
-            self._outgoing[peer] = None if is_small else handle
+        channel = self._envelopes[peer]
+        # Any earlier, this news could reach a peer that has exited after its last exchange. Its
+        # kernel would then reset the connection, and drop the part of a payload that it still has.
+        channel.post_receives()
+        handle = self.links.send_unless_leaving(peer, channel, parts)
+        if handle is None or handle.is_lost:
+            return
+        self._sent_envelope_to.add(peer)
+        self.last_sent[peer] = time.monotonic()
+        if sum(map(len, parts)) > _MAX_UNWAITED_BYTES:
+            self._large_envelopes[peer] = handle
 
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
         """Return the next envelope from ``peer``."""
@@ -198,15 +215,16 @@ class HostTransport:
             return self._same_host.receive_envelope(peer, deadline)
         channel = self._envelopes.get(peer)
         # Both ranks get each other's envelope, or neither does.
-        if channel is None or peer not in self._outgoing:
+        if channel is None or peer not in self._sent_envelope_to:
             raise ConnectionLostError(peer)
         if not channel.has_arrived():
             check = partial(self._check_envelope_may_come, peer, channel)
             self.wait(peer, channel.receiving, deadline, check)
-        outgoing = self._outgoing.pop(peer)
-        if outgoing is not None:
-            self.wait(peer, outgoing, deadline)
-        return channel.take()
+        if peer in self._large_envelopes:
+            self.wait(peer, self._large_envelopes.pop(peer), deadline)
+        envelope = channel.take()
+        self._sent_envelope_to.remove(peer)
+        return envelope
 
     def _check_envelope_may_come(self, peer: int, channel: gloo.Channel) -> None:
         # The notice is read first, because an envelope that precedes it has arrived by then.
@@ -229,24 +247,18 @@ class HostTransport:
         for message in messages:
             by_peer[message.peer].append(message)
         for peer, own in by_peer.items():
-            self._check_open(peer)
+            self._check_aborted(peer)
             handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
+            if not all(message.receive for message in own):
+                self._unfinished_sends.add(handle)
             works.append(_GlooWork(self, peer, handle))
         return works
 
-    def _check_open(self, peer: int) -> None:
-        if self._backend is None:  # Another thread has called close().
-            raise ConnectionLostError(peer)
-
-    def barrier(self, timeout: float, check: Callable[[], None] | None = None) -> None:
+    def barrier(self, timeout: float) -> None:
         """Block until all ranks have called this, using the dissemination algorithm.
 
         gloo's own barrier takes the GIL on a worker thread after it returns, which aborts the
         process if the interpreter is shutting down by then.
-
-        Args:
-            timeout: The timeout in seconds.
-            check: Called regularly while waiting. It may raise to end the wait.
         """
         deadline = time.monotonic() + timeout
         for peers in dissemination(self.rank, self.size):
@@ -257,7 +269,7 @@ class HostTransport:
                 outgoing = Message(torch.zeros(1, device="cpu"), peer, receive=False)
                 handles[peer] = gloo.Handle(self._backend, [incoming, outgoing], gloo.BARRIER_TAG)
             for peer, handle in handles.items():
-                self.wait(peer, handle, deadline, check)
+                self.wait(peer, handle, deadline)
 
     def wait(
         self,
@@ -281,23 +293,28 @@ class HostTransport:
         waiter = self._waiter
         if waiter is None or self._is_aborted:
             raise ConnectionLostError(peer)
-        waiter.submit(handle)
+        waiter.submit(handle, deadline)
+        next_probe = None
         was_closed = False
-        for checks in count(1):
-            if handle.join(_CHECK_INTERVAL):
-                break
+        while not handle.join(_CHECK_INTERVAL):
             self._check_aborted(peer)
             if check is not None:
                 check()
-            if time.monotonic() > deadline:
+            now = time.monotonic()
+            if now > deadline:
                 raise TransportTimeoutError
-            # gloo does not end the wait for a message that the close has cut in two.
-            if checks % _CHECKS_PER_PROBE == 0:
+            next_probe = next_probe or now + silent_seconds()
+            if now > next_probe:
+                # gloo does not end the wait for a message that a close has cut in two. For a whole
+                # one, the waiter has had the time since the previous probe.
                 if was_closed:
                     raise ConnectionLostError(peer)
                 was_closed = self.links.is_closed(peer)
+                next_probe = now + _PROBE_INTERVAL
         if handle.is_lost:
             raise ConnectionLostError(peer)
+        self._unfinished_sends.discard(handle)
+        self.last_sent[peer] = time.monotonic()
 
     # ---- the end ---------------------------------------------------------------------------------
 
@@ -308,26 +325,32 @@ class HostTransport:
     def abort(self, error: Exception) -> None:
         """Fail the waits of this rank and of its peers on this host.
 
-        The gloo connections stay open until :meth:`close`. The peers on other hosts stop waiting
-        when they get this rank's notice.
+        The peers on other hosts stop waiting when they get this rank's notice. The connections stay
+        open for it, unless gloo is still sending a tensor that the caller is now free to change.
         """
         del error  # It travels in the notice.
         self._is_aborted = True
         sockets = self._same_host
         if sockets is not None:
             sockets.abort()
+        if self._unfinished_sends:
+            self.links.disconnect()
 
     def close(self) -> None:
         """Release all sockets and threads."""
         self._is_aborted = True
-        self.links.close()
         if self._waiter is not None:
             self._waiter.close()
         self._waiter = None
-        self._backend = None
         self._same_host = None
+        if self.links.is_connecting:
+            _abandoned.append(self)
+            return
+        self.links.close()
+        self._backend = None
         self._envelopes = {}
-        self._outgoing = {}
+        self._large_envelopes = {}
+        self._unfinished_sends = set()
         self._barrier_handles = {}
 
 

@@ -5,7 +5,7 @@ Two kinds of messages bypass the store, which may be slow, or gone with its host
 Heartbeats
     A rank that has waited for a while asks its peer what it is doing.
 Notices
-    A rank that fails or leaves says why, once, and sends no envelope afterward. Its peer answers
+    A rank that fails or leaves says why, once, and sends no envelope afterward. Its peer confirms
     with a notice of its own, which is empty if it has nothing to say.
 
 A connection delivers in order, so a notice proves that everything before it has arrived. That
@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any
 from . import gloo
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
 MAX_NOTICE_BYTES = 8 << 10
 MAX_HEARTBEAT_BYTES = 2 << 10
 
-_ANSWER_POLL_INTERVAL = 0.005  # In seconds.
+_POLL_INTERVAL = 0.005  # In seconds.
 
 
 class _Link:
@@ -44,16 +44,18 @@ class _Link:
 class Links:
     """The connections of a private gloo backend. Any thread may use this.
 
-    Args:
-        backend: The backend.
+    Attributes:
+        lock: The only lock of the links and of the heartbeat above them. It is reentrant, because a
+            signal handler may abort the group while its thread holds it.
+        is_connecting: Whether gloo is connecting to a new peer. It holds a lock of its own for that
+            long, so all links stay silent.
     """
 
-    def __init__(self, backend: Any) -> None:
-        self._backend = backend
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.is_connecting = False
+        self._backend: Any = None
         self._links: dict[int, _Link] = {}
-        # A signal handler may abort the group while its thread holds the lock.
-        self._lock = threading.RLock()
-        self._is_connecting = False
 
     def __contains__(self, peer: int) -> bool:
         return peer in self._links
@@ -63,35 +65,33 @@ class Links:
         """The ranks to which this one has connected."""
         return list(self._links)
 
-    def add(self, peer: int) -> None:
-        """Record that gloo has connected to ``peer``."""
-        with self._lock:
+    def add(self, backend: Any, peer: int) -> None:
+        """Record that the backend has connected to ``peer``."""
+        with self.lock:
+            self._backend = backend
             self._links[peer] = _Link(self._backend, peer)
 
     @contextmanager
     def connecting(self) -> Iterator[None]:
-        """Keep all threads out of gloo, which holds a lock while it connects to a new peer.
-
-        After an exception, gloo is still connecting, so the links stay silent for good.
-        """
-        with self._lock:
-            self._is_connecting = True
+        """Set :attr:`is_connecting`. After an exception, it stays set, since gloo goes on."""
+        with self.lock:
+            self.is_connecting = True
         yield
-        self._is_connecting = False
+        self.is_connecting = False
 
     def _usable(self) -> dict[int, _Link]:
-        return {} if self._is_connecting else self._links
+        return {} if self.is_connecting else self._links
 
     def is_closed(self, peer: int) -> bool:
         """Return whether the connection to ``peer`` was open and has been closed."""
-        with self._lock:
+        with self.lock:
             return peer in self._usable() and gloo.is_closed(self._backend, peer)
 
     def send_unless_leaving(
         self, peer: int, channel: gloo.Channel, parts: Sequence[bytes | memoryview]
     ) -> gloo.Handle | None:
         """Send a message on another channel to ``peer``, unless either end has sent its notice."""
-        with self._lock:
+        with self.lock:
             link = self._links.get(peer)
             if link is None or link.has_sent_notice or self.notice_from(peer) is not None:
                 return None
@@ -101,7 +101,7 @@ class Links:
 
     def send_heartbeat(self, peer: int, data: bytes) -> bool:
         """Send a question, or the answer to one. Return whether there is a link to ``peer``."""
-        with self._lock:
+        with self.lock:
             link = self._usable().get(peer)
             if link is not None:
                 link.heartbeats.send([data])
@@ -109,25 +109,26 @@ class Links:
 
     def receive_heartbeats(self) -> list[tuple[int, bytes]]:
         """Return the heartbeats that have arrived, each with its sender."""
-        with self._lock:
-            return [
-                (peer, link.heartbeats.take())
-                for peer, link in self._usable().items()
-                if link.heartbeats.has_arrived()
-            ]
+        heartbeats = []
+        with self.lock:
+            for peer, link in self._usable().items():
+                if link.heartbeats.has_arrived():
+                    heartbeats.append((peer, link.heartbeats.take()))
+                    link.heartbeats.post_receives()
+        return heartbeats
 
     # ---- notices ---------------------------------------------------------------------------------
 
     def send_notices(self, data: bytes) -> None:
         """Send a notice to each peer that has not had one."""
-        with self._lock:
+        with self.lock:
             for link in self._usable().values():
                 self._send_notice(link, data)
 
-    def receive_notices(self) -> dict[int, bytes]:
-        """Answer the notices that have arrived, and return all that are not empty, by sender."""
+    def confirm_notices(self) -> dict[int, bytes]:
+        """Confirm the notices that have arrived, and return all that are not empty, by sender."""
         notices = {}
-        with self._lock:
+        with self.lock:
             for peer, link in self._usable().items():
                 notice = self.notice_from(peer)
                 if notice is not None:
@@ -138,7 +139,7 @@ class Links:
 
     def notice_from(self, peer: int) -> bytes | None:
         """Return the notice of ``peer``, if it has arrived."""
-        with self._lock:
+        with self.lock:
             link = self._usable().get(peer)
             if link is None:
                 return None
@@ -146,18 +147,17 @@ class Links:
                 link.notice = link.notices.take()
             return link.notice
 
-    def wait_for_notices(self, peers: Iterable[int], deadline: float) -> None:
-        """Wait until each of these peers has sent its notice or closed its connection.
+    def wait_for_notice(self, peer: int, deadline: float) -> None:
+        """Wait for the notice of ``peer`` or the close of its connection, if there is a link.
 
         Args:
-            peers: The ranks to wait for. Those without a link are ignored.
+            peer: The rank to wait for.
             deadline: The ``time.monotonic()`` value at which to give up.
         """
-        for peer in peers:
-            while peer in self._usable() and time.monotonic() < deadline:
-                if self.notice_from(peer) is not None or self.is_closed(peer):
-                    break
-                time.sleep(_ANSWER_POLL_INTERVAL)
+        while peer in self._usable() and time.monotonic() < deadline:
+            if self.notice_from(peer) is not None or self.is_closed(peer):
+                return
+            time.sleep(_POLL_INTERVAL)
 
     @staticmethod
     def _send_notice(link: _Link, data: bytes) -> None:
@@ -165,9 +165,14 @@ class Links:
             link.has_sent_notice = True
             link.notices.send([data])
 
-    def close(self) -> None:
-        """Close all connections. After that, gloo no longer writes to any buffer."""
-        with self._lock:
+    def disconnect(self) -> None:
+        """Close all connections, after which gloo no longer reads or writes any buffer."""
+        with self.lock:
             gloo.disconnect(self._backend, self._usable())
+
+    def close(self) -> None:
+        """Disconnect, and let go of the backend."""
+        with self.lock:
+            self.disconnect()
             self._links = {}
             self._backend = None

@@ -19,6 +19,15 @@ def stall_seconds() -> float:
     return seconds
 
 
+def silent_seconds() -> float:
+    """Return the seconds for which a waiting rank sends nothing to its peer.
+
+    A peer that has ended with ``os._exit`` leaves its last message to its kernel, which drops the
+    rest of it as soon as anything arrives on the closed socket.
+    """
+    return 5 * stall_seconds()
+
+
 def same_host_enabled() -> bool:
     """Return whether ranks on one host may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
     text = os.environ.get("COLLECTIVES_SAME_HOST") or "on"

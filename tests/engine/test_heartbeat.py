@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
+from collectives.engine import heartbeat
 from collectives.engine.description import Description, Label
 from collectives.engine.heartbeat import Heartbeat, Notice, Straggler
 from collectives.engine.progress import Cause, Progress, Status, Wait
@@ -25,12 +27,18 @@ from tests.support.fuzz import GARBAGE, corruptions
 TICK = 0.05
 
 
+@pytest.fixture(autouse=True)
+def ask_after_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "silent_seconds", lambda: 1.0)
+
+
 class FakeLinks:
     """The links of one rank of a :class:`Job`."""
 
     def __init__(self, job: Job, rank: int) -> None:
         self._job = job
         self._rank = rank
+        self.lock = threading.RLock()
         self.notices: dict[int, bytes] = {}
 
     def send_heartbeat(self, peer: int, data: bytes) -> bool:
@@ -53,7 +61,7 @@ class FakeLinks:
             if rank != self._rank:
                 links.notices.setdefault(self._rank, data)
 
-    def receive_notices(self) -> dict[int, bytes]:
+    def confirm_notices(self) -> dict[int, bytes]:
         return self.notices
 
 
@@ -159,7 +167,7 @@ def test_broken_link_is_told_from_a_lost_host() -> None:
     for rank in range(2):
         job.block(rank, 1 - rank)
     job.run(5)
-    assert "the network between their hosts is broken" in job.straggler(0).text
+    assert "the network between them is broken" in job.straggler(0).text
     assert job.causes == {}  # Both have sent their envelopes, so this is no cycle.
 
 
@@ -170,17 +178,48 @@ def test_rank_that_connects_to_a_late_peer_is_not_called_unreachable() -> None:
     job.block(1, 2, is_connecting=True)
     job.broken.append({0, 1})
     job.run(5)
-    assert job.straggler(0).text.startswith("rank 1 is waiting too, for rank 2")
+    assert job.straggler(0)[:2] == ("elsewhere", 2)
     assert job.straggler(1)[:2] == ("elsewhere", 2)
 
 
-def test_blocked_signal_handler_is_named_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_blocked_signal_handler_is_named_before_the_usual_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     job = chain(3)
     job.progress[2].signal = ("SIGTERM", 0)
     with caplog.at_level(logging.WARNING, "collectives"):
         job.run(2)
     assert len(caplog.messages) == 2
     assert all("rank 2 has received SIGTERM" in message for message in caplog.messages)
+
+
+def test_handler_that_has_returned_does_not_shift_the_blame() -> None:
+    job = chain(3)
+    job.progress[1].signal = ("SIGUSR1", 0)
+    job.run(5)
+    assert job.straggler(0)[:2] == ("elsewhere", 2)
+
+
+def test_handler_that_blocks_inside_a_wait_that_is_over_is_named() -> None:
+    job = chain(2)
+    job.progress[0].signal = ("SIGTERM", 0)
+    job.run(3)
+    job.block(1, 0)
+    job.run(3)
+    assert job.straggler(1)[:2] == ("signaled", 0)
+
+
+def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
+    job = chain(2)
+    job.lost.add(1)
+    job.run(8)
+    job.progress[0].wait = None
+    job.lost.clear()
+    job.run(1)
+    job.block(0, 1)
+    job.lost.add(1)
+    job.run(3)
+    assert job.straggler(0).state == "unreachable"
 
 
 def test_nothing_is_sent_while_exchanges_complete() -> None:

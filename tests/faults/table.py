@@ -6,6 +6,7 @@ neighbor, so it can only learn about the fault indirectly.
 
 from __future__ import annotations
 
+import atexit
 import os
 import pickle
 import signal
@@ -280,6 +281,12 @@ def die_after_envelope(worker: Worker) -> None:
         step(worker)
 
 
+def block_in_the_exit(_: Worker) -> None:
+    """Stand for a destructor that waits for the thread in NCCL, after the library's exit handler."""
+    mock.patch("collectives.engine.registry._EXIT_GRACE", 3).start()
+    atexit.register(signal.pause)
+
+
 def shift_many(worker: Worker, before_wait: Action = skip) -> None:
     """Start more messages than the transport can buffer."""
     pending = worker.exchange.start_shift([torch.ones(1 << 15) for _ in range(100)])
@@ -302,14 +309,22 @@ LOSSES = (
     Fault("SIGKILL", loop(die), peer_lost("rank 2"), EXCEPT_2),
     Fault("SIGKILL during a 64 MiB message",
           loop(die_while_receiving, normal=shift_64_mib, rank=1, at=1),
-          peer_lost("rank 1"), {1: None}, size=2, not_applicable=DEATH_AFTER_ENVELOPE),
+          peer_lost("rank 1", latency=5 * STALL + 1), {1: None}, size=2,
+          not_applicable=DEATH_AFTER_ENVELOPE),
     Fault("SIGKILL with 100 messages in flight",
           loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
-          peer_lost("rank 1"), {1: None}, size=3, not_applicable=DEATH_AFTER_ENVELOPE),
+          peer_lost("rank 1", latency=5 * STALL + 1), {1: None}, size=3,
+          not_applicable=DEATH_AFTER_ENVELOPE),
     # The thread that is blocked in NCCL cannot be stopped, but it must not prevent the exit.
     Fault("SIGKILL before NCCL has connected", loop(die_after_envelope, at=0),
           replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True), EXCEPT_2, size=3,
           leaves_nccl_waiting=True,
+          not_applicable=dict.fromkeys((SAME_HOST, GLOO), "CPU tensors do not use NCCL.")),
+    Fault("SIGKILL before NCCL has connected, and a blocked exit",
+          chain(block_in_the_exit, loop(die_after_envelope, at=0)),
+          replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True,
+                  exit_code=-signal.SIGALRM),
+          EXCEPT_2, size=3, leaves_nccl_waiting=True,
           not_applicable=dict.fromkeys((SAME_HOST, GLOO), "CPU tensors do not use NCCL.")),
     Fault("SIGKILL of the store's host", loop(die, rank=0), peer_lost("rank 0"), {0: None}),
     Fault("early exit", loop(exit_cleanly), peer_lost("rank 2"), RANK_2_EXITS),

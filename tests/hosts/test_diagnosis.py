@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -18,6 +19,7 @@ import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.errors import ExchangeTimeout
 from tests.support.hosts import Cluster, Job
 
 pytestmark = pytest.mark.hosts
@@ -197,7 +199,7 @@ def test_partition_differs_from_a_lost_host() -> None:
         cluster.partition(1, 2)
         assert job.wait(timeout=60) == [1] * SIZE, job.report()
         for rank in range(SIZE):
-            assert "the network between their hosts is broken" in job.output(rank), job.report()
+            assert "the network between them is broken" in job.output(rank), job.report()
 
 
 @pytest.mark.parametrize("round_trip_ms", [60, 300])
@@ -241,10 +243,12 @@ def test_healthy_run_reports_nothing(
         assert [line for line in lines if not line.startswith("[Gloo]")] == ["RUNNING"] * SIZE
 
 
-def test_last_payload_survives_the_exit_of_its_sender() -> None:
+@pytest.mark.parametrize("exit_handlers", [True, False])
+def test_last_payload_survives_the_exit_of_its_sender(exit_handlers: bool) -> None:
     """Rank 0 is done once its kernel has the data, which then takes seconds to cross the link.
 
-    If it closed its socket then, the next question of the waiting rank would reset the connection.
+    Anything that rank 1 sends to its closed socket would reset the connection. Without its exit
+    handlers, rank 0 cannot wait, so rank 1 must stay silent for a while.
     """
 
     def program() -> None:
@@ -252,8 +256,54 @@ def test_last_payload_survives_the_exit_of_its_sender() -> None:
         chain = Exchange(Ring(2, periodic=False), RawDDPAdapter())
         received = chain.shift(torch.ones(LARGE))
         assert received.sum() == chain.rank * LARGE
+        if not exit_handlers:
+            os._exit(0)
+
+    with Cluster(2, delay_ms=25) as cluster:
+        cluster.run(0, "sysctl", "net.ipv4.tcp_wmem=4096 4194304 4194304")
+        cluster.set_bandwidth(megabits=1.5)
+        stall = 0.05 if exit_handlers else 2
+        cluster.ranks(program, env={"COLLECTIVES_STALL": stall}).check()
+
+
+def test_tensor_that_changes_after_a_failure_does_not_reach_the_peer() -> None:
+    def program() -> None:
+        torch.distributed.init_process_group("gloo")
+        chain = Ring(2, periodic=False)
+        Exchange(chain, RawDDPAdapter()).shift(torch.ones(1))
+        x = torch.ones(1 << 20)
+        if torch.distributed.get_rank() == 0:
+            with pytest.raises(ExchangeTimeout):
+                Exchange(chain, RawDDPAdapter(), timeout=0.2).shift(x)
+            x.fill_(-7)
+        else:
+            pending = Exchange(chain, RawDDPAdapter()).start_shift(x)
+            time.sleep(6)
+            with pytest.raises(ExchangeTimeout, match="rank 0 got no response"):
+                pending.wait()
+        torch.distributed.barrier()
 
     with Cluster(2) as cluster:
-        cluster.run(0, "sysctl", "net.ipv4.tcp_wmem=4096 4194304 4194304")
-        cluster.set_bandwidth(megabits=1)
+        cluster.run(0, "sysctl", "net.ipv4.tcp_wmem=4096 65536 65536")
+        cluster.set_bandwidth(megabits=8)
         cluster.ranks(program).check()
+
+
+def test_lost_host_delays_the_exit_once_however_many_groups_there_are() -> None:
+    def program() -> None:
+        torch.distributed.init_process_group("gloo")
+        groups = [torch.distributed.new_group() for _ in range(3)]
+        exchanges = [Exchange(Ring, RawDDPAdapter(group), timeout=TIMEOUT) for group in groups]
+        for step in count():
+            try:
+                for exchange in exchanges:
+                    exchange.shift(torch.ones(1))
+            except ExchangeTimeout as error:
+                sys.exit(f"ExchangeTimeout: {error}")
+            if step == 3:
+                print("RUNNING")
+
+    with Cluster(SIZE) as cluster:
+        job = start(cluster, program)
+        fault = replace(FAULTS["lost host"], pattern="ExchangeTimeout")
+        check_survivors(cluster, job, fault)

@@ -164,7 +164,7 @@ def test_no_envelope_is_sent_to_a_rank_that_has_sent_its_notice(
     transport.barrier(20)  # This shares the connection, so it cannot overtake the notice.
     if rank == 1:
         transport.send_envelope(0, b"1", [], "")
-        assert transport.links.receive_notices() == {0: b"failed"}
+        assert transport.links.confirm_notices() == {0: b"failed"}
     with pytest.raises(ConnectionLostError):
         transport.receive_envelope(1 - rank, after(), "")
     dist.barrier()
@@ -189,14 +189,14 @@ def test_envelope_that_crosses_a_notice_arrives_before_the_answer(
         dist.barrier()
         transport.links.send_notices(b"failed")
         transport.abort(PeerLost())
-        transport.links.wait_for_notices([1], after())
+        transport.links.wait_for_notice(1, after())
         assert transport.receive_envelope(1, 0, "") == b"1"
     else:
         monkeypatch.setattr(gloo.Channel, "send", send_slowly)
         transport.send_envelope(0, b"1", [], "")
         assert transport.receive_envelope(0, after(), "") == b"0"
-        transport.links.wait_for_notices([0], after())
-        transport.links.receive_notices()
+        transport.links.wait_for_notice(0, after())
+        transport.links.confirm_notices()
     dist.barrier()
 
 
@@ -208,8 +208,8 @@ def test_timeout_leaves_the_connection_open_for_the_cause(rank: int) -> None:
             wait_for_unsent_message(transport, 0.3)
         transport.links.send_notices(b"timed out")
     else:
-        transport.links.wait_for_notices([0], after())
-        assert transport.links.receive_notices() == {0: b"timed out"}
+        transport.links.wait_for_notice(0, after())
+        assert transport.links.confirm_notices() == {0: b"timed out"}
     dist.barrier()
 
 
@@ -268,6 +268,42 @@ def test_signal_handler_cannot_exchange_inside_an_exchange(
         with pytest.raises(ExchangeError, match=r"has interrupted exchange #2 shift.*set a flag"):
             exchange.shift(torch.ones(1))
     dist.barrier()
+
+
+@pytest.mark.ranks(2)
+def test_signal_handler_can_abort_while_an_envelope_is_sent(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The heartbeat's thread has begun a poll by then, and waits for a lock."""
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    exchange.shift(torch.ones(1))
+    send = gloo.Channel.send
+
+    def run_handler(channel: gloo.Channel, parts: list[bytes]) -> gloo.Handle:
+        monkeypatch.setattr(gloo.Channel, "send", send)
+        time.sleep(0.3)
+        exchange.abort("preempted")
+        return send(channel, parts)
+
+    if rank == 0:
+        monkeypatch.setattr(gloo.Channel, "send", run_handler)
+    with pytest.raises(PeerLost, match="rank 0 aborted: preempted"):  # noqa: PT012
+        exchange.shift(torch.ones(1))
+        exchange.shift(torch.ones(1))
+    dist.barrier()
+
+
+def test_runtime_error_of_a_signal_handler_is_not_taken_for_a_closed_connection() -> None:
+    """torch's handler for SIGCHLD raises one when a DataLoader worker has died."""
+    message = Message(torch.zeros(1), 1, receive=True)
+    backend = mock.Mock()
+    backend.recv.side_effect = [RuntimeError("a worker was killed"), None]
+    with pytest.raises(RuntimeError, match="a worker was killed"):
+        gloo.Handle(backend, [message], gloo.PAYLOAD_TAG)
+    backend.recv.side_effect = [RuntimeError("a worker was killed"), None]
+    with pytest.raises(RuntimeError, match="a worker was killed"):
+        gloo.is_closed(backend, 1)
 
 
 def signal_once_waiting(exchange: Exchange) -> None:
@@ -329,4 +365,18 @@ def test_timeout_applies_while_connecting(rank: int, monkeypatch: pytest.MonkeyP
         with pytest.raises(ExchangeTimeout, match="rank 2"):
             impatient.shift(torch.ones(1), 2)
         assert time.monotonic() - start < 0.3 + 3
+    dist.barrier()
+
+
+@pytest.mark.ranks(6)
+def test_failure_ends_an_exit_barrier_that_is_still_connecting(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange = lazy_ring(monkeypatch)
+    dist.barrier()
+    if rank == 2:
+        exchange.abort("the disk is full")
+    else:
+        with pytest.raises(PeerLost, match="rank 2 aborted: the disk is full"):
+            exchange._communicator.exit_barrier(timeout=1800)
     dist.barrier()
