@@ -282,7 +282,7 @@ def die_after_envelope(worker: Worker) -> None:
 
 
 def block_in_the_exit(_: Worker) -> None:
-    """Stand for a destructor that waits for the thread in NCCL, after the library's exit handler."""
+    """Stand for a destructor that waits for the thread in NCCL."""
     mock.patch("collectives.engine.registry._EXIT_GRACE", 3).start()
     atexit.register(signal.pause)
 
