@@ -59,13 +59,13 @@ class Straggler(NamedTuple):
     """The rank at the end of a chain of waits.
 
     Args:
-        state: What is known about it.
+        state: What is known about it. It is "waiting" in this group, or "held up" in another.
         rank: Its rank.
         text: A clause that says so.
         asker: If it is unreachable, the rank that it does not answer.
     """
 
-    state: Literal["unreachable", "left", "signaled", "elsewhere", "waiting", "unknown"]
+    state: Literal["unreachable", "left", "signaled", "elsewhere", "waiting", "held up", "unknown"]
     rank: int
     text: str
     asker: int | None = None
@@ -149,6 +149,7 @@ class Heartbeat:
         self._notices: dict[int, Notice] = {}
         self._notified_at: float | None = None
         self._warned: tuple[float, int] = (0.0, 0)  # The start of a wait, and its warnings so far.
+        self._straggler: Straggler | None = None  # Of this rank's wait, at the last poll.
         self._stopped = threading.Event()
 
     def start(self) -> None:
@@ -158,11 +159,13 @@ class Heartbeat:
             while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
                 self.poll(time.monotonic())
 
+        _running.add(self)
         start_daemon(beat, "collectives-heartbeat")
 
     def stop(self) -> None:
         """Let the thread end."""
         self._stopped.set()
+        _running.discard(self)
 
     def poll(self, now: float) -> None:
         """Answer the peers and, if this rank has stalled, ask the one that it waits for."""
@@ -171,12 +174,14 @@ class Heartbeat:
         with self._lock:
             self._receive_heartbeats(wait, now)
             if wait is None:
+                self._straggler = None
                 self._progress.broken_link = None
                 return
             # A short timeout would otherwise expire before anything is known.
             if now - wait.since > min(silent_seconds(), wait.timeout / 4):
                 self._ask(wait, now)
             straggler = self._find_straggler(wait, now)
+        self._straggler = straggler
         self._progress.broken_link = None if straggler is None else straggler.broken_link
         if cause is None:
             self._warn(wait, straggler, now)
@@ -211,7 +216,9 @@ class Heartbeat:
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
         """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
         own = Straggler.from_status(self._rank, self._progress.status(wait))
-        further = None if wait is None else self._find_straggler(wait, now)
+        if wait is None:
+            return own if own.state == "left" else self._find_in_other_groups() or own
+        further = self._find_straggler(wait, now)
         if further is None or further.state == "unknown":
             return own
         if further.rank == self._rank and further.state != "unreachable":
@@ -220,6 +227,15 @@ class Heartbeat:
         if own.state == "signaled" and further.state == "waiting":
             return own
         return further
+
+    def _find_in_other_groups(self) -> Straggler | None:
+        """Describe this rank if it waits for a lost one in another process group."""
+        for other in _running.copy():
+            found = other._straggler
+            if found is not None and found.state in ("unreachable", "held up"):
+                text = f"rank {self._rank} is held up in another process group, where {found.text}"
+                return Straggler("held up", self._rank, text)
+        return None
 
     def _answer_about(self, wait: Wait) -> _Answer | None:
         """Return the peer's latest answer, unless it is about an earlier wait."""
@@ -377,6 +393,9 @@ class Heartbeat:
             return Notice(Cause.from_error(error, self._rank))
 
 
+_running: set[Heartbeat] = set()
+
+
 def _parse_answer(peer: int, data: bytes) -> Straggler:
     try:
         return parse(Straggler, data, f"the answer of rank {peer}")
@@ -398,6 +417,8 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
             f" {straggler.asker} can reach it. A rank is also silent while it is suspended, holds"
             f" the GIL, or sends a large tensor over a slow link. To wait for it, {_LONGER_TIMEOUT}"
         )
+    if straggler.state == "held up":
+        return f"Those are the ranks of the other group. See the error of rank {straggler.rank}."
     if straggler.state == "signaled":
         return (
             "If that handler calls a collective, let it only set a flag that the training loop"

@@ -8,6 +8,7 @@ checkpoint after a failure.
 from __future__ import annotations
 
 import os
+import secrets
 import time
 import weakref
 from collections import defaultdict
@@ -19,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not in __all__
 
-from ..errors import ContextError, PeerLost
+from ..errors import ContextError, MalformedRecord, PeerLost
 from ..utils.dissemination import dissemination
 from ..utils.reporting import at_rank
 from ..utils.settings import silent_seconds
@@ -54,6 +55,8 @@ _CHECK_INTERVAL = 0.02  # Seconds between the checks that can end a wait early.
 _PROBE_INTERVAL = 0.5  # Seconds between the checks for a closed connection.
 # gloo hands a message of this size to the kernel at once, so its sender need not wait.
 _MAX_UNWAITED_BYTES = 8 << 10
+# gloo accepts a short message. This is written to the end of each buffer, where it must not stay.
+_SENTINEL = secrets.token_bytes(8)
 
 # The transports that gloo may still write to, because it never finished connecting to a peer.
 _abandoned: list[HostTransport] = []
@@ -248,10 +251,13 @@ class HostTransport:
             by_peer[message.peer].append(message)
         for peer, own in by_peer.items():
             self._check_aborted(peer)
+            buffers = [message.tensor for message in own if message.receive]
+            for tail in _tails(buffers):
+                tail[:] = _SENTINEL
             handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
-            if not all(message.receive for message in own):
+            if len(buffers) < len(own):
                 self._unfinished_sends.add(handle)
-            works.append(_GlooWork(self, peer, handle))
+            works.append(_GlooWork(self, peer, handle, buffers))
         return works
 
     def barrier(self, timeout: float) -> None:
@@ -357,16 +363,31 @@ class HostTransport:
 class _GlooWork:
     """The :class:`~collectives.transport.Work` of the messages to and from one peer over gloo."""
 
-    __slots__ = ("_handle", "_transport", "peer")
+    __slots__ = ("_buffers", "_handle", "_transport", "peer")
     in_background = True
 
-    def __init__(self, transport: HostTransport, peer: int, handle: gloo.Handle) -> None:
+    def __init__(
+        self, transport: HostTransport, peer: int, handle: gloo.Handle, buffers: Sequence[Tensor]
+    ) -> None:
         self._transport = transport
         self._handle = handle
+        self._buffers = buffers
         self.peer = peer
 
     def wait(self, deadline: float) -> None:
         self._transport.wait(self.peer, self._handle, deadline)
+        if _SENTINEL in _tails(self._buffers):
+            raise MalformedRecord(
+                f"rank {self.peer} has sent a tensor that is shorter than its envelope says"
+                f" {at_rank(self._transport)}. Install the same version of torch-collectives on all"
+                " ranks."
+            )
+
+
+def _tails(buffers: Sequence[Tensor]) -> list[memoryview]:
+    """Return the last bytes of each buffer that has room for the sentinel."""
+    length = len(_SENTINEL)
+    return [memory_of(buffer)[-length:] for buffer in buffers if buffer.nbytes >= length]
 
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:

@@ -289,7 +289,7 @@ def test_tensor_that_changes_after_a_failure_does_not_reach_the_peer() -> None:
         cluster.ranks(program).check()
 
 
-def test_lost_host_delays_the_exit_once_however_many_groups_there_are() -> None:
+def test_lost_host_is_named_and_delays_the_exit_once_however_many_groups_there_are() -> None:
     def program() -> None:
         torch.distributed.init_process_group("gloo")
         groups = [torch.distributed.new_group() for _ in range(3)]
@@ -305,5 +305,5 @@ def test_lost_host_delays_the_exit_once_however_many_groups_there_are() -> None:
 
     with Cluster(SIZE) as cluster:
         job = start(cluster, program)
-        fault = replace(FAULTS["lost host"], pattern="ExchangeTimeout")
+        fault = replace(FAULTS["lost host"], pattern="ExchangeTimeout: .*cannot reach rank 2")
         check_survivors(cluster, job, fault)

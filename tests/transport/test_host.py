@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,6 +24,7 @@ from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,
     ExchangeTimeout,
+    MalformedRecord,
     PeerLost,
 )
 from collectives.transport import (
@@ -233,6 +235,33 @@ def test_message_that_is_shorter_than_it_claims_is_refused(rank: int, missing: i
     else:
         with pytest.raises(ExchangeError, match="shorter than its header says"):
             transport.receive_envelope(1 - rank, after(), "")
+    dist.barrier()
+
+
+@pytest.mark.ranks(2)
+def test_large_payload_that_is_cut_short_is_refused(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The rest of its buffer may still hold the result of an earlier exchange."""
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    x = torch.ones(1 << 19)
+    exchange.shift(x)
+    post = HostTransport.post
+
+    def cut(self: HostTransport, messages: list[Message], label: object) -> Any:
+        (message,) = messages
+        if not message.receive:
+            message = message._replace(tensor=message.tensor[: 1 << 18])
+        return post(self, [message], label)
+
+    if rank == 1:
+        monkeypatch.setattr(HostTransport, "post", cut)
+        with suppress(ExchangeError):  # Rank 0 may fail before this rank has its payload.
+            exchange.shift(x)
+    else:
+        with pytest.raises(MalformedRecord, match="rank 1 has sent a tensor that is shorter"):
+            exchange.shift(x)
     dist.barrier()
 
 
