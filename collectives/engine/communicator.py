@@ -79,6 +79,7 @@ class Communicator:
     Attributes:
         global_ranks: For each rank of the group, its rank in the default process group.
         failure: The first reason why the communicator is no longer open.
+        shared_failure: The cause that all ranks report. It is not set if this rank has only left.
         step: The numbers that were last passed to ``mark_step``.
         iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
         backward_of: During a hand-written backward, the sequence numbers after its forward.
@@ -118,7 +119,7 @@ class Communicator:
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None
         self._heartbeat: Heartbeat | None = None
-        self._shared_failure: Cause | None = None  # The failure that all ranks are to report.
+        self.shared_failure: Cause | None = None
         self._calls_in_nccl: set[object] = set()
         self._deferred: list[tuple[Callable[[], object], str]] = []
         self._was_initialized = dist.is_initialized()
@@ -133,11 +134,10 @@ class Communicator:
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure is not None:
-            reason = self.failure.text.partition("\n")[0].removesuffix(".")
             raise self.failure.exception_type(
-                f"{reason}.\nAfter that failure, this group can no longer be used for exchanges"
-                f" {at_rank(self)}. Restart from the last checkpoint, or create a new process group"
-                " and a new Exchange."
+                f"{self.failure.summary}.\nAfter that failure, this group can no longer be used for"
+                f" exchanges {at_rank(self)}. Restart from the last checkpoint, or create a new"
+                " process group and a new Exchange."
             )
         thread = threading.current_thread()
         owner = self.thread
@@ -435,7 +435,7 @@ class Communicator:
             cause = self._fail(self.failure or self._classify(error, wait, heartbeat))
         finally:
             self.progress.wait = None
-            if self._shared_failure is None:  # A second signal has interrupted the diagnosis.
+            if self.shared_failure is None:  # A second signal has interrupted the diagnosis.
                 self._abort(Cause("ExchangeError", self.rank, describe(error)))
         elapsed = time.monotonic() - (started if wait is None else wait.since)
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
@@ -464,8 +464,8 @@ class Communicator:
 
     def wait_for_last_envelopes(self, peers: Collection[int]) -> None:
         """After a failure, wait until every envelope that these peers will ever send is here."""
-        if self._heartbeat is not None and self._shared_failure is not None:
-            self._heartbeat.wait_for_confirmations(peers, self._shared_failure)
+        if self._heartbeat is not None and self.shared_failure is not None:
+            self._heartbeat.wait_for_confirmations(peers, self.shared_failure)
 
     def leave(self, reason: str, *, failed: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
@@ -482,14 +482,14 @@ class Communicator:
         if failed:
             self._fail(cause)
         self._set_failure(cause)
-        if watchdog is not None and self._shared_failure is None:
+        if watchdog is not None and self.shared_failure is None:
             watchdog.announce_exit()
 
     def _fail(self, cause: Cause) -> Cause:
         """Abort, and return the cause that all ranks report, which is the first that any has."""
         heartbeat = self._heartbeat
         watchdog = self._watchdog
-        known = self._shared_failure
+        known = self.shared_failure
         if known is None and heartbeat is not None:
             known = heartbeat.received_cause()
         if known is None and watchdog is not None:
@@ -502,7 +502,7 @@ class Communicator:
         heartbeat = self._heartbeat
         if heartbeat is not None:
             heartbeat.notify(cause)
-        self._shared_failure = self._shared_failure or cause
+        self.shared_failure = self.shared_failure or cause
         self._set_failure(cause)
         if self._transport is not None:
             self._transport.abort(cause.exception_type(cause.text))
@@ -535,11 +535,6 @@ class Communicator:
                 f"{reason}\nAs a result, not all ranks reached the exit barrier {at_rank(self)}."
             ) from None
 
-    @property
-    def has_aborted(self) -> bool:
-        """Whether the group has failed, as opposed to this rank having left it."""
-        return self._shared_failure is not None
-
     def release(self, reason: str, *, at_exit: bool = False, delivers: bool = True) -> None:
         """Free all threads and sockets. The next exchange on the group gets a new communicator.
 
@@ -568,7 +563,7 @@ class Communicator:
         heartbeat = self._heartbeat
         if self._host is None or watchdog is None or heartbeat is None:
             return
-        cause = self._shared_failure
+        cause = self.shared_failure
         heartbeat.notify(cause)
         if cause is None:
             watchdog.announce_exit()  # This is for the ranks that have yet to connect to this one.

@@ -216,8 +216,10 @@ class Heartbeat:
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
         """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
         own = Straggler.from_status(self._rank, self._progress.status(wait))
+        if own.state == "left":
+            return own
         if wait is None:
-            return own if own.state == "left" else self._find_in_other_groups() or own
+            return self._find_in_other_groups() or own
         further = self._find_straggler(wait, now)
         if further is None or further.state == "unknown":
             return own

@@ -19,7 +19,7 @@ USUAL_TIMEOUT = 300.0  # In seconds.
 _MAX_TEXT_LENGTH = 300
 _MAX_CLOSED = 64
 # The reasons to leave that are causes in themselves, so that advice about the calls would mislead.
-_FAILURES = ("raised", "aborted", "was interrupted")
+_FAILURES = ("raised", "aborted", "was interrupted", "exited after a failure")
 
 
 class Cause(NamedTuple):
@@ -43,6 +43,11 @@ class Cause(NamedTuple):
         if isinstance(error, CollectivesError):
             return cls(type(error).__name__, rank, str(error))
         return cls("ExchangeError", rank, describe(error))
+
+    @property
+    def summary(self) -> str:
+        """The first line of the message, without its period."""
+        return self.text.partition("\n")[0].removesuffix(".")
 
     @property
     def exception_type(self) -> type[CollectivesError]:

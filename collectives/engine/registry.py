@@ -200,12 +200,15 @@ class Registry:
         for communicator in communicators:
             if error is not None and communicator.usable():
                 communicator.leave(f"raised {describe(error)}", failed=True)
-        # A rank that one group has lost would not confirm anything in the others either.
-        has_failed = any(communicator.has_aborted for communicator in communicators)
         if any(communicator.is_blocked_in_nccl for communicator in communicators):
             _end_process_after(_EXIT_GRACE)
+        cause = next(filter(None, (c.shared_failure for c in communicators)), None)
+        reason = "exited"
+        if cause is not None:
+            reason = f"exited after a failure in another process group ({cause.summary})"
         for communicator in communicators:
-            communicator.release("exited", at_exit=True, delivers=not has_failed)
+            # A rank that one group has lost would not confirm anything in the others either.
+            communicator.release(reason, at_exit=True, delivers=cause is None)
         self._signals.stop()
 
     def _after_fork(self) -> None:

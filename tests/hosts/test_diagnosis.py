@@ -305,5 +305,5 @@ def test_lost_host_is_named_and_delays_the_exit_once_however_many_groups_there_a
 
     with Cluster(SIZE) as cluster:
         job = start(cluster, program)
-        fault = replace(FAULTS["lost host"], pattern="ExchangeTimeout: .*cannot reach rank 2")
+        fault = replace(FAULTS["lost host"], pattern="cannot reach rank 2")
         check_survivors(cluster, job, fault)
