@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     FileStore,
     HashStore,
     PrefixStore,
+    Store,
     TCPStore,
 )
 
@@ -41,7 +43,7 @@ def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> N
 
 @pytest.mark.parametrize("kind", ["hash", "file", "tcp"])
 def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> None:
-    stores = {
+    stores: dict[str, Callable[[], Store]] = {
         "hash": HashStore,
         "file": partial(FileStore, str(tmp_path / "store"), 1),
         "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True),
