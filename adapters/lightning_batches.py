@@ -8,12 +8,21 @@ uneven loaders is correct if it stops early enough.
 
 from __future__ import annotations
 
+import inspect
 import math
 import warnings
+import zlib
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 from collectives.errors import ExchangeMismatch
 from collectives.training.agreement import gather_integers
@@ -25,6 +34,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from collectives import Exchange
+
+NO_VALIDATION = 0
+UNKNOWN_VALIDATION = 1
 
 _OPERATION = "count_batches"
 _UNKNOWN = 0  # Stands for a number of batches that is unknown or infinite.
@@ -173,6 +185,36 @@ def check_epoch_was_not_empty(trainer: Any, world: Exchange) -> None:
     if trainer.fit_loop.batch_idx < 0:
         remedy = "give every rank data, for example at least one shard of a stream"
         raise rank_error(world, "fit", "this rank has no training batch", remedy)
+
+
+def describe_validation(loop: Any, fetcher: object) -> int:
+    """Return a number that is equal on ranks that are about to run equally many validation batches.
+
+    It is ``NO_VALIDATION``, ``UNKNOWN_VALIDATION``, or a larger checksum of the loaders' lengths.
+    """
+    # private Lightning API
+    if not loop._should_check_val_fx(fetcher):
+        return NO_VALIDATION
+    val_loop = loop.val_loop
+    loaders = val_loop._combined_loader
+    if loaders is None or val_loop._should_reload_val_dl:
+        return UNKNOWN_VALIDATION
+    step = inspect.signature(loop.trainer.lightning_module.validation_step)
+    if "dataloader_iter" in step.parameters or not all(map(_is_plain_loader, loaders.flattened)):
+        return UNKNOWN_VALIDATION
+    lengths = [len(loader) for loader in loaders.flattened]
+    description = repr((loaders._mode, lengths, val_loop.max_batches))
+    return UNKNOWN_VALIDATION + 1 + zlib.crc32(description.encode())
+
+
+def _is_plain_loader(loader: Any) -> bool:
+    """Return whether only torch decides on the batches. Other samplers may estimate their len()."""
+    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
+        return False
+    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if type(sampler) is BatchSampler:
+        sampler = sampler.sampler
+    return type(sampler) in (SequentialSampler, RandomSampler, DistributedSampler)
 
 
 def _finite(count: float | None) -> int:

@@ -126,22 +126,18 @@ def _register_signal_handlers(connector: Any, register: Callable[[], None]) -> N
 
 def _broadcast_sigterm(loop: Any, broadcast: Callable[[], None]) -> None:
     """Skip Lightning's broadcast before each batch, if the ranks meet after each instead."""
-    if _find_signals(loop.trainer) is None:
+    signals = _find_signals(loop.trainer)
+    if signals is None:
         broadcast()
+    else:
+        signals.start_training_batch()
 
 
 def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.start_validation_batch()
     step(*args, **kwargs)
-    signals = _find_signals(loop.trainer)
-    if signals is not None:
-        signals.end_validation_batch(is_last=loop.batch_progress.is_last_batch)
-
-
-def _store_dataloader_outputs(loop: Any, store: Callable[[], None]) -> None:
-    signals = _find_signals(loop.trainer)
-    if signals is not None:
-        signals.end_validation_loader()
-    store()
 
 
 def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
@@ -248,11 +244,12 @@ class ExchangeHooks:
         # private Lightning API
         self._override(epoch_loop, "_broadcast_sigterm_tensor", _broadcast_sigterm)
         self._override(epoch_loop.val_loop, "_evaluation_step", _evaluation_step)
-        self._override(epoch_loop.val_loop, "_store_dataloader_outputs", _store_dataloader_outputs)
 
     def on_train_start(self, *_: object) -> None:
         """Start the checks of the batches. All ranks have read the roll call by now."""
         self.safeguards.start_training()
+        if self.signals is not None:
+            self.signals.start_training()
 
     def start_late(self, trainer: Any) -> None:
         """Start the checks of the batches in mid-run. All ranks call this in the same batch."""
@@ -304,11 +301,6 @@ class ExchangeHooks:
         self._evaluation_batch = count, (dataloader_idx, batch_idx)
 
     on_test_batch_start = on_predict_batch_start = on_validation_batch_start
-
-    def on_validation_epoch_end(self, *_: object) -> None:
-        """Wait for the ranks that have more validation loaders, in case they get a signal."""
-        if self.signals is not None:
-            self.signals.end_validation()
 
     # ---- backward --------------------------------------------------------------------------------
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from collectives.training.agreement import max_integers
+
 if TYPE_CHECKING:
     from collectives import Exchange
     from collectives.integration import Tracker
@@ -63,7 +65,8 @@ class Figures:
         has_profiler = type(trainer.profiler).__name__ != "PassThroughProfiler"
         if world is not None:
             # It is common to profile only one rank, but the table needs all of them.
-            has_profiler = trainer.strategy.broadcast(has_profiler)
+            prints = has_profiler and trainer.is_global_zero
+            has_profiler = max_integers(world, "print_table", prints) == [1]
         if not has_profiler:
             return
         table = self._tracker.report(world)

@@ -69,7 +69,10 @@ class Safeguards:
         if group is None or not 1 < trainer.world_size == group.size():
             return None
         adapter = GroupAdapter(default_group, trainer.strategy.root_device)
-        return Exchange(Ring, adapter, timeout=PATIENCE)
+        # Without the safeguards, the ranks would wait in a collective with the strategy's timeout.
+        timeout = getattr(trainer.strategy, "_timeout", None)  # private Lightning API
+        seconds = 0.0 if timeout is None else timeout.total_seconds()
+        return Exchange(Ring, adapter, timeout=max(seconds, PATIENCE))
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""

@@ -5,24 +5,22 @@ checkpoint. Both run wherever the signal finds a rank, while its peers may be wa
 exchange, in DDP's all-reduce or on a stream. So the handlers here only note the signal. After each
 batch the ranks *meet*, and if any of them has noted one, all of them run the original handlers.
 
-Ranks may have different numbers of validation batches. Each therefore says where it is, and comes
-to the meetings of the others until none is behind it. With three batches and one::
-
-    meeting    1        2             3             4             5                 6
-    rank 0     batch    batch         batch         loader end    validation end    step end
-    rank 1     batch    loader end    loader end    loader end    validation end    step end
+A rank must never wait in a meeting while a peer waits for it in another collective. So the ranks
+meet inside a validation only if they have learned before it that all of them run the same batches.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
 import signal
 import threading
+import time
 import warnings
-from enum import IntEnum
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
+from adapters.lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 from collectives.training.agreement import max_integers
 from collectives.utils.classes import is_instance
 
@@ -34,14 +32,9 @@ if TYPE_CHECKING:
 
     Handler = Callable[[int, Any], object]
 
-
-class _Place(IntEnum):
-    """Where a rank is in the validation that may follow a training batch. Later is smaller."""
-
-    STEP_END = 0
-    VALIDATION_END = 1
-    LOADER_END = 2
-    BEFORE_A_BATCH = 3
+# Inside a validation, the ranks meet about this often. Its batches may become slower at any time.
+_PERIOD_MS = 1000
+_MAX_STRIDE = 64
 
 
 class DeferredSignals:
@@ -62,8 +55,12 @@ class DeferredSignals:
         self._connector = trainer._signal_connector  # private Lightning API
         self._exception_type = package.utilities.exceptions.SIGTERMException
         self._handlers: dict[int, list[Handler]] = {}
-        self._noted: set[int] = set()
+        self._noted: dict[int, object] = {}  # The frame that each signal has interrupted.
         self._is_after_batch = False
+        self._meets_before_batch = False
+        self._stride = 0  # The validation batches between two meetings, or 0 for no meetings.
+        self._batches_since_meeting = 0
+        self._met_at = 0.0
         self._is_closed = False
         # If both signals have come, the job is requeued before it stops.
         self._numbers: list[int] = [signal.SIGTERM]
@@ -82,10 +79,10 @@ class DeferredSignals:
             self._handlers[number] = _flatten(handler)
             signal.signal(number, self._note)
 
-    def _note(self, number: int, _frame: object) -> None:
+    def _note(self, number: int, frame: object) -> None:
         if number == signal.SIGTERM:
             _outlive_workers()
-        self._noted.add(number)
+        self._noted[number] = frame
         if self._is_closed:
             self.close()
 
@@ -105,10 +102,10 @@ class DeferredSignals:
                 if handler == connector._slurm_sigusr_handler_fn and self._trainer.interrupted:
                     self._warn_of_no_requeue(number)
                 else:
-                    handler(number, None)
+                    handler(number, self._noted.get(number) or inspect.currentframe())
         finally:
             # This also drops a signal that has only now reached this rank. It has been served.
-            self._noted.discard(number)
+            self._noted.pop(number, None)
 
     def _warn_of_no_requeue(self, number: int) -> None:
         warnings.warn(
@@ -127,6 +124,21 @@ class DeferredSignals:
 
     # ---- the meetings ----------------------------------------------------------------------------
 
+    def start_training(self) -> None:
+        """Call this before the first batch, or before the validation that a resumed run repeats."""
+        fit_loop = self._trainer.fit_loop
+        loop = fit_loop.epoch_loop
+        own = NO_VALIDATION
+        if loop.val_loop.restarted_mid_evaluation:
+            own = describe_validation(loop, fit_loop._data_fetcher)  # private Lightning API
+        self._meets_before_batch = self._meet_before_validation(own, may_stop=False)
+
+    def start_training_batch(self) -> None:
+        """Meet after a validation. Call this where Lightning would broadcast, so all ranks come."""
+        if self._meets_before_batch:
+            self._meets_before_batch = False
+            self._meet_and_stop("start_batch", is_validating=False)
+
     def end_training_batch(self) -> None:
         """Call this at the end of each training batch."""
         self._is_after_batch = True
@@ -134,7 +146,7 @@ class DeferredSignals:
     def advance(
         self, loop: Any, validate: Callable[[object], None], fetcher: object, *, has_epochs: bool
     ) -> None:
-        """Run the validation that may follow a training batch, and meet before and after it.
+        """Meet after a training batch, and run the validation that may follow it.
 
         No rank then starts a batch before all have ended the previous one. So an exception too
         finds the ranks at the same step and in an exchange, where they learn of it in time to save.
@@ -150,57 +162,61 @@ class DeferredSignals:
             # must not carry the mark that has made it repeat the validation.
             loop.val_loop.batch_progress.total.reset_on_restart()
             validate(fetcher)
-            return
-        if loop._should_check_val_fx(fetcher):  # private Lightning API
-            self._meet_in_validation(_Place.BEFORE_A_BATCH)
-        validate(fetcher)
+        elif (own := describe_validation(loop, fetcher)) != NO_VALIDATION:
+            self._meet_before_validation(own, may_stop=True)
+            validate(fetcher)
+        else:
+            validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
+            # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
+            is_done = loop._is_training_done  # private Lightning API
+            self._meet_before_validation(own, may_stop=not (is_done and has_epochs))
+            if self._trainer.received_sigterm and not is_done:
+                raise self._exception_type
         self._is_after_batch = False
-        # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
-        is_done = loop._is_training_done  # private Lightning API
-        self._meet("end_batch", _Place.STEP_END, may_stop=not (is_done and has_epochs))
-        if self._trainer.received_sigterm and not is_done:
-            raise self._exception_type
+        self._stride = 0
 
-    def end_validation_batch(self, *, is_last: bool) -> None:
-        """Call this after all hooks of a validation batch."""
-        if not is_last:
-            self._meet_in_validation(_Place.BEFORE_A_BATCH)
-
-    def end_validation_loader(self) -> None:
-        """Call this before Lightning reduces the metrics of a validation loader over the ranks."""
-        self._meet_in_validation(_Place.LOADER_END)
-
-    def end_validation(self) -> None:
-        """Call this before the hooks at the end of a validation."""
-        self._meet_in_validation(_Place.VALIDATION_END)
+    def start_validation_batch(self) -> None:
+        """Call this before all hooks of a validation batch."""
+        if 0 < self._stride <= self._batches_since_meeting:
+            own_ms = int(1000 * (time.monotonic() - self._met_at))
+            (elapsed_ms,) = self._meet_and_stop("start_batch", own_ms, is_validating=True)
+            batches_per_period = self._stride * _PERIOD_MS // max(elapsed_ms, 1)
+            self._stride = max(1, min(batches_per_period, 2 * self._stride, _MAX_STRIDE))
+        self._batches_since_meeting += 1
 
     def end_epoch(self) -> None:
         """Call this after all hooks of a training epoch."""
-        self._meet("end_epoch", _Place.STEP_END, may_stop=True)
+        self._meets_before_batch = False
+        self._meet_and_stop("end_epoch", is_validating=False)
+
+    def _meet_before_validation(self, own: int, *, may_stop: bool) -> bool:
+        """Compare the results of ``describe_validation``, and return whether all ranks validate."""
+        numbers, (highest, negated, any_may_stop) = self._meet("end_batch", own, -own, may_stop)
+        lowest = -negated
+        self._stride = int(lowest == highest > UNKNOWN_VALIDATION)
+        self._meets_before_batch = highest != NO_VALIDATION
+        if numbers and any_may_stop:
+            self._serve(numbers, is_validating=own != NO_VALIDATION)
+        if highest != NO_VALIDATION and self._trainer.received_sigterm:
+            raise self._exception_type
+        return lowest != NO_VALIDATION
+
+    def _meet_and_stop(self, operation: str, *values: int, is_validating: bool) -> list[int]:
+        """Serve the signals of all ranks, raise after SIGTERM, and return the values' maxima."""
+        numbers, maxima = self._meet(operation, *values)
+        if numbers:
+            self._serve(numbers, is_validating=is_validating)
         if self._trainer.received_sigterm:
             raise self._exception_type
+        return maxima
 
-    def _meet_in_validation(self, place: _Place) -> None:
-        # Not in the sanity check, which a rank may skip without a later meeting to make up for it.
-        if self._is_after_batch:
-            self._meet("end_batch", place, may_stop=False)
-
-    def _meet(self, operation: str, place: _Place, *, may_stop: bool) -> None:
-        """Meet until no rank is behind this one, and run the handlers for any rank's signals."""
-        while True:
-            noted = [number in self._noted for number in self._numbers]
-            hindmost, any_may_stop, *noted_anywhere = max_integers(
-                self._world, operation, place, may_stop, *noted
-            )
-            numbers = list(compress(self._numbers, noted_anywhere))
-            has_batches_left = hindmost == _Place.BEFORE_A_BATCH
-            is_between_steps = hindmost == _Place.STEP_END and any_may_stop
-            if numbers and (has_batches_left or is_between_steps):
-                self._serve(numbers, is_validating=place != _Place.STEP_END)
-            if has_batches_left and self._trainer.received_sigterm:
-                raise self._exception_type
-            if hindmost == place:
-                return
+    def _meet(self, operation: str, *values: int) -> tuple[list[int], list[int]]:
+        """Return the signals that any rank has noted, and the maximum of each value."""
+        noted = [number in self._noted for number in self._numbers]
+        maxima = max_integers(self._world, operation, *noted, *values)
+        self._batches_since_meeting = 0
+        self._met_at = time.monotonic()
+        return list(compress(self._numbers, maxima)), maxima[len(noted) :]
 
     def _serve(self, numbers: list[int], *, is_validating: bool) -> None:
         """Run the handlers, so that their checkpoint repeats a validation that it interrupts.

@@ -153,6 +153,20 @@ def test_profiler_prints_one_table_on_rank_0(rank: int) -> None:
         assert printed == ""
 
 
+@pytest.mark.ranks(2, timeout=60)
+def test_table_unpickles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    net: Any = Net()
+    broadcasts = []
+
+    def start_counting() -> None:
+        name = "torch.distributed.broadcast_object_list"
+        monkeypatch.setattr(name, lambda objects, *_, **__: broadcasts.append(objects))
+
+    net.on_train_end = start_counting
+    fit(net)
+    assert not broadcasts
+
+
 @pytest.mark.ranks(5, timeout=150)
 def test_table_names_the_slow_rank_if_only_rank_0_has_a_profiler(rank: int) -> None:
     printed = fit(Net(slow_rank=3), profiler="simple" if rank == 0 else None)

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -25,11 +26,12 @@ import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, OnExceptionCheckpoint
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
 
+from adapters import lightning_safeguards, lightning_signals
 from adapters.fabric import FabricAdapter
 from collectives import Exchange, Ring, compat, read_checkpoint
 from collectives.errors import PeerLost
@@ -291,48 +293,171 @@ def test_interrupted_validation_is_repeated(number: int, tmp_path: Path) -> None
             assert models[0].validated == EPOCHS * BATCHES
 
 
+@pytest.mark.parametrize("number", [SIGTERM, REQUEUE], ids=["SIGTERM", "requeue"])
+@pytest.mark.usefixtures("requeues")
+@pytest.mark.ranks(2, timeout=120)
+def test_signal_in_a_repeated_validation(number: int, tmp_path: Path) -> None:
+    def run(place: str | None) -> Any:
+        def visit(name: str) -> None:
+            if name == place and model.global_rank == 1 and not saved:
+                signal.raise_signal(number)
+
+        saved: list[tuple[int, int]] = []
+        model: Any = Preemptible()
+        model.visit = visit
+        model.on_save_checkpoint = lambda _: saved.append((len(model.trained), model.validated))
+        train = fit if number == SIGTERM else fit_under_slurm
+        with suppress(SIGTERMException):
+            train(model, tmp_path, loader(), loader(), val_check_interval=2, max_epochs=1)
+        dist.barrier()
+        return saved[0] if place else model.trained
+
+    assert run("validation 0.0") == (2, 1)
+    assert run("validation 0.0") == (0, 1)
+    assert run("validation 0.3") == (0, BATCHES)
+    assert run(None) == [(0, 2), (0, 3)]
+
+
+@pytest.mark.parametrize(("period_ms", "validated"), [(0, 9), (10**9, 15)])
+@pytest.mark.ranks(2, timeout=60)
+def test_fast_validation_has_fewer_meetings(
+    period_ms: int, validated: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lightning_signals, "_PERIOD_MS", period_ms)
+    model = Preemptible()
+    send(model, "validation 0.8", (0, 3), SIGTERM, 1)
+    with pytest.raises(SIGTERMException):
+        fit(model, tmp_path, loader(), loader(40))
+    assert model.validated == validated
+
+
+# ---- uneven validation ---------------------------------------------------------------------------
+
+
 class Stream(IterableDataset[int]):
-    def __init__(self, batches: int) -> None:
+    def __init__(self, batches: int, end: Callable[[], object] = lambda: None) -> None:
         self.batches = batches
+        self.end = end
 
     def __iter__(self) -> Iterator[int]:
-        return iter(range(self.batches))
+        yield from range(self.batches)
+        self.end()
+
+
+class Overestimates(list[int]):
+    """A sampler that ends before its length."""
+
+    def __len__(self) -> int:
+        return BATCHES
+
+
+def without_logging() -> Any:
+    model: Any = Preemptible()
+    model.log = lambda *_, **__: None
+    return model
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.ranks(3, timeout=120)
-def test_uneven_validation_does_not_postpone_the_checkpoint(
+def test_signal_waits_for_the_end_of_an_uneven_validation(
     rank: int, is_stream: bool, tmp_path: Path
 ) -> None:
-    """Rank 2 stops in its second loader, which the other ranks have finished by then."""
-    lengths = [[5, 1], [1, 2], [3, 50]][rank]
+    lengths = [[5, 1], [1, 5], [3, 3]][rank]
     validation = [DataLoader(Stream(n)) if is_stream else loader(n) for n in lengths]
     stopped = check_sigterm(
         tmp_path,
-        lambda model: send(model, "validation 1.4", (0, 1), SIGTERM, 2),
+        lambda model: send(model, "validation 0.0", (0, 1), SIGTERM, 2),
         loader(),
         validation,
         last=(0, 1),
         val_check_interval=2,
     )
-    assert stopped.validated == [6, 3, 8][rank]
+    assert stopped.validated == 6
+
+
+@pytest.mark.parametrize("validator", [0, 1])
+@pytest.mark.parametrize("place", ["after backward", "validation 0.1"])
+@pytest.mark.ranks(2, timeout=60)
+def test_only_one_rank_validates(rank: int, validator: int, place: str, tmp_path: Path) -> None:
+    check_sigterm(
+        tmp_path,
+        lambda model: send(model, place, (1, 1), SIGTERM, validator),
+        loader(),
+        loader(),
+        last=(1, 1),
+        make=without_logging,
+        val_check_interval=2 if rank == validator else BATCHES,
+    )
+
+
+@pytest.mark.parametrize(
+    "case", ["buffers", "last batch", "stream", "pipeline", "one rank", "sampler", "reload"]
+)
+@pytest.mark.ranks(2, timeout=60)
+def test_uneven_validation_with_other_collectives(rank: int, case: str, tmp_path: Path) -> None:
+    """A rank that waited in a meeting would never join the collective that its peer is in."""
+
+    def reduce(*_: object) -> None:
+        dist.all_reduce(torch.ones(1))
+
+    def pass_on(*_: object) -> None:
+        if rank == 0:
+            dist.send(torch.ones(1), 1)
+        else:
+            dist.recv(torch.ones(1), 0)
+            dist.recv(torch.ones(1), 0)
+
+    model = without_logging()
+    length = [4, 2][rank]
+    validation: Any = loader(length)
+    if case == "buffers":  # DDP broadcasts them in the first batch of any loader.
+        model.register_buffer("buffer", torch.ones(1))
+        validation = [DataLoader(Stream([2, 0][rank])), DataLoader(Stream(2))]
+    elif case == "last batch":
+        model.visit = lambda place: place == f"validation 0.{length - 1}" and reduce()
+    elif case == "stream":
+        validation = DataLoader(Stream(length, end=reduce))
+    elif case == "pipeline":
+        model.visit = lambda place: place.startswith("validation") and pass_on()
+    elif case == "one rank":
+        model.allow_zero_length_dataloader_with_multiple_devices = True
+        validation = loader([2, 0][rank])
+        model.visit = lambda place: place == ["validation 0.1", "epoch end"][rank] and reduce()
+    elif case == "sampler":
+        model = Preemptible()
+        validation = loader(sampler=Overestimates(range(length)))
+    else:
+        model = Preemptible()
+        model.val_dataloader = lambda: loader(length if model.current_epoch else BATCHES)
+        validation = None
+    reloads = int(case == "reload")
+    fit(model, tmp_path, loader(), validation, reload_dataloaders_every_n_epochs=reloads)
+    assert model.trained == ALL_BATCHES
+
+
+# ---- around the meetings -------------------------------------------------------------------------
 
 
 @pytest.mark.ranks(2, timeout=60)
-def test_only_one_rank_validates(rank: int, tmp_path: Path) -> None:
-    def make() -> Any:
-        model: Any = Preemptible()
-        model.log = lambda *_, **__: None
-        return model
+def test_meetings_wait_as_long_as_the_strategy(
+    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lightning_safeguards, "PATIENCE", 0.1)
+    model = Preemptible()
+    model.visit = lambda place: place == "epoch end" and rank == 0 and time.sleep(2)
+    fit(model, tmp_path, max_epochs=1, strategy=DDPStrategy(timeout=timedelta(hours=3)))
+    assert model.trainer.state.finished
 
-    def arrange(model: Any) -> None:
-        send(model, "validation 0.1", (1, 1), SIGTERM, 1)
 
-    options: dict[str, Any] = {"val_check_interval": 2 if rank == 1 else BATCHES}
-    stopped = check_sigterm(
-        tmp_path, arrange, loader(), loader(), last=(1, 1), make=make, **options
-    )
-    assert stopped.validated == [4, 10][rank]
+@pytest.mark.ranks(2, timeout=60)
+def test_handler_gets_a_frame(rank: int, tmp_path: Path) -> None:
+    names = []
+    signal.signal(SIGTERM, lambda _, frame: names.append(frame and frame.f_code.co_name))
+    model = Preemptible()
+    after_backward(model)
+    with pytest.raises(SIGTERMException):
+        fit(model, tmp_path)
+    assert names == [["_run_handlers", "visit"][rank]]
 
 
 @pytest.mark.ranks(2, timeout=60)
