@@ -25,7 +25,7 @@ from collectives.training.agreement import max_integers
 from collectives.utils.classes import is_instance
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from types import ModuleType
 
     from collectives import Exchange
@@ -58,6 +58,7 @@ class DeferredSignals:
         self._noted: dict[int, object] = {}  # The frame that each signal has interrupted.
         self._is_after_batch = False
         self._meets_before_batch = False
+        self._validation = NO_VALIDATION  # What this rank has said at the latest meeting.
         self._stride = 0  # The validation batches between two meetings, or 0 for no meetings.
         self._batches_since_meeting = 0
         self._met_at = 0.0
@@ -131,13 +132,12 @@ class DeferredSignals:
         own = NO_VALIDATION
         if loop.val_loop.restarted_mid_evaluation:
             own = describe_validation(loop, fit_loop._data_fetcher)  # private Lightning API
-        self._meets_before_batch = self._meet_before_validation(own, may_stop=False)
+        self._meet("start_training", own, may_stop=False)
 
     def start_training_batch(self) -> None:
         """Meet after a validation. Call this where Lightning would broadcast, so all ranks come."""
         if self._meets_before_batch:
-            self._meets_before_batch = False
-            self._meet_and_stop("start_batch", is_validating=False)
+            self._meet("start_batch")
 
     def end_training_batch(self) -> None:
         """Call this at the end of each training batch."""
@@ -163,62 +163,56 @@ class DeferredSignals:
             loop.val_loop.batch_progress.total.reset_on_restart()
             validate(fetcher)
         elif (own := describe_validation(loop, fetcher)) != NO_VALIDATION:
-            self._meet_before_validation(own, may_stop=True)
+            self._meet("end_batch", own)
             validate(fetcher)
         else:
             validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
             # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
             is_done = loop._is_training_done  # private Lightning API
-            self._meet_before_validation(own, may_stop=not (is_done and has_epochs))
-            if self._trainer.received_sigterm and not is_done:
-                raise self._exception_type
+            self._meet("end_batch", may_stop=not (is_done and has_epochs), ends_epoch=is_done)
         self._is_after_batch = False
         self._stride = 0
 
     def start_validation_batch(self) -> None:
         """Call this before all hooks of a validation batch."""
         if 0 < self._stride <= self._batches_since_meeting:
-            own_ms = int(1000 * (time.monotonic() - self._met_at))
-            (elapsed_ms,) = self._meet_and_stop("start_batch", own_ms, is_validating=True)
-            batches_per_period = self._stride * _PERIOD_MS // max(elapsed_ms, 1)
-            self._stride = max(1, min(batches_per_period, 2 * self._stride, _MAX_STRIDE))
+            self._meet("start_batch", self._validation)
         self._batches_since_meeting += 1
 
     def end_epoch(self) -> None:
         """Call this after all hooks of a training epoch."""
-        self._meets_before_batch = False
-        self._meet_and_stop("end_epoch", is_validating=False)
+        self._meet("end_epoch")
 
-    def _meet_before_validation(self, own: int, *, may_stop: bool) -> bool:
-        """Compare the results of ``describe_validation``, and return whether all ranks validate."""
-        numbers, (highest, negated, any_may_stop) = self._meet("end_batch", own, -own, may_stop)
-        lowest = -negated
-        self._stride = int(lowest == highest > UNKNOWN_VALIDATION)
-        self._meets_before_batch = highest != NO_VALIDATION
-        if numbers and any_may_stop:
-            self._serve(numbers, is_validating=own != NO_VALIDATION)
-        if highest != NO_VALIDATION and self._trainer.received_sigterm:
-            raise self._exception_type
-        return lowest != NO_VALIDATION
-
-    def _meet_and_stop(self, operation: str, *values: int, is_validating: bool) -> list[int]:
-        """Serve the signals of all ranks, raise after SIGTERM, and return the values' maxima."""
-        numbers, maxima = self._meet(operation, *values)
-        if numbers:
-            self._serve(numbers, is_validating=is_validating)
-        if self._trainer.received_sigterm:
-            raise self._exception_type
-        return maxima
-
-    def _meet(self, operation: str, *values: int) -> tuple[list[int], list[int]]:
-        """Return the signals that any rank has noted, and the maximum of each value."""
+    def _meet(
+        self,
+        name: str,
+        own: int = NO_VALIDATION,
+        *,
+        may_stop: bool = True,
+        ends_epoch: bool = False,
+    ) -> None:
+        """Serve any rank's signals, and plan the meetings for the validation ``own`` describes."""
         noted = [number in self._noted for number in self._numbers]
-        maxima = max_integers(self._world, operation, *noted, *values)
+        own_ms = int(1000 * (time.monotonic() - self._met_at))
+        highest, negated, elapsed_ms, any_may_stop, *noted_anywhere = max_integers(
+            self._world, name, own, -own, own_ms, may_stop, *noted
+        )
+        lowest = -negated
+        batches_per_period = self._stride * _PERIOD_MS // max(elapsed_ms, 1)
+        stride = max(1, min(batches_per_period, 2 * self._stride, _MAX_STRIDE))
+        self._stride = stride if lowest == highest > UNKNOWN_VALIDATION else 0
+        self._validation = own
         self._batches_since_meeting = 0
         self._met_at = time.monotonic()
-        return list(compress(self._numbers, maxima)), maxima[len(noted) :]
+        any_validates = highest != NO_VALIDATION
+        # If only some ranks resume at a validation, they may end the epoch without another batch.
+        self._meets_before_batch = lowest != NO_VALIDATION or (any_validates and any_may_stop > 0)
+        if any_may_stop and any(noted_anywhere):
+            self._serve(compress(self._numbers, noted_anywhere), is_validating=own != NO_VALIDATION)
+        if self._trainer.received_sigterm and (any_validates or not ends_epoch):
+            raise self._exception_type
 
-    def _serve(self, numbers: list[int], *, is_validating: bool) -> None:
+    def _serve(self, numbers: Iterable[int], *, is_validating: bool) -> None:
         """Run the handlers, so that their checkpoint repeats a validation that it interrupts.
 
         From a checkpoint between two batches, Lightning would skip the validation, and then miss
