@@ -192,18 +192,17 @@ def describe_validation(loop: Any, fetcher: object) -> int:
 
     It is ``NO_VALIDATION``, ``UNKNOWN_VALIDATION``, or a larger checksum of the loaders' lengths.
     """
-    # private Lightning API
-    if not loop._should_check_val_fx(fetcher):
+    if not loop._should_check_val_fx(fetcher):  # private Lightning API
         return NO_VALIDATION
     val_loop = loop.val_loop
-    loaders = val_loop._combined_loader
-    if loaders is None or val_loop._should_reload_val_dl:
+    loaders = val_loop._combined_loader  # private Lightning API
+    if loaders is None or val_loop._should_reload_val_dl:  # private Lightning API
         return UNKNOWN_VALIDATION
     step = inspect.signature(loop.trainer.lightning_module.validation_step)
     if "dataloader_iter" in step.parameters or not all(map(_is_plain_loader, loaders.flattened)):
         return UNKNOWN_VALIDATION
     lengths = [len(loader) for loader in loaders.flattened]
-    description = repr((loaders._mode, lengths, val_loop.max_batches))
+    description = repr((loaders._mode, lengths, val_loop.max_batches))  # private Lightning API
     return UNKNOWN_VALIDATION + 1 + zlib.crc32(description.encode())
 
 

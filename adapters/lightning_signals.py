@@ -98,9 +98,10 @@ class DeferredSignals:
                 log = logging.getLogger(type(connector).__module__)
                 log.info("[rank: %d] Received SIGTERM: %d", self._trainer.global_rank, number)
             for handler in self._handlers.get(number, []):
-                if handler == connector._sigterm_notifier_fn:
+                if handler == connector._sigterm_notifier_fn:  # private Lightning API
                     continue
-                if handler == connector._slurm_sigusr_handler_fn and self._trainer.interrupted:
+                requeues = handler == connector._slurm_sigusr_handler_fn  # private Lightning API
+                if requeues and self._trainer.interrupted:
                     self._warn_of_no_requeue(number)
                 else:
                     handler(number, self._noted.get(number) or inspect.currentframe())
