@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -12,7 +13,8 @@ from adapters import lightning_safeguards
 from adapters.lightning_figures import Figures
 from adapters.lightning_safeguards import Safeguards, optimizes_something
 from adapters.lightning_signals import DeferredSignals
-from adapters.lightning_strategy import extend_trainer, is_plain_ddp
+from adapters.lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
+from collectives.errors import ExchangeError
 from collectives.integration import Tracker
 from collectives.training.parts import find_parts
 from collectives.utils.classes import is_instance
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from torch import Tensor
+
+_log = logging.getLogger("collectives")
 
 
 def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
@@ -370,6 +374,9 @@ class ExchangeHooks:
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
         """Report the exception to the other ranks, which would otherwise wait for this one."""
         self.tracker.report_exception(exception)
+        if isinstance(exception, ExchangeError) and exception.is_rank_lost:
+            _log.error("%s", exception)  # Another hook may block before it is printed.
+            continue_alone(trainer.strategy)
         self.teardown(trainer)
 
     def teardown(self, trainer: Any, *_: object, **__: object) -> None:

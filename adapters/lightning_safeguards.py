@@ -14,7 +14,7 @@ from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, i
 from collectives import Exchange, Ring
 from collectives.errors import MalformedRecord
 from collectives.runtime.bind import GroupAdapter, default_group
-from collectives.training.agreement import PATIENCE, counters, gather_integers
+from collectives.training.agreement import PATIENCE, counters, gather_integers, make_patient
 from collectives.training.ddp import (
     ReductionGuard,
     check_same_tensors,
@@ -72,7 +72,7 @@ class Safeguards:
         # Without the safeguards, the ranks would wait in a collective with the strategy's timeout.
         timeout = getattr(trainer.strategy, "_timeout", None)  # private Lightning API
         seconds = 0.0 if timeout is None else timeout.total_seconds()
-        return Exchange(Ring, adapter, timeout=max(seconds, PATIENCE))
+        return make_patient(Exchange(Ring, adapter, timeout=max(seconds, PATIENCE)))
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""

@@ -7,6 +7,7 @@ a Trainer, each of them calls the original for a module that is not marked.
 
 from __future__ import annotations
 
+import weakref
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -70,6 +71,27 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     override(strategy, "load_checkpoint", _load_checkpoint)
     override(strategy, "teardown", _teardown)
     override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
+
+
+def continue_alone(strategy: Any) -> None:
+    """Keep the hooks that follow the loss of a rank from waiting for it in a collective.
+
+    Rank 0 can then still save a model of which it has all weights. A new process group ends this.
+    """
+    group = default_group()
+    if group is not None and is_plain_ddp(strategy):
+        broken = weakref.ref(group)
+        for name in ("barrier", "broadcast", "reduce_boolean_decision"):
+            override(strategy, name, partial(_unless_broken, broken))
+
+
+def _unless_broken(
+    broken: Callable[[], object], _strategy: Any, collective: Method, *args: Any, **kwargs: Any
+) -> Any:
+    group = default_group()
+    if group is None or group is not broken():
+        return collective(*args, **kwargs)
+    return args[0] if args else kwargs.get("obj", kwargs.get("decision"))  # This rank's own value.
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:

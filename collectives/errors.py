@@ -43,7 +43,14 @@ class CheckpointError(CollectivesError, RuntimeError):
 
 
 class ExchangeError(CollectivesError, RuntimeError):
-    """The base class of communication failures."""
+    """The base class of communication failures.
+
+    Attributes:
+        is_rank_lost: Whether a rank has died or cannot be reached. A collective, such as the one
+            that saves a distributed checkpoint, would then fail or wait until its own timeout.
+    """
+
+    is_rank_lost = False
 
 
 class ExchangeMismatch(ExchangeError):  # noqa: N818

@@ -123,6 +123,7 @@ class Exchange(Generic[TopologyT_co]):
         self._description = Description(name=name or "")
         self._verify = verify
         self._timeout = check_timeout(timeout)
+        self._is_patient = False
         self._statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
         self._calls: dict[object, Call] = {}
         self._sequence_numbers: dict[int, int] = {}

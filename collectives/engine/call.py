@@ -100,6 +100,7 @@ class ExchangeLike(Protocol):
     _description: Description  # holds the name and the topology
     _verify: bool
     _timeout: float
+    _is_patient: bool  # waits long for a rank that is slow, but not for one that is lost
     _statistics: defaultdict[str, Statistics]
     _calls: dict[object, Call]
     _sequence_numbers: dict[int, int]  # of the latest forward exchange with each peer

@@ -86,6 +86,7 @@ class Communicator:
         loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
+        user_timeout: The timeout of the latest exchange that was not one of the library's own.
         busy_with: The exchange whose messages are being posted or waited for.
     """
 
@@ -103,6 +104,7 @@ class Communicator:
         self.loss_observer: Callable[[torch.Tensor], None] | None = None
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
+        self.user_timeout = USUAL_TIMEOUT
         self.busy_with: Label | None = None
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
@@ -134,7 +136,7 @@ class Communicator:
             PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
         """
         if self.failure is not None:
-            raise self.failure.exception_type(
+            raise self.failure.to_error(
                 f"{self.failure.summary}.\nAfter that failure, this group can no longer be used for"
                 f" exchanges {at_rank(self)}. Restart from the last checkpoint, or create a new"
                 " process group and a new Exchange."
@@ -276,7 +278,11 @@ class Communicator:
             for peer in filter(host.links.is_closed, peers):
                 if not heartbeat.exit_reason(peer):
                     # If the peer has failed, explain() finds its cause.
-                    raise PeerLost(f"rank {peer} exited before NCCL had connected; check its logs")
+                    error = PeerLost(
+                        f"rank {peer} exited before NCCL had connected; check its logs"
+                    )
+                    error.is_rank_lost = True
+                    raise error
 
         on_stream = bind_to_current_stream(function, self.device)
         token = object()
@@ -441,7 +447,7 @@ class Communicator:
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
         # The cause comes first, because it is what the reader has to change.
         exchange = f"exchange #{label.number}" if str(label) in cause.text else label
-        return cause.exception_type(
+        return cause.to_error(
             f"{cause.text}\nThis rank failed in {exchange} after {elapsed:.2f} s of {timeout:g} s"
             f" {at_rank(self)}{reporter}."
         )
@@ -456,11 +462,11 @@ class Communicator:
             return heartbeat.explain_timeout(wait, error)
         if not isinstance(error, ConnectionLostError):
             return Cause.from_error(error, self.rank)
-        text = f"rank {error.peer} exited or closed its connection; check its logs"
         if reason := heartbeat.exit_reason(error.peer):
             status = self.progress.status(wait)._replace(peer=error.peer)
-            text = status.describe_abandonment(self.rank, reason)
-        return Cause("PeerLost", self.rank, text)
+            return Cause("PeerLost", self.rank, status.describe_abandonment(self.rank, reason))
+        text = f"rank {error.peer} exited or closed its connection; check its logs"
+        return Cause("PeerLost", self.rank, text, is_rank_lost=True)
 
     def wait_for_last_envelopes(self, peers: Collection[int]) -> None:
         """After a failure, wait until every envelope that these peers will ever send is here."""
@@ -505,7 +511,7 @@ class Communicator:
         self.shared_failure = self.shared_failure or cause
         self._set_failure(cause)
         if self._transport is not None:
-            self._transport.abort(cause.exception_type(cause.text))
+            self._transport.abort(cause.to_error(cause.text))
 
     def _set_failure(self, cause: Cause) -> None:
         self.failure = self.failure or cause

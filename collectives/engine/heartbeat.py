@@ -8,10 +8,11 @@ passes on the answer that it has got. So the name of the *straggler* travels bac
             <-- "rank 1 cannot reach rank 2"
 
 This is how a rank that is slow or elsewhere differs from one that cannot be reached. The answers
-only choose the words of a warning or of a timeout. They never end a wait.
+choose the words of a warning or of a timeout. They end only the library's own waits between steps,
+which give a slow rank much longer than an unreachable one.
 
-A notice does. It carries the cause of a failure, or the reason why its sender has left, and thus
-explains a closed connection without the store (see ``transport/links.py``).
+A notice carries the cause of a failure, or the reason why its sender has left, and thus explains a
+closed connection without the store (see ``transport/links.py``).
 """
 
 from __future__ import annotations
@@ -178,14 +179,17 @@ class Heartbeat:
                 self._progress.broken_link = None
                 return
             # A short timeout would otherwise expire before anything is known.
-            if now - wait.since > min(silent_seconds(), wait.timeout / 4):
+            if now - wait.since > min(silent_seconds(), wait.timeout / 4, wait.outage_timeout / 4):
                 self._ask(wait, now)
             straggler = self._find_straggler(wait, now)
         self._straggler = straggler
         self._progress.broken_link = None if straggler is None else straggler.broken_link
-        if cause is None:
+        if now - wait.since <= stall_seconds():
+            cause = None  # This exchange may yet complete, and be the last that this rank needs.
+        if cause is None and straggler is not None:
             self._warn(wait, straggler, now)
-        elif now - wait.since > stall_seconds() and self._progress.wait is wait:
+            cause = self._check_outage(wait, straggler, now)
+        if cause is not None and self._progress.wait is wait:
             self._on_failure(cause)
 
     # ---- questions and answers -------------------------------------------------------------------
@@ -285,11 +289,12 @@ class Heartbeat:
 
     # ---- warnings and timeouts -------------------------------------------------------------------
 
-    def _warn(self, wait: Wait, straggler: Straggler | None, now: float) -> None:
-        if straggler is None:
-            return
+    def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
         seconds = now - wait.since
-        scale = max(1.0, wait.timeout / USUAL_TIMEOUT)
+        timeout = wait.timeout
+        if straggler.state == "unreachable":
+            timeout = min(timeout, wait.outage_timeout)
+        scale = max(1.0, timeout / USUAL_TIMEOUT)
         due = sum(seconds > scale * after for after in _WARN_AFTER)
         if straggler.state == "signaled":  # The job may have only seconds left.
             due = max(due, 1)
@@ -301,17 +306,30 @@ class Heartbeat:
                 "%s has waited %.0f s: %s. %s", wait.label, seconds, straggler.text, remedy
             )
 
+    def _check_outage(self, wait: Wait, straggler: Straggler, now: float) -> Cause | None:
+        """Return the cause if this rank's own peer has been unreachable for too long."""
+        if straggler.broken_link != (self._rank, wait.peer):
+            return None
+        answer = self._answer_about(wait)
+        last_heard = wait.since if answer is None else answer.asked
+        if now - last_heard < wait.outage_timeout:
+            return None
+        return self._describe_timeout(wait, wait.outage_timeout, straggler)
+
     def explain_timeout(self, wait: Wait, error: Exception) -> Cause:
         """Return the cause for a wait that has timed out."""
         straggler = self._wait_for_straggler(wait)
-        text = (
-            f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s;"
-            f" {straggler.text}."
-        )
         if isinstance(error.__cause__, CollectivesError):
-            text += f" It also {error.__cause__}."
-        text += f"\n{_remedy(wait, straggler)}"
-        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link)
+            straggler = straggler._replace(text=f"{straggler.text}. It also {error.__cause__}")
+        return self._describe_timeout(wait, wait.timeout, straggler)
+
+    def _describe_timeout(self, wait: Wait, seconds: float, straggler: Straggler) -> Cause:
+        text = (
+            f"rank {self._rank} got no response from rank {wait.peer} within {seconds:g} s;"
+            f" {straggler.text}.\n{_remedy(wait, straggler)}"
+        )
+        is_rank_lost = straggler.state in ("unreachable", "held up")
+        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link, is_rank_lost)
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
         """Return the straggler, which is known by now unless the timeout was very short."""

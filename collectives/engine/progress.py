@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..errors import CollectivesError
+from ..errors import CollectivesError, ExchangeError
 from ..utils.records import error_class
 from .description import Description, Label, describe
 from .diagnosis import remedy_for_absence
@@ -30,18 +31,21 @@ class Cause(NamedTuple):
         rank: The rank that found the cause.
         text: The message that all ranks report.
         broken_link: A rank that has asked another in vain, and that other.
+        is_rank_lost: See :class:`~collectives.errors.ExchangeError`.
     """
 
     error_type: str
     rank: int
     text: str
     broken_link: tuple[int, int] | None = None
+    is_rank_lost: bool = False
 
     @classmethod
     def from_error(cls, error: Exception, rank: int) -> Cause:
         """Return the cause for an exception that an exchange has raised on ``rank``."""
         if isinstance(error, CollectivesError):
-            return cls(type(error).__name__, rank, str(error))
+            is_rank_lost = isinstance(error, ExchangeError) and error.is_rank_lost
+            return cls(type(error).__name__, rank, str(error), is_rank_lost=is_rank_lost)
         return cls("ExchangeError", rank, describe(error))
 
     @property
@@ -49,10 +53,12 @@ class Cause(NamedTuple):
         """The first line of the message, without its period."""
         return self.text.partition("\n")[0].removesuffix(".")
 
-    @property
-    def exception_type(self) -> type[CollectivesError]:
-        """The exception class to raise."""
-        return error_class(self.error_type)
+    def to_error(self, message: str) -> CollectivesError:
+        """Return the exception to raise, with this message."""
+        error = error_class(self.error_type)(message)
+        if isinstance(error, ExchangeError):
+            error.is_rank_lost = self.is_rank_lost
+        return error
 
 
 class Wait(NamedTuple):
@@ -67,6 +73,7 @@ class Wait(NamedTuple):
         previous: The sequence number of the same Exchange's previous use with that peer.
         timeout: The timeout of the exchange in seconds.
         is_connecting: Whether it waits for the connection, and has not sent an envelope yet.
+        outage_timeout: The seconds for which the peer may be unreachable, if that is shorter.
     """
 
     label: Label
@@ -77,6 +84,7 @@ class Wait(NamedTuple):
     previous: int = 0
     timeout: float = USUAL_TIMEOUT
     is_connecting: bool = False
+    outage_timeout: float = math.inf
 
 
 class Status(NamedTuple):

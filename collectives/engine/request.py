@@ -7,6 +7,7 @@ learns which gradients are absent without reading device memory.
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
@@ -99,6 +100,8 @@ class Request:
         self._communicator = communicator = call.communicator
         self._timeout = exchange._timeout
         communicator.check_ready()
+        if not exchange._is_patient:
+            communicator.user_timeout = self._timeout
         if not communicator.is_connected:
             settings = {"topology": call.description.topology, "verify": str(exchange._verify)}
             unverified_timeout = None if call.has_envelopes else self._timeout
@@ -368,8 +371,18 @@ class Request:
         label = self.label
         previous = self._exchange._sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
-        wait = Wait(label, since, peer, number, payload, previous, self._timeout, is_connecting)
-        self._communicator.progress.wait = wait
+        communicator = self._communicator
+        communicator.progress.wait = Wait(
+            label,
+            since,
+            peer,
+            number,
+            payload,
+            previous,
+            self._timeout,
+            is_connecting,
+            communicator.user_timeout if self._exchange._is_patient else math.inf,
+        )
 
     # ---- completion ------------------------------------------------------------------------------
 

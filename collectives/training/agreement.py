@@ -51,12 +51,22 @@ def companion(exchange: Exchange) -> Exchange:
 
     It compares no step numbers, adds nothing to the statistics, and outlives ``close()``.
     """
-    return Exchange(
+    patient = Exchange(
         exchange._topology_source,
         _WithoutSteps(exchange._adapter),
         timeout=max(exchange._timeout, PATIENCE),
         verify=exchange._verify,
     )
+    return make_patient(patient)
+
+
+def make_patient(exchange: Exchange) -> Exchange:
+    """Let the long timeout of an Exchange apply only to ranks that are slow, and return it.
+
+    A rank that cannot be reached gets only the timeout of the user's latest exchange on the group.
+    """
+    exchange._is_patient = True
+    return exchange
 
 
 def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:
@@ -129,6 +139,9 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
 
     The others may be waiting in an exchange, which then fails. Once they have handled that error
     and come here too, all ranks connect anew.
+
+    Raises:
+        ExchangeError: A rank has died or cannot be reached, so it will not come.
     """
     communicator = exchange._communicator
     if communicator.failure is None:
@@ -140,6 +153,12 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
             pass
         else:
             return
+    failure = communicator.shared_failure
+    if failure is not None and failure.is_rank_lost:
+        raise failure.to_error(
+            f"{failure.summary}.\nWithout that rank, {operation} is not possible"
+            f" {at_rank(exchange)}. Restart from the last checkpoint."
+        )
     communicator.release(f"called {operation} after a failure")
     gather_integers(exchange, operation)
 

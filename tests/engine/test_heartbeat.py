@@ -222,6 +222,19 @@ def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
     assert job.straggler(0).state == "unreachable"
 
 
+@pytest.mark.parametrize("lost_after", [0, 100])
+def test_patient_wait_ends_only_for_a_rank_that_is_lost(lost_after: int) -> None:
+    job = Job(2)
+    job.block(0, 1, timeout=1800, outage_timeout=20)
+    job.run(lost_after)
+    job.lost.add(1)
+    job.run(17)
+    assert job.causes == {}
+    job.run(3.1)
+    assert job.causes[0].is_rank_lost
+    assert "within 20 s; rank 0 cannot reach rank 1" in job.causes[0].text
+
+
 def test_nothing_is_sent_while_exchanges_complete() -> None:
     job = Job(2)
     for _ in range(20):
@@ -293,7 +306,7 @@ def stall_with(key: str, value: bytes) -> Job:
 
 
 def check_usable(cause: Cause) -> None:
-    error = cause.exception_type(cause.text)
+    error = cause.to_error(cause.text)
     assert isinstance(error, CollectivesError)
     str(error).encode()
 

@@ -172,3 +172,41 @@ def test_20_preemptions_at_random_moments(
             assert newest.stat().st_mtime_ns != previous.get(newest)
             checkpoint = read_checkpoint(newest)[0]
         check_final_weights(cluster, make, epochs=checkpoint["epoch"] + 2, **options)
+
+
+# ---- without a signal ----------------------------------------------------------------------------
+
+
+def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
+    """Return a model whose rank 1 waits at this place of the sixth batch, for its end."""
+
+    def visit(current: str) -> None:
+        if current == place and model.position == (1, 1) and model.global_rank == 1:
+            print("ARRIVED")
+            signal.pause()
+
+    model = Preemptible(has_parts=has_parts)
+    model.exchange._timeout = 4
+    model.visit = visit
+    return model
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("fate", ["lost", "killed"])
+@pytest.mark.parametrize("place", ["before the exchange", "after backward"])
+def test_loss_of_a_rank_ends_a_run_that_saves_on_exceptions(
+    place: str, fate: str, has_parts: bool
+) -> None:
+    with Cluster(2) as cluster:
+        job = launch(cluster, partial(stops_on_rank_1, place, has_parts=has_parts), epochs=3)
+        assert job.wait_for("ARRIVED"), job.report()
+        if fate == "lost":
+            cluster.power_off(1)
+        else:
+            job.processes[1].send_signal(signal.SIGKILL)
+        assert job.wait(timeout=30)[0] == 1, job.report()
+        last_error = job.output(0).rpartition("collectives.errors.")[2]
+        expected = "cannot reach rank 1" if fate == "lost" else "rank 1 exited or closed"
+        assert expected in last_error, job.report()
+        assert "Connection reset" not in job.output(0)
+        assert (cluster.directory / "run" / "on_exception.ckpt").exists() != has_parts
