@@ -351,6 +351,14 @@ class Overestimates(list[int]):
         return BATCHES
 
 
+def call_at(model: Any, prefix: str, function: Callable[[], None]) -> None:
+    def visit(place: str) -> None:
+        if place.startswith(prefix):
+            function()
+
+    model.visit = visit
+
+
 def without_logging() -> Any:
     model: Any = Preemptible()
     model.log = lambda *_, **__: None
@@ -397,10 +405,10 @@ def test_only_one_rank_validates(rank: int, validator: int, place: str, tmp_path
 def test_uneven_validation_with_other_collectives(rank: int, case: str, tmp_path: Path) -> None:
     """A rank that waited in a meeting would never join the collective that its peer is in."""
 
-    def reduce(*_: object) -> None:
+    def reduce() -> None:
         dist.all_reduce(torch.ones(1))
 
-    def pass_on(*_: object) -> None:
+    def pass_on() -> None:
         if rank == 0:
             dist.send(torch.ones(1), 1)
         else:
@@ -414,21 +422,21 @@ def test_uneven_validation_with_other_collectives(rank: int, case: str, tmp_path
         model.register_buffer("buffer", torch.ones(1))
         validation = [DataLoader(Stream([2, 0][rank])), DataLoader(Stream(2))]
     elif case == "last batch":
-        model.visit = lambda place: place == f"validation 0.{length - 1}" and reduce()
+        call_at(model, f"validation 0.{length - 1}", reduce)
     elif case == "stream":
         validation = DataLoader(Stream(length, end=reduce))
     elif case == "pipeline":
-        model.visit = lambda place: place.startswith("validation") and pass_on()
+        call_at(model, "validation", pass_on)
     elif case == "one rank":
         model.allow_zero_length_dataloader_with_multiple_devices = True
         validation = loader([2, 0][rank])
-        model.visit = lambda place: place == ["validation 0.1", "epoch end"][rank] and reduce()
+        call_at(model, ["validation 0.1", "epoch end"][rank], reduce)
     elif case == "sampler":
-        model = Preemptible()
         validation = loader(sampler=Overestimates(range(length)))
+        del model.log
     else:
-        model = Preemptible()
         model.val_dataloader = lambda: loader(length if model.current_epoch else BATCHES)
+        del model.log
         validation = None
     reloads = int(case == "reload")
     fit(model, tmp_path, loader(), validation, reload_dataloaders_every_n_epochs=reloads)
@@ -444,7 +452,8 @@ def test_meetings_wait_as_long_as_the_strategy(
 ) -> None:
     monkeypatch.setattr(lightning_safeguards, "PATIENCE", 0.1)
     model = Preemptible()
-    model.visit = lambda place: place == "epoch end" and rank == 0 and time.sleep(2)
+    if rank == 0:
+        call_at(model, "epoch end", lambda: time.sleep(2))
     fit(model, tmp_path, max_epochs=1, strategy=DDPStrategy(timeout=timedelta(hours=3)))
     assert model.trainer.state.finished
 
