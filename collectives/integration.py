@@ -14,7 +14,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not i
 from .autograd.join import join
 from .engine.registry import registry
 from .engine.rendezvous import Rendezvous
-from .errors import ContextError, ExchangeClosed
+from .errors import ContextError, ExchangeClosed, ExchangeError
 from .runtime.bind import default_group
 from .training.report import Meter, report
 
@@ -143,14 +143,17 @@ class Tracker:
 
         Their exchanges raise ``PeerLost``. After a ``SystemExit``, only those that wait for this
         rank do, so that slower ranks can finish their step when the job receives SIGTERM. The
-        process groups themselves remain usable, also for a later loop.
+        process groups themselves remain usable, also for a later loop, unless a rank is lost.
         """
         communicators = self._usable_communicators()
         self.close()
         reason = f"raised {type(exception).__name__}: {exception}"
+        failed = not isinstance(exception, SystemExit)
+        is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
         for communicator in communicators:
-            communicator.leave(reason, failed=not isinstance(exception, SystemExit))
-            communicator.release(reason)
+            communicator.leave(reason, failed=failed, is_rank_lost=is_rank_lost)
+            if not is_rank_lost:  # Otherwise the next exchange would wait for that rank to connect.
+                communicator.release(reason)
 
     def close(self) -> None:
         """End the step, remove the profiler and stop tracking. The Exchange objects stay open."""

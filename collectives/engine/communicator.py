@@ -473,14 +473,15 @@ class Communicator:
         if self._heartbeat is not None and self.shared_failure is not None:
             self._heartbeat.wait_for_confirmations(peers, self.shared_failure)
 
-    def leave(self, reason: str, *, failed: bool = False) -> None:
+    def leave(self, reason: str, *, failed: bool = False, is_rank_lost: bool = False) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
 
         Args:
             reason: The predicate of a sentence about this rank, such as "raised ValueError".
             failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
+            is_rank_lost: Whether the reason is the loss of a rank, perhaps in another group.
         """
-        cause = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}")
+        cause = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}", None, is_rank_lost)
         watchdog = self._watchdog
         if watchdog is None and self._host is not None and self.failure is None and self.usable():
             announce_exit([self._host.group], reason)
