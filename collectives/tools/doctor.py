@@ -40,7 +40,7 @@ from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
 from ..runtime.store import connect_store, hosts_store
 from ..topology import Ring
 from ..transport import interfaces
-from ..transport.address import AddressSearch, select_like_nccl
+from ..transport.address import AddressSearch, list_candidates, one_host_address, select_like_nccl
 from ..utils import records
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
@@ -336,12 +336,15 @@ class Diagnosis:
 
     def find_address(self, store: Store, plan: Plan) -> tuple[str | None, str]:
         """Return the address that the library's gloo backend would use, and the reason for it."""
-        default, origin = reachability.default_address()
-        if not plan.uses_accelerators:
+        if plan.is_one_host and sys.platform == "linux":
+            return one_host_address(), "all ranks are on one host"
+        default, origin = reachability.explain_default_address()
+        # The library keeps a default that works. With any other, a gloo group would not start.
+        if not plan.uses_accelerators or sys.platform != "linux":
             return default, origin
         search = AddressSearch(store, rank=self.rank, size=self.size, timeout=self.seconds)
-        address = search.run()
-        if not plan.is_one_host and default is not None and interfaces.is_loopback(default):
+        address = search.run(list_candidates(store, has_gloo_group=False))
+        if default is not None and interfaces.is_loopback(default):
             names = {entry.address: entry.interface for entry in interfaces.list_addresses()}
             message = (
                 f"a gloo process group would use {default}, which other hosts cannot reach, because"

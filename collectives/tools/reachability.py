@@ -16,7 +16,7 @@ from typing import NamedTuple
 from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 from ..transport import interfaces
-from ..transport.address import external_addresses, gloo_interfaces, hostname_address
+from ..transport.address import default_address, external_addresses, gloo_interfaces
 from ..transport.interfaces import Endpoint, family_of, is_loopback
 from .finding import Finding
 
@@ -64,13 +64,12 @@ class Attempt(NamedTuple):
     reachable_interfaces: list[str]
 
 
-def default_address() -> tuple[str | None, str]:
+def explain_default_address() -> tuple[str | None, str]:
     """Return the address that torch's gloo uses, if that is known, and the reason for it."""
+    address = default_address()
     if names := gloo_interfaces():
-        entries = [entry for entry in interfaces.list_addresses() if entry.interface == names[0]]
-        address = entries[0].address if entries else None
         return address, f"GLOO_SOCKET_IFNAME selects {names[0]}"
-    if address := hostname_address():
+    if address:
         return address, "the hostname resolves to it"
     return "127.0.0.1", "the hostname does not resolve to an address of this host"
 

@@ -1,15 +1,14 @@
 """Chooses the address on which the private gloo backend listens.
 
-torch's gloo uses the interface in ``GLOO_SOCKET_IFNAME``, or else the address of the hostname. If
-the user's group has a gloo backend, that choice is known to work, and it is kept.
+torch's gloo uses the interface in ``GLOO_SOCKET_IFNAME``, or else the address of the hostname. That
+default need not work. NCCL ignores both, and a script may set the variable only for a while. On
+Linux, the ranks therefore search for their addresses:
 
-NCCL ignores the hostname, which Debian and Ubuntu resolve to 127.0.1.1. The ranks of any other
-group therefore search for their addresses:
-
-1. Each rank lists its candidates, with the most promising one first.
+1. Each rank offers its preferred candidates. With a gloo group, this is just torch's default.
 2. Where rank ``r`` and rank ``r + 1`` are on different hosts, each tries to connect to the
    candidates of the other. This rules out interfaces such as docker0.
 3. Rank 0 gives each rank its first remaining candidate, in an address family that all ranks have.
+   If a rank has none, it adds its fallbacks, and all ranks return to step 2.
 
 If all ranks are on one host, they use the loopback interface, and no other port is ever opened.
 """
@@ -21,7 +20,7 @@ import os
 import socket
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from datetime import timedelta
@@ -43,9 +42,21 @@ T = TypeVar("T")
 _log = logging.getLogger("collectives")
 
 _MAX_CANDIDATES = 16
-_MAX_PROBE_SECONDS = 10.0
+_MAX_PROBE_SECONDS = 5.0
 # The prefixes of interfaces that rarely lead to another host.
 _VIRTUAL_INTERFACES = ("docker", "br-", "virbr", "veth", "cni", "lxc", "lxd", "podman")
+
+
+class Candidates(NamedTuple):
+    """The addresses on which a rank could listen, with the best one first.
+
+    Args:
+        preferred: The addresses to try first.
+        fallbacks: The addresses on which no port is opened unless the preferred ones fail.
+    """
+
+    preferred: list[str]
+    fallbacks: list[str]
 
 
 class Offer(NamedTuple):
@@ -55,11 +66,29 @@ class Offer(NamedTuple):
         host: The :func:`~.interfaces.network_identity` of the rank.
         candidates: The addresses on which it could listen, with the best one first.
         unreachable: The addresses that it could not connect to, by the identity of their host.
+        has_fallbacks: Whether it could offer more candidates.
     """
 
     host: str
     candidates: list[str]
     unreachable: Mapping[str, list[str]]
+    has_fallbacks: bool = False
+
+
+class Decision(NamedTuple):
+    """What rank 0 tells a rank.
+
+    Args:
+        address: Where to listen. An empty string stands for the loopback interface.
+        problem: Why the search has failed, if it has.
+        is_final: Whether the search is over.
+        needs_fallbacks: Whether this rank must add its fallbacks for the next round.
+    """
+
+    address: str = ""
+    problem: str = ""
+    is_final: bool = True
+    needs_fallbacks: bool = False
 
 
 def create_device(
@@ -78,30 +107,16 @@ def create_device(
         RuntimeError: There is no suitable address, or a rank did not take part in time.
     """
     gloo = dist.ProcessGroupGloo
-    search = AddressSearch(store, rank=group.rank(), size=group.size(), timeout=timeout)
-    if _keeps_torch_default(group, search, is_one_host=is_one_host):
+    if sys.platform != "linux":  # The interfaces cannot be listed, so choose as torch does.
         if names := gloo_interfaces():
             return gloo.create_device(interface=names[0], lazy_init=lazy)
         return gloo.create_default_device(lazy_init=lazy)
-    address = _one_host_address() if is_one_host else search.run()
-    return gloo.create_device(hostname=address, lazy_init=lazy)
-
-
-def _keeps_torch_default(group: ProcessGroup, search: AddressSearch, *, is_one_host: bool) -> bool:
-    """Return whether to choose as ``init_process_group`` does. All ranks get the same answer."""
-    if sys.platform != "linux":
-        return True
-    if "cpu:gloo" not in dist.get_backend_config(group).split(","):
-        return False
     if is_one_host:
-        return True
-    # A group that works between hosts cannot be on the loopback interface. If that is the default,
-    # the script has set GLOO_SOCKET_IFNAME only for a while, or the group has not connected yet.
-    if group.rank() == 0:
-        is_usable = bool(gloo_interfaces()) or not is_loopback(hostname_address() or "127.0.0.1")
-        search.publish("keeps default", is_usable)
-        return is_usable
-    return search.read(bool, "keeps default")
+        return gloo.create_device(hostname=one_host_address(), lazy_init=lazy)
+    has_gloo_group = "cpu:gloo" in dist.get_backend_config(group).split(",")
+    candidates = list_candidates(store, has_gloo_group=has_gloo_group)
+    search = AddressSearch(store, rank=group.rank(), size=group.size(), timeout=timeout)
+    return gloo.create_device(hostname=search.run(candidates), lazy_init=lazy)
 
 
 # ---- the addresses of this host ------------------------------------------------------------------
@@ -119,6 +134,15 @@ def hostname_address() -> str | None:
     """Return the first address of the hostname that belongs to this host, as torch does."""
     addresses = interfaces.resolve(socket.gethostname())
     return next(filter(interfaces.is_local, addresses), None)
+
+
+def default_address() -> str | None:
+    """Return the address that torch's gloo takes from its variable or the hostname, if any."""
+    names = gloo_interfaces()
+    if not names:
+        return hostname_address()
+    entries = _select_by_names(interfaces.list_addresses(with_link_local=True), names[:1])
+    return entries[0].address if entries else None
 
 
 def select_like_nccl(entries: Sequence[InterfaceAddress], value: str) -> list[InterfaceAddress]:
@@ -141,7 +165,11 @@ def select_like_nccl(entries: Sequence[InterfaceAddress], value: str) -> list[In
 
 def external_addresses(store: Store) -> list[InterfaceAddress]:
     """Return the addresses that other hosts might reach, with the most promising one first."""
-    preferred = [hostname_address(), *_sources_of_routes_to(store)]
+    entries = [entry for entry in interfaces.list_addresses() if not is_loopback(entry.address)]
+    # Only neighbors test an address, so the networks that all ranks already use come first. NCCL
+    # connects its ranks over InfiniBand if there is such an interface.
+    infiniband = [entry.address for entry in select_like_nccl(entries, "ib")]
+    preferred = [*infiniband, *_sources_of_routes_to(store), hostname_address()]
 
     def order(entry: InterfaceAddress) -> tuple[int, bool]:
         is_virtual = entry.interface.startswith(_VIRTUAL_INTERFACES)
@@ -149,20 +177,26 @@ def external_addresses(store: Store) -> list[InterfaceAddress]:
             return preferred.index(entry.address), is_virtual
         return len(preferred), is_virtual
 
-    entries = [entry for entry in interfaces.list_addresses() if not is_loopback(entry.address)]
     return sorted(entries, key=order)
 
 
-def list_candidates(store: Store) -> list[str]:
-    """Return the external addresses that the socket variables allow, with the best one first.
+def list_candidates(store: Store, *, has_gloo_group: bool) -> Candidates:
+    """Return the external addresses of this host, as the socket variables order and limit them.
 
-    A variable that allows none is skipped, because it did not keep the user's group from starting.
+    A variable that selects none is skipped, because it did not keep the user's group from starting.
     """
     entries = external_addresses(store)
-    for_gloo = _select_by_names(entries, gloo_interfaces())
-    for_nccl = select_like_nccl(entries, os.environ.get("NCCL_SOCKET_IFNAME", ""))
-    allowed = for_gloo or for_nccl or entries
-    return [entry.address for entry in allowed[:_MAX_CANDIDATES]]
+    named = [entry.address for entry in _select_by_names(entries, gloo_interfaces())]
+    preferred = named
+    if not has_gloo_group:
+        entries = select_like_nccl(entries, os.environ.get("NCCL_SOCKET_IFNAME", "")) or entries
+    elif (default := default_address()) and not is_loopback(default):
+        preferred = [default]
+
+    others = [entry.address for entry in entries]
+    addresses = list(dict.fromkeys([*preferred, *named, *others]))[:_MAX_CANDIDATES]
+    count = len(set(preferred)) or len(addresses)
+    return Candidates(preferred=addresses[:count], fallbacks=addresses[count:])
 
 
 def _select_by_names(
@@ -180,7 +214,8 @@ def _sources_of_routes_to(store: Store) -> list[str | None]:
     return [interfaces.source_address(address) for address in interfaces.resolve(store.host)]
 
 
-def _one_host_address() -> str:
+def one_host_address() -> str:
+    """Return the address of a group whose ranks are all on this host."""
     return "127.0.0.1" if interfaces.is_local("127.0.0.1") else "::1"
 
 
@@ -203,46 +238,65 @@ class AddressSearch:
         self._size = size
         self._here = at_rank(RankAndSize(rank, size))
         self._deadline = time.monotonic() + timeout
-        self._probe_seconds = min(_MAX_PROBE_SECONDS, timeout / 4)
+        # Two neighbors in each of two rounds must leave time for gloo to connect.
+        self._probe_seconds = min(_MAX_PROBE_SECONDS, timeout / 8)
+        self._round = 0
 
-    def run(self) -> str:
+    def run(self, candidates: Candidates) -> str:
         """Return the address of this rank.
 
         Raises:
             RuntimeError: There is no suitable address, or a rank did not take part in time.
         """
         host = interfaces.network_identity()
-        self.publish(f"host/{self._rank}", host)
+        self._publish(f"host/{self._rank}", host)
         neighbors = self._find_remote_neighbors(host)
-        candidates = list_candidates(self._store)
 
-        with ExitStack() as sockets:
-            if neighbors:
-                has_choice = len(candidates) > 1
-                endpoints = interfaces.listen(candidates, sockets) if has_choice else []
-                self.publish(f"endpoints/{self._rank}", endpoints)
-            offer = Offer(host, candidates, unreachable=self._probe(neighbors))
-            self.publish(f"offer/{self._rank}", offer)
-            if self._rank == 0:
-                self._decide()
-            address, problem = self.read(tuple[str, str], f"decision/{self._rank}")
+        decision = self._run_round(host, neighbors, candidates)
+        while not decision.is_final:
+            if decision.needs_fallbacks:
+                candidates = Candidates(candidates.preferred + candidates.fallbacks, fallbacks=[])
+            self._round += 1
+            decision = self._run_round(host, neighbors, candidates)
 
-        if problem:
-            raise RuntimeError(problem)
+        if decision.problem:
+            raise RuntimeError(decision.problem)
+        address = decision.address
         if not address:
-            return _one_host_address()
-        if address not in candidates:
+            return one_host_address()
+        if address not in candidates.preferred:
             what = f"the address from rank 0 {self._here}"
-            raise records.malformed(what, address.encode(), f"expected one of {candidates}")
+            reason = f"expected one of {candidates.preferred}"
+            raise records.malformed(what, address.encode(), reason)
         self._warn_if_variable_is_ignored(address)
         return address
 
-    def publish(self, key: str, record: object) -> None:
-        """Make a record available to the other ranks."""
+    def _run_round(
+        self, host: str, neighbors: Mapping[int, str], candidates: Candidates
+    ) -> Decision:
+        with ExitStack() as sockets:
+            if neighbors:
+                has_choice = len(candidates.preferred + candidates.fallbacks) > 1
+                endpoints = interfaces.listen(candidates.preferred, sockets) if has_choice else []
+                self._publish(self._key("endpoints", self._rank), endpoints)
+            offer = Offer(
+                host=host,
+                candidates=candidates.preferred,
+                unreachable=self._probe(neighbors),
+                has_fallbacks=bool(candidates.fallbacks),
+            )
+            self._publish(self._key("offer", self._rank), offer)
+            if self._rank == 0:
+                self._publish_decisions()
+            return self._read(Decision, self._key("decision", self._rank))
+
+    def _key(self, name: str, rank: int) -> str:
+        return f"{name}/{rank}/{self._round}"
+
+    def _publish(self, key: str, record: object) -> None:
         self._store.set(key, records.encode(record).decode())
 
-    def read(self, kind: type[T], key: str) -> T:
-        """Wait for a record of another rank, and return it."""
+    def _read(self, kind: type[T], key: str) -> T:
         (record,) = self._read_all(kind, [key])
         return record
 
@@ -264,27 +318,21 @@ class AddressSearch:
     def _probe(self, neighbors: Mapping[int, str]) -> dict[str, list[str]]:
         unreachable = defaultdict[str, list[str]](list)
         for rank, host in neighbors.items():
-            endpoints = self.read(list[Endpoint], f"endpoints/{rank}")[:_MAX_CANDIDATES]
+            endpoints = self._read(list[Endpoint], self._key("endpoints", rank))[:_MAX_CANDIDATES]
             failures = interfaces.probe(endpoints, self._probe_seconds, needs_one=True)
-            # If all fail, nothing is known. gloo may still connect in the other direction.
-            if len(failures) < len(endpoints):
-                unreachable[host] += [endpoint.address for endpoint in failures]
+            unreachable[host] += [endpoint.address for endpoint in failures]
         return unreachable
 
-    def _decide(self) -> None:
-        """Publish an address or a problem for each rank. An empty address stands for one host."""
+    def _publish_decisions(self) -> None:
         ranks = range(self._size)
-        offers = self._read_all(Offer, [f"offer/{rank}" for rank in ranks])
-        try:
-            decisions = [(address, "") for address in assign_addresses(offers)]
-        except LookupError as error:
-            decisions = [("", str(error))] * self._size
-        for rank, decision in enumerate(decisions):
-            self.publish(f"decision/{rank}", decision)
+        offers = self._read_all(Offer, [self._key("offer", rank) for rank in ranks])
+        keys = [self._key("decision", rank) for rank in ranks]
+        values = [records.encode(decision).decode() for decision in decide(offers)]
+        self._store.multi_set(keys, values)
 
     def _warn_if_variable_is_ignored(self, address: str) -> None:
         names = gloo_interfaces()
-        entries = _select_by_names(interfaces.list_addresses(), names)
+        entries = _select_by_names(interfaces.list_addresses(with_link_local=True), names)
         if names and address not in [entry.address for entry in entries]:
             _log.warning(
                 "GLOO_SOCKET_IFNAME=%s names no interface that other hosts can reach, so gloo"
@@ -295,26 +343,44 @@ class AddressSearch:
             )
 
 
-def assign_addresses(offers: Sequence[Offer]) -> list[str]:
-    """Return the address of each rank, or empty strings if all ranks are on one host.
+def decide(offers: Sequence[Offer]) -> list[Decision]:
+    """Return the decision for each rank."""
+    if len({offer.host for offer in offers}) == 1:
+        return [Decision()] * len(offers)
+
+    failures = defaultdict[str, Counter[str]](Counter)
+    for offer in offers:
+        for host, addresses in offer.unreachable.items():
+            failures[host].update(addresses)
+
+    usable = []
+    needs_fallbacks = []
+    for offer in offers:
+        counts = failures[offer.host]
+        # If all have failed and none is left to try, gloo may still connect in the other direction.
+        fewest = min((counts[address] for address in offer.candidates), default=0)
+        usable.append([address for address in offer.candidates if counts[address] == fewest])
+        needs_fallbacks.append(fewest > 0 and offer.has_fallbacks)
+
+    if not any(needs_fallbacks):
+        try:
+            return [Decision(address=address) for address in _pick_in_one_family(usable)]
+        except LookupError as error:
+            needs_fallbacks = [offer.has_fallbacks for offer in offers]
+            if not any(needs_fallbacks):
+                return [Decision(problem=str(error))] * len(offers)
+    return [Decision(is_final=False, needs_fallbacks=needs) for needs in needs_fallbacks]
+
+
+def _pick_in_one_family(usable: Sequence[list[str]]) -> list[str]:
+    """Return one of the usable addresses of each rank.
 
     Raises:
         LookupError: A rank has no address, or the ranks have no address family in common.
     """
-    if len({offer.host for offer in offers}) == 1:
-        return [""] * len(offers)
-
-    unreachable = defaultdict[str, set[str]](set)
-    for rank, offer in enumerate(offers):
-        if not offer.candidates:
+    for rank, addresses in enumerate(usable):
+        if not addresses:
             raise LookupError(f"the host of rank {rank} has no address that other hosts can reach")
-        for host, addresses in offer.unreachable.items():
-            unreachable[host].update(addresses)
-
-    usable = []
-    for offer in offers:
-        reachable = [a for a in offer.candidates if a not in unreachable[offer.host]]
-        usable.append(reachable or offer.candidates)
 
     # gloo cannot connect an IPv4 address to an IPv6 address.
     families = [family_of(address) for address in usable[0]]

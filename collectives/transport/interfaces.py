@@ -83,10 +83,12 @@ def source_address(destination: str) -> str | None:
     return None
 
 
-def list_addresses() -> list[InterfaceAddress]:
+def list_addresses(*, with_link_local: bool = False) -> list[InterfaceAddress]:
     """Return the addresses of all running interfaces, or an empty list on other systems than Linux.
 
-    Link-local IPv6 addresses are left out, because they need the interface number of their user.
+    Args:
+        with_link_local: Whether to include link-local IPv6 addresses, as in ``fe80::1%eth0``. gloo
+            can use them only if the interface has the same number on all hosts.
     """
     if sys.platform != "linux":
         return []
@@ -104,7 +106,7 @@ def list_addresses() -> list[InterfaceAddress]:
             pointer = entry.next
     finally:
         libc.freeifaddrs(first)
-    return found
+    return [entry for entry in found if with_link_local or "%" not in entry.address]
 
 
 def _read_address(entry: _Ifaddrs) -> str | None:
@@ -116,7 +118,7 @@ def _read_address(entry: _Ifaddrs) -> str | None:
     offset, length = _ADDRESS_FIELDS[socket.AddressFamily(family)]
     address = ipaddress.ip_address(ctypes.string_at(entry.address + offset, length))
     if address.version == 6 and address.is_link_local:
-        return None
+        return f"{address}%{os.fsdecode(entry.name)}"
     return str(address)
 
 

@@ -352,7 +352,7 @@ def test_any_report_to_the_doctor(data: st.DataObject) -> None:
 RECORDS_OF_RANK_1 = {
     "host": "other",
     "endpoints": [["192.0.2.2", 5000]],
-    "offer": ["other", ["192.0.2.2"], {"own": ["192.0.2.3"]}],
+    "offer": ["other", ["192.0.2.2"], {"own": ["192.0.2.3"]}, False],
 }
 
 
@@ -360,15 +360,16 @@ def search_address(records: Mapping[str, bytes], connect: mock.Mock) -> None:
     """Run rank 0 of the search for gloo's address. ``connect`` keeps it off the network."""
     store: Any = HashStore()
     for name, record in RECORDS_OF_RANK_1.items():
-        store.set(f"address/{name}/1", records.get(name, encode(record)))
+        key = "address/host/1" if name == "host" else f"address/{name}/1/0"
+        store.set(key, records.get(name, encode(record)))
     connect.side_effect = ConnectionRefusedError
     with (
         mock.patch.object(interfaces, "network_identity", return_value="own"),
-        mock.patch.object(address, "list_candidates", return_value=["192.0.2.1"]),
         mock.patch.object(interfaces, "list_addresses", return_value=[]),
         mock.patch.object(socket.socket, "connect", connect),
     ):
-        found = address.AddressSearch(store, rank=0, size=2, timeout=20).run()
+        candidates = address.Candidates(preferred=["192.0.2.1"], fallbacks=[])
+        found = address.AddressSearch(store, rank=0, size=2, timeout=20).run(candidates)
     assert found in ("192.0.2.1", "127.0.0.1", "::1")
 
 

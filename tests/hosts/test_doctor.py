@@ -54,6 +54,12 @@ def test_healthy_hosts_show_their_addresses(ipv6: bool) -> None:
             assert f" {cluster.address(host)} 2 of 2 cpu " in report
 
 
+def test_one_host_shows_the_loopback_address() -> None:
+    with Cluster(1) as cluster:
+        report = cluster.ranks(lambda: run_doctor(10), 2).check()
+        assert " ".join(report.split()).count(" 127.0.0.1 1 of 1 cpu ") == 2
+
+
 @pytest.mark.parametrize(
     ("own_address", "env", "cause"),
     [
@@ -136,6 +142,15 @@ def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
         assert "no problems warning a gloo process group would use 127.0.1.1" in report
         assert suggested_variable(report) == {"GLOO_SOCKET_IFNAME": "eth0"}
         assert f" {cluster.address(1)} 1 of 1 cuda:1 " in report
+
+
+@pytest.mark.accelerator
+def test_nccl_job_shows_the_address_that_replaces_a_stale_variable() -> None:
+    with Cluster(2, interfaces=2) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        report = diagnose(cluster, {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "eth1"})
+        assert f" {cluster.address(1, 1)} 1 of 1 cuda:1 " in report
 
 
 @pytest.mark.accelerator

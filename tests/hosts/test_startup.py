@@ -185,6 +185,31 @@ def test_nccl_job_follows_the_socket_variables(env: dict[str, str], interface: i
 
 
 @pytest.mark.accelerator
+@pytest.mark.parametrize("nccl", ["eth1", ""])
+def test_nccl_job_survives_a_stale_gloo_variable(nccl: str) -> None:
+    with Cluster(2, interfaces=2) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        env = {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": nccl}
+        assert run(cluster, env=env) == addresses_of(cluster, 1)
+
+
+@pytest.mark.accelerator
+@pytest.mark.parametrize("hint", ["name", "store"])
+def test_network_of_the_job_is_preferred_to_that_of_the_hostname(hint: str) -> None:
+    """eth0 connects all neighbors, but not the hosts 1 and 3."""
+    with Cluster(4, interfaces=2) as cluster:
+        for host, peer in ((1, 3), (3, 1)):
+            cluster.run(host, "ip", "route", "add", "blackhole", cluster.address(peer, 0))
+        if hint == "name":
+            for host in range(cluster.size):
+                cluster.run(host, "ip", "link", "set", "eth1", "down")
+                cluster.run(host, "ip", "link", "set", "eth1", "name", "ib0", "up")
+        env = {"MASTER_ADDR": cluster.address(0, int(hint == "store"))}
+        assert run(cluster, env=env) == addresses_of(cluster, 1)
+
+
+@pytest.mark.accelerator
 def test_ignored_gloo_variable_is_logged() -> None:
     with Cluster(2) as cluster:
         job = cluster.ranks(
@@ -258,14 +283,55 @@ def test_cpu_job_with_a_list_of_interfaces() -> None:
         assert addresses[1] == {cluster.address(1, 1), cluster.address(1, 2)}
 
 
-def test_cpu_job_that_sets_its_interface_only_for_init_process_group() -> None:
+def run_with_temporary_variable(
+    cluster: Cluster, interface: str, ranks_per_host: int = 1
+) -> list[set[str]]:
+    """Like :func:`run`, for a script that names its interface only for ``init_process_group``."""
+
     def program() -> None:
         device = init_process_group("gloo")
         del os.environ["GLOO_SOCKET_IFNAME"]
         exchange_and_list_ports(cluster, device)
 
-    with Cluster(2, own_address=DEBIAN) as cluster:
-        cluster.ranks(program, env={"GLOO_SOCKET_IFNAME": "eth0"}).check()
+    job = cluster.ranks(program, ranks_per_host, {"GLOO_SOCKET_IFNAME": interface})
+    job.check()
+    return [listening_addresses(job.output(rank)) for rank in range(len(job.processes))]
+
+
+@pytest.mark.parametrize("debian_hosts", [(0, 1, 2), (1, 2)], ids=str)
+def test_temporary_variable_where_hostnames_resolve_to_loopback(
+    debian_hosts: tuple[int, ...],
+) -> None:
+    with Cluster(3) as cluster:
+        for host in debian_hosts:
+            (cluster.directory / f"hosts{host}").write_text(f"{DEBIAN} host{host}\n")
+        assert run_with_temporary_variable(cluster, "eth0") == addresses_of(cluster, 0)
+
+
+def test_temporary_variable_where_the_default_is_firewalled() -> None:
+    with Cluster(3, interfaces=2) as cluster:
+        for host in range(cluster.size):
+            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        assert run_with_temporary_variable(cluster, "eth1") == addresses_of(cluster, 1)
+
+
+def test_temporary_variable_that_confines_one_host_to_loopback() -> None:
+    with Cluster(1) as cluster:
+        assert run_with_temporary_variable(cluster, "lo", ranks_per_host=2) == [{"127.0.0.1"}] * 2
+
+
+def test_cpu_job_keeps_an_interface_that_has_only_a_link_local_address() -> None:
+    with Cluster(2, interfaces=2) as cluster:
+        for host in range(cluster.size):
+            cluster.run(host, "ip", "address", "flush", "dev", "eth1")
+            cluster.run(host, *f"ip address add fe80::{host + 1}/64 dev eth1 nodad".split())
+
+        def program() -> None:
+            adapter = RawDDPAdapter(device=init_process_group("gloo"))
+            check_shift(Exchange(Ring, adapter, timeout=TIMEOUT))
+
+        output = cluster.ranks(program, env={"GLOO_SOCKET_IFNAME": "eth1"}).check()
+        assert "names no interface" not in output
 
 
 @pytest.mark.parametrize("same_host", ["on", "off"])

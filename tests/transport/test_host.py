@@ -32,6 +32,7 @@ from collectives.transport import (
     ConnectionLostError,
     Message,
     TransportTimeoutError,
+    address,
     eager_limit,
     gloo,
     host,
@@ -319,7 +320,8 @@ def signal_once_waiting(exchange: Exchange) -> None:
 @pytest.mark.ranks(2, 3)
 def test_connection_failure_names_the_remedies(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if rank == 1:
-        monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
+        # gloo cannot listen on this address, which is reserved for documentation.
+        monkeypatch.setattr(address, "one_host_address", lambda: "192.0.2.1")
     expected = ContextError if rank == 1 else PeerLost
     with pytest.raises(expected, match=r"(?s)GLOO_SOCKET_IFNAME.*verify=False"):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
