@@ -328,7 +328,7 @@ class AddressSearch:
         offers = self._read_all(Offer, [self._key("offer", rank) for rank in ranks])
         keys = [self._key("decision", rank) for rank in ranks]
         values = [records.encode(decision).decode() for decision in decide(offers)]
-        self._store.multi_set(keys, values)
+        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # not in the stubs
 
     def _warn_if_variable_is_ignored(self, address: str) -> None:
         names = gloo_interfaces()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import time
 from collections.abc import Mapping
 from datetime import timedelta
 from functools import partial
@@ -16,6 +17,7 @@ import torch.distributed as dist
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.transport import host as host_transport
+from collectives.transport.address import default_address
 from tests.support.hosts import MASTER_PORT, Cluster
 
 pytestmark = pytest.mark.hosts
@@ -323,14 +325,20 @@ def test_temporary_variable_that_confines_one_host_to_loopback() -> None:
 def test_cpu_job_keeps_an_interface_that_has_only_a_link_local_address() -> None:
     with Cluster(2, interfaces=2) as cluster:
         for host in range(cluster.size):
-            cluster.run(host, "ip", "address", "flush", "dev", "eth1")
-            cluster.run(host, *f"ip address add fe80::{host + 1}/64 dev eth1 nodad".split())
+            # Plain gloo works only if the interface has the same number on all hosts.
+            cluster.run(host, "ip", "link", "add", "local0", "index", "50", "type", "bridge")
+            cluster.run(host, "ip", "link", "set", "eth1", "master", "local0")
+            cluster.run(host, "ip", "link", "set", "local0", "addrgenmode", "none")
+            cluster.run(host, *f"ip address add fe80::{host + 1}/64 dev local0 nodad".split())
+            cluster.run(host, "ip", "link", "set", "local0", "up")
 
         def program() -> None:
+            while default_address() is None:  # The kernel starts a bridge with a delay.
+                time.sleep(0.05)
             adapter = RawDDPAdapter(device=init_process_group("gloo"))
             check_shift(Exchange(Ring, adapter, timeout=TIMEOUT))
 
-        output = cluster.ranks(program, env={"GLOO_SOCKET_IFNAME": "eth1"}).check()
+        output = cluster.ranks(program, env={"GLOO_SOCKET_IFNAME": "local0"}).check()
         assert "names no interface" not in output
 
 
