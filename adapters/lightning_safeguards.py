@@ -24,6 +24,7 @@ from collectives.training.ddp import (
 )
 from collectives.training.parts import find_parts
 from collectives.utils.records import add_to_counter
+from collectives.utils.settings import MAX_TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,7 +73,8 @@ class Safeguards:
         # Without the safeguards, the ranks would wait in a collective with the strategy's timeout.
         timeout = getattr(trainer.strategy, "_timeout", None)  # private Lightning API
         seconds = 0.0 if timeout is None else timeout.total_seconds()
-        return make_patient(Exchange(Ring, adapter, timeout=max(seconds, PATIENCE)))
+        seconds = min(max(seconds, PATIENCE), MAX_TIMEOUT)
+        return make_patient(Exchange(Ring, adapter, timeout=seconds))
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""

@@ -10,7 +10,7 @@ import warnings
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -86,9 +86,10 @@ class Communicator:
         loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
-        user_timeout: The timeout of the latest exchange that was not one of the library's own.
         busy_with: The exchange whose messages are being posted or waited for.
     """
+
+    _longest_user_timeout: ClassVar[float] = 0.0  # Over all groups of the process.
 
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
@@ -104,7 +105,6 @@ class Communicator:
         self.loss_observer: Callable[[torch.Tensor], None] | None = None
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
-        self.user_timeout = USUAL_TIMEOUT
         self.busy_with: Label | None = None
         self._transport = transport
         self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
@@ -166,6 +166,16 @@ class Communicator:
                 "let the handler only set a flag that the training loop reads",
                 kind=ExchangeError,
             )
+
+    def note_user_timeout(self, seconds: float) -> None:
+        """Record the timeout of an exchange that is not one of the library's own."""
+        if seconds > self._longest_user_timeout and self._host is not None:
+            Communicator._longest_user_timeout = seconds
+
+    @property
+    def outage_timeout(self) -> float:
+        """The seconds for which the user has shown to tolerate a rank that does not answer."""
+        return self._longest_user_timeout or USUAL_TIMEOUT
 
     def defer(self, function: Callable[[], object], dropped: str = "") -> None:
         """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
@@ -501,8 +511,16 @@ class Communicator:
             known = heartbeat.received_cause()
         if known is None and watchdog is not None:
             known = watchdog.share(cause)
-        self._abort(known or cause)
-        return known or cause
+        cause = known or cause
+        self._abort(cause)
+        host = self._host
+        if host is not None and host.is_sending:
+            # After the exception, the caller may change a tensor, which a peer must not then get.
+            try:
+                self.wait_for_last_envelopes(host.links.peers)
+            finally:
+                host.links.disconnect()
+        return cause
 
     def _abort(self, cause: Cause) -> None:
         """Fail the waits of this rank and of its peers, with a cause that needs no more sharing."""

@@ -64,12 +64,14 @@ class Straggler(NamedTuple):
         rank: Its rank.
         text: A clause that says so.
         asker: If it is unreachable, the rank that it does not answer.
+        is_lost: Whether its host may be gone. Otherwise it is only frozen, as by holding the GIL.
     """
 
     state: Literal["unreachable", "left", "signaled", "elsewhere", "waiting", "held up", "unknown"]
     rank: int
     text: str
     asker: int | None = None
+    is_lost: bool = False
 
     @property
     def broken_link(self) -> tuple[int, int] | None:
@@ -240,7 +242,7 @@ class Heartbeat:
             found = other._straggler
             if found is not None and found.state in ("unreachable", "held up"):
                 text = f"rank {self._rank} is held up in another process group, where {found.text}"
-                return Straggler("held up", self._rank, text)
+                return Straggler("held up", self._rank, text, is_lost=found.is_lost)
         return None
 
     def _answer_about(self, wait: Wait) -> _Answer | None:
@@ -285,7 +287,9 @@ class Heartbeat:
             text += f", which has not answered for {seconds:.0f} s"
             if self._watchdog.health.is_silent:
                 text += ", and neither has the store"
-        return Straggler("unreachable", peer, text, asker=self._rank)
+        # The death of a peer on this host would have closed its sockets.
+        is_lost = not self._host.is_on_this_host(peer)
+        return Straggler("unreachable", peer, text, asker=self._rank, is_lost=is_lost)
 
     # ---- warnings and timeouts -------------------------------------------------------------------
 
@@ -308,7 +312,7 @@ class Heartbeat:
 
     def _check_outage(self, wait: Wait, straggler: Straggler, now: float) -> Cause | None:
         """Return the cause if this rank's own peer has been unreachable for too long."""
-        if straggler.broken_link != (self._rank, wait.peer):
+        if not straggler.is_lost or straggler.broken_link != (self._rank, wait.peer):
             return None
         answer = self._answer_about(wait)
         last_heard = wait.since if answer is None else answer.asked
@@ -328,8 +332,7 @@ class Heartbeat:
             f"rank {self._rank} got no response from rank {wait.peer} within {seconds:g} s;"
             f" {straggler.text}.\n{_remedy(wait, straggler)}"
         )
-        is_rank_lost = straggler.state in ("unreachable", "held up")
-        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link, is_rank_lost)
+        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link, straggler.is_lost)
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
         """Return the straggler, which is known by now unless the timeout was very short."""

@@ -202,7 +202,8 @@ class Registry:
                 communicator.leave(f"raised {describe(error)}", failed=True)
         if any(communicator.is_blocked_in_nccl for communicator in communicators):
             _end_process_after(_EXIT_GRACE)
-        cause = next(filter(None, (c.shared_failure for c in communicators)), None)
+        failures = filter(None, (communicator.shared_failure for communicator in communicators))
+        cause = next((failure for failure in failures if failure.is_rank_lost), None)
         reason = "exited"
         if cause is not None:
             reason = f"exited after a failure in another process group ({cause.summary})"

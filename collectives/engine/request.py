@@ -101,7 +101,7 @@ class Request:
         self._timeout = exchange._timeout
         communicator.check_ready()
         if not exchange._is_patient:
-            communicator.user_timeout = self._timeout
+            communicator.note_user_timeout(self._timeout)
         if not communicator.is_connected:
             settings = {"topology": call.description.topology, "verify": str(exchange._verify)}
             unverified_timeout = None if call.has_envelopes else self._timeout
@@ -381,7 +381,7 @@ class Request:
             previous,
             self._timeout,
             is_connecting,
-            communicator.user_timeout if self._exchange._is_patient else math.inf,
+            communicator.outage_timeout if self._exchange._is_patient else math.inf,
         )
 
     # ---- completion ------------------------------------------------------------------------------

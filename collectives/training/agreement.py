@@ -63,7 +63,7 @@ def companion(exchange: Exchange) -> Exchange:
 def make_patient(exchange: Exchange) -> Exchange:
     """Let the long timeout of an Exchange apply only to ranks that are slow, and return it.
 
-    A rank that cannot be reached gets only the timeout of the user's latest exchange on the group.
+    A rank on another host that cannot be reached gets only the longest of the user's timeouts.
     """
     exchange._is_patient = True
     return exchange

@@ -83,7 +83,7 @@ class HostTransport:
         self._envelopes: dict[int, gloo.Channel] = {}
         self._sent_envelope_to: set[int] = set()  # The peers whose envelope is due in return.
         self._large_envelopes: dict[int, gloo.Handle] = {}  # The sends that must be waited for.
-        self._unfinished_sends: set[gloo.Handle] = set()  # gloo may still read their tensors.
+        self._unfinished_sends: set[gloo.Handle] = set()
         self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
         self._is_aborted = False
 
@@ -98,6 +98,16 @@ class HostTransport:
     def is_open(self) -> bool:
         """Whether :meth:`open` has succeeded."""
         return self._backend is not None
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether gloo may still read a tensor of the user."""
+        return bool(self._unfinished_sends)
+
+    def is_on_this_host(self, peer: int) -> bool:
+        """Return whether ``peer`` is known to share this rank's host."""
+        sockets = self._same_host
+        return sockets is not None and peer in sockets.connections
 
     def open(self, store: Store, local_ranks: Sequence[int], timeout: float) -> None:
         """Create the backend. All ranks must call this; it blocks and cannot be interrupted.
@@ -331,16 +341,14 @@ class HostTransport:
     def abort(self, error: Exception) -> None:
         """Fail the waits of this rank and of its peers on this host.
 
-        The peers on other hosts stop waiting when they get this rank's notice. The connections stay
-        open for it, unless gloo is still sending a tensor that the caller is now free to change.
+        The peers on other hosts stop waiting when they get this rank's notice, for which the gloo
+        connections stay open.
         """
         del error  # It travels in the notice.
         self._is_aborted = True
         sockets = self._same_host
         if sockets is not None:
             sockets.abort()
-        if self._unfinished_sends:
-            self.links.disconnect()
 
     def close(self) -> None:
         """Release all sockets and threads."""

@@ -6,6 +6,8 @@ import os
 
 from ..errors import ArgumentError
 
+MAX_TIMEOUT = 1e8  # In seconds.
+
 
 def stall_seconds() -> float:
     """Return the seconds after which a wait counts as a stall (``COLLECTIVES_STALL``)."""
@@ -50,7 +52,7 @@ def _invalid_setting(name: str, expected: str) -> ArgumentError:
 def check_timeout(seconds: object) -> float:
     """Validate a timeout in seconds, and return it as a float."""
     valid = isinstance(seconds, int | float) and not isinstance(seconds, bool)
-    if not valid or not 0 < float(seconds) <= 1e8:  # type: ignore[arg-type]
+    if not valid or not 0 < float(seconds) <= MAX_TIMEOUT:  # type: ignore[arg-type]
         raise ArgumentError(
             f"timeout must be a positive, finite number of seconds, at most 1e8, got {seconds!r}"
         )

@@ -72,6 +72,7 @@ class Job:
         self.now = 1000.0
         self.delay = round_trip / 2
         self.messages = 0
+        self.is_one_host = False
         self.in_flight: defaultdict[int, list[tuple[float, int, bytes]]] = defaultdict(list)
         self.broken: list[set[int]] = []
         self.lost: set[int] = set()
@@ -84,7 +85,9 @@ class Job:
         for rank, progress in enumerate(self.progress):
             fail = partial(self.causes.__setitem__, rank)
             watchdog = Watchdog(rank, size, progress, self.store, fail)
-            host: Any = SimpleNamespace(rank=rank, links=self.links[rank])
+            host: Any = SimpleNamespace(
+                rank=rank, links=self.links[rank], is_on_this_host=lambda _: self.is_one_host
+            )
             self.watchdogs.append(watchdog)
             self.heartbeats.append(Heartbeat(host, progress, watchdog, fail))
             progress.latest = Label(1, Description("shift()"), "train.py:1", {})
@@ -233,6 +236,16 @@ def test_patient_wait_ends_only_for_a_rank_that_is_lost(lost_after: int) -> None
     job.run(3.1)
     assert job.causes[0].is_rank_lost
     assert "within 20 s; rank 0 cannot reach rank 1" in job.causes[0].text
+
+
+def test_patient_wait_outlasts_a_rank_on_this_host_that_holds_the_gil() -> None:
+    job = Job(2)
+    job.is_one_host = True
+    job.block(0, 1, timeout=1800, outage_timeout=20)
+    job.lost.add(1)
+    job.run(60)
+    assert job.causes == {}
+    assert not job.straggler(0).is_lost
 
 
 def test_nothing_is_sent_while_exchanges_complete() -> None:

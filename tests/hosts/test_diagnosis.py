@@ -19,7 +19,7 @@ import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.errors import ExchangeTimeout
+from collectives.errors import ExchangeMismatch, ExchangeTimeout
 from tests.support.hosts import Cluster, Job
 
 pytestmark = pytest.mark.hosts
@@ -253,6 +253,9 @@ def test_last_payload_survives_the_exit_of_its_sender(exit_handlers: bool) -> No
 
     def program() -> None:
         torch.distributed.init_process_group("gloo")
+        other_group = Exchange(Ring, RawDDPAdapter(torch.distributed.new_group()))
+        with pytest.raises(ExchangeMismatch):  # A failure that has been handled changes nothing.
+            other_group.shift(torch.ones(1 + other_group.rank))
         chain = Exchange(Ring(2, periodic=False), RawDDPAdapter())
         received = chain.shift(torch.ones(LARGE))
         assert received.sum() == chain.rank * LARGE
@@ -264,6 +267,27 @@ def test_last_payload_survives_the_exit_of_its_sender(exit_handlers: bool) -> No
         cluster.set_bandwidth(megabits=1.5)
         stall = 0.05 if exit_handlers else 2
         cluster.ranks(program, env={"COLLECTIVES_STALL": stall}).check()
+
+
+def test_cause_follows_a_payload_that_is_still_being_sent() -> None:
+    """Rank 0 takes the store with it, so its notice is the only source."""
+
+    def program() -> None:
+        torch.distributed.init_process_group("gloo")
+        chain = Exchange(Ring(2, periodic=False), RawDDPAdapter())
+        pending = chain.start_shift(torch.ones(1 << 20))
+        if chain.rank == 0:
+            raise ValueError("bad batch")
+        time.sleep(5)
+        pending.wait()
+        chain.shift(torch.ones(1))
+
+    with Cluster(2) as cluster:
+        cluster.run(0, "sysctl", "net.ipv4.tcp_wmem=4096 65536 65536")
+        cluster.set_bandwidth(megabits=80)
+        job = cluster.ranks(program)
+        assert job.wait(timeout=60) == [1, 1], job.report()
+        assert "PeerLost: rank 0 raised ValueError: bad batch" in job.output(1), job.report()
 
 
 def test_tensor_that_changes_after_a_failure_does_not_reach_the_peer() -> None:
