@@ -305,16 +305,31 @@ DEATH_AFTER_ENVELOPE = {
     ACCELERATOR: "Only NCCL's timeout detects a death between an envelope and the end of a payload."
 }
 
+
+def death_in_transfer(name: str, program: Action, size: int) -> tuple[Fault, Fault]:
+    """Return the rows for both CPU transports.
+
+    gloo does not report a close in the middle of a message. Only a probe finds it, and the thread
+    that waits for the message stays blocked until gloo's own timeout.
+    """
+    reason = "The neighboring row covers it."
+    on_one_host = Fault(name, program, peer_lost("rank 1"), {1: None}, size=size)
+    over_gloo = replace(
+        on_one_host,
+        name=f"{name} over gloo",
+        expected=replace(peer_lost("rank 1", latency=5 * STALL + 1), leaks_threads=True),
+        not_applicable={SAME_HOST: reason, **DEATH_AFTER_ENVELOPE},
+    )
+    return replace(on_one_host, not_applicable={GLOO: reason, **DEATH_AFTER_ENVELOPE}), over_gloo
+
+
 LOSSES = (
     Fault("SIGKILL", loop(die), peer_lost("rank 2"), EXCEPT_2),
-    Fault("SIGKILL during a 64 MiB message",
-          loop(die_while_receiving, normal=shift_64_mib, rank=1, at=1),
-          peer_lost("rank 1", latency=5 * STALL + 1), {1: None}, size=2,
-          not_applicable=DEATH_AFTER_ENVELOPE),
-    Fault("SIGKILL with 100 messages in flight",
-          loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
-          peer_lost("rank 1", latency=5 * STALL + 1), {1: None}, size=3,
-          not_applicable=DEATH_AFTER_ENVELOPE),
+    *death_in_transfer("SIGKILL during a 64 MiB message",
+                       loop(die_while_receiving, normal=shift_64_mib, rank=1, at=1), size=2),
+    *death_in_transfer("SIGKILL with 100 messages in flight",
+                       loop(partial(shift_many, before_wait=die), normal=shift_many, rank=1, at=1),
+                       size=3),
     # The thread that is blocked in NCCL cannot be stopped, but it must not prevent the exit.
     Fault("SIGKILL before NCCL has connected", loop(die_after_envelope, at=0),
           replace(peer_lost("rank 2 exited before NCCL"), leaks_threads=True), EXCEPT_2, size=3,
