@@ -97,6 +97,7 @@ class Communicator:
         self.size = 1 if transport is None else transport.size
         self.state = State.OPEN
         self.failure: Cause | None = None
+        self.shared_failure: Cause | None = None
         self.order = BackwardOrder()
         self.step: tuple[int, ...] = ()
         self.iteration: int | None = None
@@ -121,7 +122,6 @@ class Communicator:
         self._rendezvous: RendezvousResult | None = None
         self._watchdog: Watchdog | None = None
         self._heartbeat: Heartbeat | None = None
-        self.shared_failure: Cause | None = None
         self._calls_in_nccl: set[object] = set()
         self._deferred: list[tuple[Callable[[], object], str]] = []
         self._was_initialized = dist.is_initialized()
@@ -478,8 +478,8 @@ class Communicator:
         text = f"rank {error.peer} exited or closed its connection; check its logs"
         return Cause("PeerLost", self.rank, text, is_rank_lost=True)
 
-    def wait_for_last_envelopes(self, peers: Collection[int]) -> None:
-        """After a failure, wait until every envelope that these peers will ever send is here."""
+    def wait_for_confirmations(self, peers: Collection[int]) -> None:
+        """After a failure, wait until these peers have its notice, and will send nothing more."""
         if self._heartbeat is not None and self.shared_failure is not None:
             self._heartbeat.wait_for_confirmations(peers, self.shared_failure)
 
@@ -491,7 +491,9 @@ class Communicator:
             failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
             is_rank_lost: Whether the reason is the loss of a rank, perhaps in another group.
         """
-        cause = Cause("PeerLost", self.rank, f"rank {self.rank} {reason}", None, is_rank_lost)
+        cause = Cause(
+            "PeerLost", self.rank, f"rank {self.rank} {reason}", is_rank_lost=is_rank_lost
+        )
         watchdog = self._watchdog
         if watchdog is None and self._host is not None and self.failure is None and self.usable():
             announce_exit([self._host.group], reason)
@@ -517,7 +519,7 @@ class Communicator:
         if host is not None and host.is_sending:
             # After the exception, the caller may change a tensor, which a peer must not then get.
             try:
-                self.wait_for_last_envelopes(host.links.peers)
+                self.wait_for_confirmations(host.links.peers)
             finally:
                 host.links.disconnect()
         return cause

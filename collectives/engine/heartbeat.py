@@ -174,18 +174,11 @@ class Heartbeat:
         """Answer the peers and, if this rank has stalled, ask the one that it waits for."""
         cause = self.received_cause()
         wait = self._progress.wait
-        with self._lock:
-            self._receive_heartbeats(wait, now)
-            if wait is None:
-                self._straggler = None
-                self._progress.broken_link = None
-                return
-            # A short timeout would otherwise expire before anything is known.
-            if now - wait.since > min(silent_seconds(), wait.timeout / 4, wait.outage_timeout / 4):
-                self._ask(wait, now)
-            straggler = self._find_straggler(wait, now)
+        straggler = self._exchange_heartbeats(wait, now)
         self._straggler = straggler
         self._progress.broken_link = None if straggler is None else straggler.broken_link
+        if wait is None:
+            return
         if now - wait.since <= stall_seconds():
             cause = None  # This exchange may yet complete, and be the last that this rank needs.
         if cause is None and straggler is not None:
@@ -195,6 +188,19 @@ class Heartbeat:
             self._on_failure(cause)
 
     # ---- questions and answers -------------------------------------------------------------------
+
+    def _exchange_heartbeats(self, wait: Wait | None, now: float) -> Straggler | None:
+        """Receive, answer and ask, and return what is then known about the wait."""
+        with self._lock:
+            self._receive_heartbeats(wait, now)
+            if wait is None:
+                return None
+            # A short timeout would otherwise expire before anything is known.
+            timeout = min(wait.timeout, wait.outage_timeout)
+            first_question = min(silent_seconds(), timeout / 4)
+            if now - wait.since > first_question:
+                self._ask(wait, now)
+            return self._find_straggler(wait, now)
 
     def _ask(self, wait: Wait, now: float) -> None:
         peer = wait.peer
@@ -212,7 +218,8 @@ class Heartbeat:
             if data == _QUESTION:
                 straggler = self._describe_self(wait, now)
                 text = _shorten(straggler.text, MAX_HEARTBEAT_BYTES)
-                self._host.links.send_heartbeat(peer, encode(straggler._replace(text=text)))
+                answer = straggler._replace(text=text)
+                self._host.links.send_heartbeat(peer, encode(answer))
             elif peer in self._open_questions:
                 asked = self._open_questions.pop(peer)
                 self._answers[peer] = _Answer(_parse_answer(peer, data), asked)
@@ -247,8 +254,10 @@ class Heartbeat:
 
     def _answer_about(self, wait: Wait) -> _Answer | None:
         """Return the peer's latest answer, unless it is about an earlier wait."""
-        answer = None if wait.peer is None else self._answers.get(wait.peer)
-        return answer if answer is not None and answer.asked >= wait.since else None
+        if wait.peer not in self._answers:
+            return None
+        answer = self._answers[wait.peer]
+        return answer if answer.asked >= wait.since else None
 
     def _patience(self, peer: int) -> float:
         """Return the seconds after which an answer of ``peer`` is overdue."""
@@ -272,7 +281,8 @@ class Heartbeat:
             return Straggler.from_chain(chain)
         silence = now - self._open_questions.get(peer, now)
         # In a long wait, a peer that holds the GIL for a moment does not count as lost.
-        if silence > max(self._patience(peer), (now - wait.since) / 10):
+        waited = now - wait.since
+        if silence > max(self._patience(peer), waited / 10):
             return self._describe_silence(wait, published, silence)
         answer = self._answer_about(wait)
         return None if answer is None else answer.straggler
@@ -303,7 +313,9 @@ class Heartbeat:
         if straggler.state == "signaled":  # The job may have only seconds left.
             due = max(due, 1)
         since, count = self._warned
-        if due > (count if since == wait.since else 0):
+        if since != wait.since:
+            count = 0
+        if due > count:
             self._warned = (wait.since, due)
             remedy = _remedy(wait, straggler)
             _log.warning(
@@ -332,7 +344,13 @@ class Heartbeat:
             f"rank {self._rank} got no response from rank {wait.peer} within {seconds:g} s;"
             f" {straggler.text}.\n{_remedy(wait, straggler)}"
         )
-        return Cause("ExchangeTimeout", self._rank, text, straggler.broken_link, straggler.is_lost)
+        return Cause(
+            "ExchangeTimeout",
+            self._rank,
+            text,
+            broken_link=straggler.broken_link,
+            is_rank_lost=straggler.is_lost,
+        )
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
         """Return the straggler, which is known by now unless the timeout was very short."""
@@ -384,7 +402,9 @@ class Heartbeat:
         if cause.broken_link is None:
             return False
         asker, silent = cause.broken_link
-        return peer == (asker if silent == self._rank else silent)
+        if silent == self._rank:
+            return peer == asker
+        return peer == silent
 
     def received_cause(self) -> Cause | None:
         """Return the first cause of a failure that a peer has sent."""

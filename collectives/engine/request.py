@@ -372,16 +372,17 @@ class Request:
         previous = self._exchange._sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
         communicator = self._communicator
+        outage_timeout = communicator.outage_timeout if self._exchange._is_patient else math.inf
         communicator.progress.wait = Wait(
             label,
             since,
             peer,
-            number,
-            payload,
-            previous,
-            self._timeout,
-            is_connecting,
-            communicator.outage_timeout if self._exchange._is_patient else math.inf,
+            sequence_number=number,
+            payload=payload,
+            previous=previous,
+            timeout=self._timeout,
+            is_connecting=is_connecting,
+            outage_timeout=outage_timeout,
         )
 
     # ---- completion ------------------------------------------------------------------------------
@@ -460,7 +461,7 @@ class Request:
 
         A peer whose envelope matched posts its payload regardless of this rank's other peers.
         """
-        self._communicator.wait_for_last_envelopes(self._unverified)
+        self._communicator.wait_for_confirmations(self._unverified)
         for peer in list(self._unverified):
             with suppress(RuntimeError, OSError):
                 self._receive_envelope(peer, deadline=0)

@@ -196,9 +196,12 @@ class Watchdog:
         concurrent update is written again by the next poll.
         """
         if wait is not None and wait.peer is not None:
-            held_back = [] if wait.payload else list(wait.label.sequence_numbers.items())
+            if wait.payload:
+                return status
+            held_back = list(wait.label.sequence_numbers.items())
             for peer, number in held_back[:_MAX_HELD_BACK]:
-                others = [entry for entry in self._get_holders(peer) if entry[0] != self._rank]
+                earlier = self._get_holders(peer)
+                others = [(rank, held) for rank, held in earlier if rank != self._rank]
                 holders = [(self._rank, number), *others]
                 self._write(f"stream/{peer}", holders[:_MAX_HOLDERS])
             return status
@@ -216,8 +219,9 @@ class Watchdog:
             return None
         waiter = self._get_status(rank)
         sent = self._progress.payloads if waiter.payload else self._progress.envelopes
-        is_blocked = waiter.peer == self._rank and sent.get(rank, 0) < waiter.sequence_number
-        return (rank, waiter) if is_blocked else None
+        if waiter.peer != self._rank or sent.get(rank, 0) >= waiter.sequence_number:
+            return None
+        return rank, waiter
 
     def _find_abandoned_rank(self, status: Status) -> Cause | None:
         """Return the cause if a rank waits for this one, which has left or closed that Exchange."""
@@ -242,8 +246,9 @@ class Watchdog:
         if wait.peer is None:
             return None
         peer = self._get_status(wait.peer)
-        needs_chain = wait.is_connecting or peer.is_connecting
-        chain = list(self._follow(status)) if needs_chain else [(wait.peer, peer)]
+        chain = [(wait.peer, peer)]
+        if wait.is_connecting or peer.is_connecting:
+            chain = list(self._follow(status))
         self._chain = (wait, chain)
         if peer.exit_reason and wait.is_connecting:  # It may be gone, and unable to answer.
             return self._peer_lost(self._rank, status, peer.exit_reason)

@@ -56,22 +56,44 @@ class _Variables(NamedTuple):
 # In order of precedence: if srun starts torchrun or mpirun, the inner launcher assigns the ranks.
 _LAUNCHERS = (
     _Variables(
-        "torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK",
-        ("TORCHELASTIC_RUN_ID",),
+        launcher="torchrun",
+        rank="RANK",
+        size="WORLD_SIZE",
+        local_rank="LOCAL_RANK",
+        local_size="LOCAL_WORLD_SIZE",
+        node_rank="GROUP_RANK",
+        job=("TORCHELASTIC_RUN_ID",),
     ),
     _Variables(
-        "Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK",
-        "OMPI_COMM_WORLD_LOCAL_SIZE", "", ("PMIX_NAMESPACE",),
+        launcher="Open MPI",
+        rank="OMPI_COMM_WORLD_RANK",
+        size="OMPI_COMM_WORLD_SIZE",
+        local_rank="OMPI_COMM_WORLD_LOCAL_RANK",
+        local_size="OMPI_COMM_WORLD_LOCAL_SIZE",
+        node_rank="",
+        job=("PMIX_NAMESPACE",),
     ),
     _Variables(
-        "mpirun (PMI)", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS", "",
-        ("PMI_JOBID",),
+        launcher="mpirun (PMI)",
+        rank="PMI_RANK",
+        size="PMI_SIZE",
+        local_rank="MPI_LOCALRANKID",
+        local_size="MPI_LOCALNRANKS",
+        node_rank="",
+        job=("PMI_JOBID",),
     ),
     _Variables(
-        "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "", "SLURM_NODEID",
-        ("SLURM_JOB_ID", "SLURM_STEP_ID"),
+        launcher="srun",
+        rank="SLURM_PROCID",
+        size="SLURM_STEP_NUM_TASKS",
+        local_rank="SLURM_LOCALID",
+        local_size="",
+        node_rank="SLURM_NODEID",
+        job=("SLURM_JOB_ID", "SLURM_STEP_ID"),
     ),
-)  # fmt: skip
+)
+# A default port is chosen from these, which lie below the ephemeral ports.
+_DEFAULT_PORTS = range(15_000, 32_000)
 
 
 def find_launch(environ: Mapping[str, str]) -> Launch | None:
@@ -80,10 +102,13 @@ def find_launch(environ: Mapping[str, str]) -> Launch | None:
     A launcher that also provides the local rank is preferred, because ``srun --mpi=pmi2`` sets
     PMI's rank and size but only SLURM's local rank.
     """
-    started = [
-        launch for names in _LAUNCHERS if (launch := _read_launch(names, environ)) is not None
-    ]
-    return next((x for x in started if x.local_rank is not None), started[0] if started else None)
+    first = None
+    for names in _LAUNCHERS:
+        launch = _read_launch(names, environ)
+        if launch is not None and launch.local_rank is not None:
+            return launch
+        first = first or launch
+    return first
 
 
 def job_id(environ: Mapping[str, str], world_size: int) -> str:
@@ -109,10 +134,14 @@ def local_and_node_rank(environ: Mapping[str, str], rank: int, size: int) -> tup
     """
     launch = find_launch(environ)
     if launch is not None and (launch.rank, launch.size) == (rank, size):
-        local_rank, node_rank = launch.local_rank, launch.node_rank
+        local_rank = launch.local_rank
+        node_rank = launch.node_rank
     else:  # Lightning's subprocess launcher sets these two variables.
-        local_rank, node_rank = _get_int(environ, "LOCAL_RANK"), _get_int(environ, "NODE_RANK") or 0
-    return rank if local_rank is None else local_rank, node_rank
+        local_rank = _get_int(environ, "LOCAL_RANK")
+        node_rank = _get_int(environ, "NODE_RANK") or 0
+    if local_rank is None:
+        local_rank = rank
+    return local_rank, node_rank
 
 
 def unfinished_launch(environ: Mapping[str, str]) -> str:
@@ -120,15 +149,20 @@ def unfinished_launch(environ: Mapping[str, str]) -> str:
 
     Ignoring such variables would silently run each process as an independent job.
     """
-    if (problem := unused_torchrun(environ)) or find_launch(environ):
+    if problem := unused_torchrun(environ):
         return problem
-    defaults = {**{names.rank: "0" for names in _LAUNCHERS}, "WORLD_SIZE": "1", "LOCAL_RANK": "0"}
-    unexpected = ", ".join(
-        f"{name}={environ[name]}"
-        for name, default in defaults.items()
-        if environ.get(name, default) != default
-    )
-    return unexpected and f"the environment sets {unexpected}, but no valid rank and world size"
+    if find_launch(environ) is not None:
+        return ""
+    defaults = {names.rank: "0" for names in _LAUNCHERS}
+    defaults.update(WORLD_SIZE="1", LOCAL_RANK="0")
+    unexpected = []
+    for name, default in defaults.items():
+        value = environ.get(name, default)
+        if value != default:
+            unexpected.append(f"{name}={value}")
+    if not unexpected:
+        return ""
+    return f"the environment sets {', '.join(unexpected)}, but no valid rank and world size"
 
 
 def unused_torchrun(environ: Mapping[str, str]) -> str:
@@ -139,7 +173,9 @@ def unused_torchrun(environ: Mapping[str, str]) -> str:
     """
     if "LOCAL_RANK" in environ:
         return ""
-    options = ["PET_NPROC_PER_NODE"] if "RANK" in environ else ["PET_NNODES", "PET_NPROC_PER_NODE"]
+    options = ["PET_NNODES", "PET_NPROC_PER_NODE"]
+    if "RANK" in environ:
+        options.remove("PET_NNODES")
     for name in options:
         maximum = environ.get(name, "").rpartition(":")[2]  # Elastic jobs use "min:max".
         if maximum.isdecimal() and int(maximum) > 1:
@@ -151,48 +187,66 @@ def address_of(launch: Launch, environ: Mapping[str, str]) -> tuple[str, int]:
     """Return the ``(host, port)`` of the rendezvous, which is the same on all ranks.
 
     ``MASTER_ADDR`` and ``MASTER_PORT`` take precedence. The default host is localhost for a
-    single-node job, and the first SLURM node otherwise. The default port is a hash of the job ID
-    and lies below the ephemeral port range.
+    single-node job, and the first SLURM node otherwise. The default port is a hash of the job ID.
 
     Raises:
         ContextError: If the port is invalid or the address of rank 0 is unknown.
     """
-    host, port = environ.get("MASTER_ADDR"), environ.get("MASTER_PORT")
+    host = environ.get("MASTER_ADDR")
+    port = environ.get("MASTER_PORT")
     if port is not None and not (port.isdecimal() and 0 < int(port) < 2**16):
         raise ContextError(f"MASTER_PORT: expected a number from 1 to 65535, got {port!r}")
-    job = launch.job or (f"parent {os.getppid()}" if launch.one_host else "")
-    host = host or ("127.0.0.1" if launch.one_host else _first_slurm_host(environ))
+    job = launch.job
+    if launch.one_host:
+        host = host or "127.0.0.1"
+        job = job or f"parent {os.getppid()}"
+    else:
+        host = host or _first_slurm_host(environ)
     if not host or not (port or job):
         raise ContextError(
             f"{launch.launcher} did not provide the address of rank 0 {at_rank(launch)}: expected"
             " MASTER_ADDR and MASTER_PORT. Set both to an address of rank 0 that all ranks can"
             " reach"
         )
-    return host, int(port) if port else 15_000 + zlib.crc32(job.encode()) % 17_000
+    if port:
+        return host, int(port)
+    index = zlib.crc32(job.encode()) % len(_DEFAULT_PORTS)
+    return host, _DEFAULT_PORTS[index]
 
 
 def _first_slurm_host(environ: Mapping[str, str]) -> str:
     """Return the first host of SLURM's node list, such as ``gpu07`` for ``gpu[07-09],login1``."""
     hosts = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")
     match = re.match(r"([^,\[]*)(?:\[([^\],-]*)[^\]]*\])?([^,\[]*)", hosts)
-    return "" if match is None else "".join(part or "" for part in match.groups())
+    if match is None:
+        return ""
+    return "".join(match.groups(default=""))
 
 
 def _read_launch(names: _Variables, environ: Mapping[str, str]) -> Launch | None:
-    rank, size = _get_int(environ, names.rank), _world_size(names, environ)
+    rank = _get_int(environ, names.rank)
+    size = _world_size(names, environ)
     if rank is None or size is None or rank >= size:
         return None
     local_rank = _get_int(environ, names.local_rank)
     local_size = _get_int(environ, names.local_size)
     if names.launcher == "torchrun" and local_rank is None and "KUBERNETES_PORT" in environ:
         # A PyTorchJob without torchrun runs one process per pod.
-        return Launch("Kubeflow", rank, size, 0, rank, one_host=size == 1, job="")
+        return Launch(
+            "Kubeflow", rank, size, local_rank=0, node_rank=rank, one_host=size == 1, job=""
+        )
     node_rank = _get_int(environ, names.node_rank)
-    if node_rank is None:  # MPI provides no node rank, so assume that it fills nodes in order.
-        node_rank = (rank - (local_rank or 0)) // local_size if local_size else 0
-    nodes = [environ.get(name) for name in ("SLURM_STEP_NUM_NODES", "SLURM_NNODES")]
-    one_host = size == 1 or local_size == size or (names.launcher == "srun" and "1" in nodes)
-    job = ".".join(environ[name] for name in names.job if environ.get(name, "none") != "none")
+    if node_rank is None:
+        node_rank = 0
+        if local_size:  # MPI provides no node rank, so assume that it fills nodes in order.
+            first_rank_of_node = rank - (local_rank or 0)
+            node_rank = first_rank_of_node // local_size
+    one_host = size in (1, local_size)
+    if names.launcher == "srun":
+        node_counts = (environ.get("SLURM_STEP_NUM_NODES"), environ.get("SLURM_NNODES"))
+        one_host = one_host or "1" in node_counts
+    parts = [environ.get(name, "none") for name in names.job]  # torchrun's default is "none".
+    job = ".".join(part for part in parts if part != "none")
     return Launch(names.launcher, rank, size, local_rank, node_rank, one_host, job)
 
 

@@ -141,8 +141,10 @@ def check_limits() -> Iterator[Finding]:
 
 def check_cores() -> Iterator[Finding]:
     """Warn about oversubscribed CPU cores and about a GPU that torch cannot use."""
-    launch, threads, cores = find_launch(os.environ), torch.get_num_threads(), os.cpu_count() or 1
-    ranks = 1 + (launch.local_rank or 0 if launch else 0)  # A lower bound for this host.
+    launch = find_launch(os.environ) or _LOCAL_PAIR
+    ranks = 1 + (launch.local_rank or 0)  # A lower bound for this host.
+    threads = torch.get_num_threads()
+    cores = os.cpu_count() or 1
     if ranks > 1 and ranks * threads > cores and "OMP_NUM_THREADS" not in os.environ:
         message = f"several ranks share {cores} cores, and each uses {threads} threads"
         yield Finding(message, "set OMP_NUM_THREADS to the number of cores per rank", problem=False)
@@ -215,8 +217,12 @@ class Diagnosis:
         file: str = "",
         on_success: Callable[[Exchange], None] | None = None,
     ) -> None:
-        self.launch, self.seconds, self.file, self.on_success = launch, seconds, file, on_success
-        self.rank, self.size = launch.rank, launch.size
+        self.launch = launch
+        self.seconds = seconds
+        self.file = file
+        self.on_success = on_success
+        self.rank = launch.rank
+        self.size = launch.size
         self.report = Report(
             findings=tuple(finding for check in _CHECKS for finding in check()),
             host=socket.gethostname(),
@@ -390,15 +396,26 @@ class Diagnosis:
         if self.rank == 0:
             if self.missing:
                 found[self.explain_missing_ranks()] = []
-            networks = {r: x.network for r, x in self.reports.items() if x.network is not None}
-            for rank, network in sorted(networks.items()):
-                for finding in reachability.explain(network, self.attempts_to_reach(rank)):
+            networks = self.networks()
+            for rank, network in networks.items():
+                attempts = self.attempts_to_reach(rank)
+                for finding in reachability.explain(network, attempts):
                     found[finding].append(rank)
             for finding in reachability.check_families(networks):
                 found[finding] = []
-        if errors := [(x.error_index, x.error) for x in self.reports.values() if x.error]:
-            found[Finding(f"the ranks cannot exchange: {min(errors)[1]}", "")] = []
+        failed = [report for report in self.reports.values() if report.error]
+        if failed:
+            first = min(failed, key=lambda report: (report.error_index, report.error))
+            found[Finding(f"the ranks cannot exchange: {first.error}", remedy="")] = []
         return found
+
+    def networks(self) -> dict[int, Network]:
+        """Return where the ranks listen, in order, as far as they have reported it."""
+        networks = {}
+        for rank, report in sorted(self.reports.items()):
+            if report.network is not None:
+                networks[rank] = report.network
+        return networks
 
     def explain_missing_ranks(self) -> Finding:
         """Return the finding for the ranks whose latest report has not arrived."""
@@ -432,19 +449,38 @@ class Diagnosis:
 
     def __str__(self) -> str:
         found = self.findings()
-        wrap = partial(textwrap.wrap, width=80, subsequent_indent=" " * len("PROBLEM  "))
         count = sum(finding.problem for finding in found)
-        lines = [f"torch-collectives doctor: {count or 'no'} problem{'s' * (count != 1)}", ""]
+        noun = "problem" if count == 1 else "problems"
+        lines = [f"torch-collectives doctor: {count or 'no'} {noun}", ""]
         for finding, ranks in found.items():
-            where = f" ({format_ranks(ranks)})" if 0 < len(ranks) < self.size else ""
-            title = "PROBLEM" if finding.problem else "warning"
-            lines += wrap(f"{title}  {finding.message}{where}")
-            lines += wrap(f"    fix  {finding.remedy}") if finding.remedy else []
+            lines += self.format_finding(finding, ranks)
             lines.append("")
-        rows = [_COLUMNS, *map(self.table_row, range(self.size))]
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        rows = [self.table_row(rank) for rank in range(self.size)]
+        lines += _align([_COLUMNS, *rows])
         return "\n".join(lines)
+
+    def format_finding(self, finding: Finding, ranks: list[int]) -> list[str]:
+        """Return the lines for a finding, which name its ranks unless all are affected."""
+        title = "PROBLEM" if finding.problem else "warning"
+        text = f"{title}  {finding.message}"
+        if 0 < len(ranks) < self.size:
+            text += f" ({format_ranks(ranks)})"
+        wrap = partial(textwrap.wrap, width=80, subsequent_indent=" " * len("PROBLEM  "))
+        lines = wrap(text)
+        if finding.remedy:
+            lines += wrap(f"    fix  {finding.remedy}")
+        return lines
+
+
+def _align(rows: list[tuple[str, ...]]) -> list[str]:
+    """Return the lines of a table whose columns are as wide as their longest cells."""
+    columns = zip(*rows, strict=True)
+    widths = [max(map(len, column)) for column in columns]
+    lines = []
+    for row in rows:
+        cells = map(str.ljust, row, widths)
+        lines.append("  ".join(cells).rstrip())
+    return lines
 
 
 def _publish(store: Store, key: str, record: object) -> None:
@@ -460,12 +496,14 @@ class _DefaultGroup:
 
 def _measure(exchange: Exchange, count: int) -> float:
     """Return the minimum time in seconds to shift ``count`` elements, and verify the data."""
-    block, times = torch.full((count,), float(exchange.rank), device=exchange.device), []
+    block = torch.full((count,), float(exchange.rank), device=exchange.device)
+    source = (exchange.rank - 1) % exchange.size
+    times = []
     for _ in range(20):
         start = time.perf_counter()
         received = exchange.shift(block).cpu()
         times.append(time.perf_counter() - start)
-        if not bool((received == (exchange.rank - 1) % exchange.size).all()):
+        if (received != source).any():
             raise ValueError(f"rank {exchange.rank} received corrupted data")
     return min(times)
 
@@ -483,9 +521,12 @@ def run_doctor(
         on_success: A function that every rank calls after a successful test exchange. If given,
             the report is printed only if there are findings.
     """
-    launch, file, child_pid = find_launch(os.environ), "", 0
+    launch = find_launch(os.environ)
+    file = ""
+    child_pid = 0
     if launch is None or launch.size == 1:
-        file, child_pid = tempfile.mkstemp()[1], os.fork()
+        _, file = tempfile.mkstemp()
+        child_pid = os.fork()
         launch = _LOCAL_PAIR._replace(rank=0 if child_pid else 1)
     # Launchers send SIGTERM when a rank dies. Rank 0 should still print a partial report.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -194,7 +194,8 @@ def list_candidates(store: Store, *, has_gloo_group: bool) -> Candidates:
         preferred = [default]
 
     others = [entry.address for entry in entries]
-    addresses = list(dict.fromkeys([*preferred, *named, *others]))[:_MAX_CANDIDATES]
+    unique = dict.fromkeys([*preferred, *named, *others])
+    addresses = list(unique)[:_MAX_CANDIDATES]
     count = len(set(preferred)) or len(addresses)
     return Candidates(preferred=addresses[:count], fallbacks=addresses[count:])
 
@@ -318,7 +319,8 @@ class AddressSearch:
     def _probe(self, neighbors: Mapping[int, str]) -> dict[str, list[str]]:
         unreachable = defaultdict[str, list[str]](list)
         for rank, host in neighbors.items():
-            endpoints = self._read(list[Endpoint], self._key("endpoints", rank))[:_MAX_CANDIDATES]
+            key = self._key("endpoints", rank)
+            endpoints = self._read(list[Endpoint], key)[:_MAX_CANDIDATES]
             failures = interfaces.probe(endpoints, self._probe_seconds, needs_one=True)
             unreachable[host] += [endpoint.address for endpoint in failures]
         return unreachable
@@ -358,8 +360,10 @@ def decide(offers: Sequence[Offer]) -> list[Decision]:
     for offer in offers:
         counts = failures[offer.host]
         # If all have failed and none is left to try, gloo may still connect in the other direction.
-        fewest = min((counts[address] for address in offer.candidates), default=0)
-        usable.append([address for address in offer.candidates if counts[address] == fewest])
+        own_counts = [counts[address] for address in offer.candidates]
+        fewest = min(own_counts, default=0)
+        best = [address for address in offer.candidates if counts[address] == fewest]
+        usable.append(best)
         needs_fallbacks.append(fewest > 0 and offer.has_fallbacks)
 
     if not any(needs_fallbacks):
@@ -385,12 +389,19 @@ def _pick_in_one_family(usable: Sequence[list[str]]) -> list[str]:
     # gloo cannot connect an IPv4 address to an IPv6 address.
     families = [family_of(address) for address in usable[0]]
     for family in families:
-        in_family = [[a for a in addresses if family_of(a) == family] for addresses in usable]
-        if all(in_family):
-            return [addresses[0] for addresses in in_family]
-    has_family = [families[0] in map(family_of, addresses) for addresses in usable]
-    rank = has_family.index(False)
+        choices = [_first_in_family(addresses, family) for addresses in usable]
+        if all(choices):
+            return choices
+    choices = [_first_in_family(addresses, families[0]) for addresses in usable]
+    rank = choices.index("")
     raise LookupError(
         f"the ranks have no address family in common: rank 0 has {', '.join(usable[0])}, but rank"
         f" {rank} has {', '.join(usable[rank])}"
     )
+
+
+def _first_in_family(addresses: Sequence[str], family: socket.AddressFamily) -> str:
+    for address in addresses:
+        if family_of(address) == family:
+            return address
+    return ""
