@@ -454,6 +454,8 @@ class Communicator:
             if self.shared_failure is None:  # A second signal has interrupted the diagnosis.
                 self._abort(Cause("ExchangeError", self.rank, describe(error)))
         elapsed = time.monotonic() - (started if wait is None else wait.since)
+        if wait is not None and cause.is_rank_lost:
+            timeout = min(timeout, wait.outage_timeout)  # This is the limit that has applied.
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
         # The cause comes first, because it is what the reader has to change.
         exchange = f"exchange #{label.number}" if str(label) in cause.text else label

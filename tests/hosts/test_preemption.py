@@ -209,4 +209,5 @@ def test_loss_of_a_rank_ends_a_run_that_saves_on_exceptions(
         expected = "cannot reach rank 1" if fate == "lost" else "rank 1 exited or closed"
         assert expected in last_error, job.report()
         assert "Connection reset" not in job.output(0)
+        assert "of 1800 s" not in job.output(0)
         assert (cluster.directory / "run" / "on_exception.ckpt").exists() != has_parts
