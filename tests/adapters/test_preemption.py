@@ -33,7 +33,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adapters import lightning_safeguards, lightning_signals
 from adapters.fabric import FabricAdapter
-from collectives import Exchange, Ring, compat, read_checkpoint
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh, Ring, compat, rank_local, read_checkpoint
 from collectives.errors import PeerLost
 from tests.support import accelerator, docs
 from tests.support.lightnings import GroupRanks, make_runtime
@@ -232,6 +233,50 @@ def test_sigterm_while_a_stream_waits(tmp_path: Path) -> None:
 @accelerator.ranks(2, timeout=200)
 def test_requeue_signal_while_a_stream_waits(tmp_path: Path) -> None:
     check_while_peers_wait(check_requeue, REQUEUE, tmp_path, accelerator="gpu")
+
+
+def expert_per_rank() -> Preemptible:
+    return Preemptible(has_parts=True)
+
+
+def expert_per_column() -> Preemptible:
+    """Return a model on a 2 x 2 mesh, in which each of the two experts has two copies."""
+    model = Preemptible(has_adapter=False)
+    mesh = Mesh((2, 2), axes=("data", "expert"), periodic=True)
+    model.exchange = Exchange(mesh, LightningAdapter(model))  # type: ignore[arg-type]
+    model.shift = partial(model.exchange.shift, axis="expert")
+    rank_local(model, model.exchange, "expert", axis="expert")
+    return model
+
+
+def check_with_clipping_in_bf16(folder: Path, make: Callable[[], Any], **options: Any) -> None:
+    """Signal the last rank. The resumed run must end with the weights of an uninterrupted one."""
+    last_rank = dist.get_world_size() - 1
+    check_sigterm(
+        folder,
+        lambda model: send(model, "before the exchange", (1, 1), SIGTERM, last_rank),
+        last=(1, 1),
+        make=make,
+        precision="bf16-mixed",
+        gradient_clip_val=0.05,
+        **options,
+    )
+
+
+@pytest.mark.ranks(1, 2, 3, 5, timeout=120)
+def test_sigterm_with_clipping_in_bf16(tmp_path: Path) -> None:
+    check_with_clipping_in_bf16(tmp_path, expert_per_rank)
+
+
+@pytest.mark.ranks(4, timeout=120)
+def test_sigterm_with_clipping_in_bf16_on_a_mesh(tmp_path: Path) -> None:
+    check_with_clipping_in_bf16(tmp_path, expert_per_column)
+
+
+@accelerator.lightning_ddp
+@accelerator.ranks(4, timeout=200)
+def test_sigterm_with_clipping_in_bf16_on_a_mesh_of_accelerators(tmp_path: Path) -> None:
+    check_with_clipping_in_bf16(tmp_path, expert_per_column, accelerator="gpu")
 
 
 # ---- at other places -----------------------------------------------------------------------------

@@ -42,6 +42,29 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
         assert "even_steps" in line
 
 
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(2, 3, 5)
+def test_timeout_names_the_rank_at_the_end_of_the_chain(
+    rank: int, world_size: int, same_host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 never comes. On five ranks, two of the others learn that only from their neighbors."""
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
+    Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=4)
+    dist.barrier()
+
+    def train() -> None:
+        for _ in range(world_size):
+            exchange.shift(torch.ones(1))
+
+    if rank != 0:
+        with pytest.raises(ExchangeTimeout, match="rank 0 is not in an exchange") as caught:
+            train()
+        assert not caught.value.is_rank_lost
+    dist.barrier()
+
+
 @pytest.mark.ranks(2, 3)
 def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
     exchange, x = Exchange(Ring, RawDDPAdapter(), timeout=20.0), torch.ones(1)
