@@ -210,10 +210,10 @@ class HostTransport:
                 self._backend, peer, gloo.ENVELOPE_TAG, capacity, depth=POSTED_ENVELOPES
             )
         channel = self._envelopes[peer]
-        handle = self.links.send_unless_leaving(peer, channel, parts)
-        # At the end of the last exchange, this news could reach a peer that has exited. Its kernel
-        # would then reset the connection, and drop the part of a payload that it still has.
+        # Any earlier, this news could reach a peer that has exited after its last exchange. Its
+        # kernel would then reset the connection, and drop the part of a payload that it still has.
         channel.post_receives()
+        handle = self.links.send_unless_leaving(peer, channel, parts)
         if handle is None or handle.is_lost:
             return
         self._sent_envelope_to.add(peer)
