@@ -46,8 +46,9 @@ class ExchangeError(CollectivesError, RuntimeError):
     """The base class of communication failures.
 
     Attributes:
-        is_rank_lost: Whether a rank has died or cannot be reached. A collective, such as the one
-            that saves a distributed checkpoint, would then fail or wait until its own timeout.
+        is_rank_lost: Whether a rank has died, or is on another host and cannot be reached. A
+            collective, such as the one that saves a distributed checkpoint, would then fail or wait
+            until its own timeout. A rank on this host that is only suspended does not count.
     """
 
     is_rank_lost = False

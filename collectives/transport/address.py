@@ -53,10 +53,12 @@ class Candidates(NamedTuple):
     Args:
         preferred: The addresses to try first.
         fallbacks: The addresses on which no port is opened unless the preferred ones fail.
+        has_gloo_group: Whether the first address is probably one on which the user's group works.
     """
 
     preferred: list[str]
     fallbacks: list[str]
+    has_gloo_group: bool = False
 
 
 class Offer(NamedTuple):
@@ -67,12 +69,14 @@ class Offer(NamedTuple):
         candidates: The addresses on which it could listen, with the best one first.
         unreachable: The addresses that it could not connect to, by the identity of their host.
         has_fallbacks: Whether it could offer more candidates.
+        has_gloo_group: See :class:`Candidates`.
     """
 
     host: str
     candidates: list[str]
     unreachable: Mapping[str, list[str]]
     has_fallbacks: bool = False
+    has_gloo_group: bool = False
 
 
 class Decision(NamedTuple):
@@ -197,7 +201,7 @@ def list_candidates(store: Store, *, has_gloo_group: bool) -> Candidates:
     unique = dict.fromkeys([*preferred, *named, *others])
     addresses = list(unique)[:_MAX_CANDIDATES]
     count = len(set(preferred)) or len(addresses)
-    return Candidates(preferred=addresses[:count], fallbacks=addresses[count:])
+    return Candidates(addresses[:count], addresses[count:], has_gloo_group=has_gloo_group)
 
 
 def _select_by_names(
@@ -256,7 +260,8 @@ class AddressSearch:
         decision = self._run_round(host, neighbors, candidates)
         while not decision.is_final:
             if decision.needs_fallbacks:
-                candidates = Candidates(candidates.preferred + candidates.fallbacks, fallbacks=[])
+                addresses = candidates.preferred + candidates.fallbacks
+                candidates = candidates._replace(preferred=addresses, fallbacks=[])
             self._round += 1
             decision = self._run_round(host, neighbors, candidates)
 
@@ -285,6 +290,7 @@ class AddressSearch:
                 candidates=candidates.preferred,
                 unreachable=self._probe(neighbors),
                 has_fallbacks=bool(candidates.fallbacks),
+                has_gloo_group=candidates.has_gloo_group,
             )
             self._publish(self._key("offer", self._rank), offer)
             if self._rank == 0:
@@ -363,6 +369,8 @@ def decide(offers: Sequence[Offer]) -> list[Decision]:
         own_counts = [counts[address] for address in offer.candidates]
         fewest = min(own_counts, default=0)
         best = [address for address in offer.candidates if counts[address] == fewest]
+        if fewest > 0 and offer.has_gloo_group:
+            best = offer.candidates  # No address is certain, so the default stays first.
         usable.append(best)
         needs_fallbacks.append(fewest > 0 and offer.has_fallbacks)
 

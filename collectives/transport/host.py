@@ -138,6 +138,8 @@ class HostTransport:
                 # connect() enforces the timeout of each call on lazy connections.
                 timedelta(days=1) if lazy else timedelta(seconds=timeout),
             )
+        except MalformedRecord:
+            raise  # Advice about firewalls would mislead.
         except (RuntimeError, ValueError) as error:
             raise self.connection_error(error) from error
         if len(local_ranks) > 1:

@@ -352,7 +352,7 @@ def test_any_report_to_the_doctor(data: st.DataObject) -> None:
 RECORDS_OF_RANK_1 = {
     "host": "other",
     "endpoints": [["192.0.2.2", 5000]],
-    "offer": ["other", ["192.0.2.2"], {"own": ["192.0.2.3"]}, False],
+    "offer": ["other", ["192.0.2.2"], {"own": ["192.0.2.3"]}, False, False],
 }
 
 
@@ -378,7 +378,7 @@ def search_address(records: Mapping[str, bytes], connect: mock.Mock) -> None:
 @given(data=st.data())
 def test_any_value_under_a_key_of_the_search_for_an_address(name: str, data: st.DataObject) -> None:
     value = data.draw(corruptions(encode(RECORDS_OF_RANK_1[name])))
-    with suppress(RuntimeError):  # The transport turns this into a ContextError.
+    with suppress(RuntimeError):  # The transport raises this as an error of the library.
         search_address({name: value}, mock.Mock())
 
 

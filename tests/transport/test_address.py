@@ -75,7 +75,8 @@ def test_variables_restrict_the_candidates(
     imagine_host(monkeypatch, hostname="127.0.1.1")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", gloo)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", nccl)
-    assert address.list_candidates(HashStore(), has_gloo_group=False) == (preferred, fallbacks)
+    candidates = address.list_candidates(HashStore(), has_gloo_group=False)
+    assert candidates == Candidates(preferred, fallbacks, has_gloo_group=False)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,8 @@ def test_gloo_group_prefers_only_the_default_of_torch(
     imagine_host(monkeypatch, hostname=hostname)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", gloo)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "ib")
-    assert address.list_candidates(HashStore(), has_gloo_group=True) == (preferred, fallbacks)
+    candidates = address.list_candidates(HashStore(), has_gloo_group=True)
+    assert candidates == Candidates(preferred, fallbacks, has_gloo_group=True)
 
 
 def test_infiniband_and_route_to_the_store_precede_the_hostname(
@@ -148,6 +150,16 @@ def test_neighbor_that_reaches_nothing_does_not_hide_what_the_other_has_found() 
         Offer("c", ["10.0.0.3"], {"a": [ETH1]}),
     ]
     assert decide(offers)[0] == Decision(ETH10)
+
+
+def test_default_of_a_gloo_group_beats_an_address_that_only_one_neighbor_reaches() -> None:
+    """The user's group works, so its rank must be the one that opens the connections."""
+    offers = [
+        Offer("a", [ETH1, ETH10], {}, has_gloo_group=True),
+        Offer("b", ["10.0.0.2"], {"a": [ETH1, ETH10]}, has_gloo_group=True),
+        Offer("c", ["10.0.0.3"], {"a": [ETH1]}, has_gloo_group=True),
+    ]
+    assert decide(offers)[0] == Decision(ETH1)
 
 
 @pytest.mark.parametrize(
