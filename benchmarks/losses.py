@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -12,11 +13,12 @@ from torch import Tensor
 from torch.distributed.nn.functional import all_gather
 from torch.nn.functional import cross_entropy, logsigmoid, normalize
 
+from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import ClipLoss, SigLipLoss
 
 from .exchange import Job, format_results, measure
-from .harness import Times, device, dtype, is_tiny, run_ranks
+from .harness import Times, device, dtype, is_tiny, measure_cost, run_ranks
 
 Loss = Callable[..., Tensor]
 
@@ -72,6 +74,27 @@ def measure_losses() -> dict[str, Times]:
     return measure(Ring(2), (loss_job(name, size) for name in LOSSES for size in sizes))
 
 
+def measure_memory(global_batch_size: int) -> float:
+    """Return the MiB that both passes of ``ClipLoss`` add to the peak memory of this rank."""
+    loss = ClipLoss(Exchange(Ring, RawDDPAdapter()))
+    batch_size = global_batch_size // dist.get_world_size()
+    features = normalize(torch.randn(2, batch_size, 512), dim=2).to(device(), dtype())
+    image, text = (x.requires_grad_() for x in features)
+
+    def step(rows: int) -> None:
+        value = loss(image[:rows], text[:rows], logit_scale=10.0)
+        torch.autograd.grad(cast("Tensor", value), [image, text])
+
+    step(rows=8)  # Connect the ranks.
+    return measure_cost(partial(step, batch_size)).memory
+
+
 def report() -> str:
-    """Run the jobs on two ranks and return the table."""
-    return format_results(run_ranks(2, measure_losses)[0])
+    """Run the jobs on two ranks, and return the table of times and the memory of a large batch."""
+    table = format_results(run_ranks(2, measure_losses)[0])
+    global_batch_size = 32 if is_tiny() else 32768
+    memory = max(run_ranks(2, measure_memory, global_batch_size))
+    return (
+        f"{table}\n\nWith a global batch of {global_batch_size:,} x 512 on two ranks, both passes of"
+        f" `ClipLoss` add {memory:,.0f} MiB to the peak memory of a rank."
+    )
