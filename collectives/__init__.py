@@ -1,38 +1,75 @@
-"""Differentiable neighbor exchange for PyTorch.
+"""Exchange tensors between ranks inside a PyTorch training step, with exact gradients.
 
-The package is layered, and each layer imports only from the layers below it::
+Create an :class:`Exchange` from a topology and the adapter of your runtime, and call it on every
+rank. In a LightningModule::
 
-    parallel                       context and domain parallelism for existing models
-    testing  nn  compat  tools     simulator, attention and losses, drop-in APIs, command line
-    integration                    the interface for adapters
-    training                       ranks that differ, checkpoints, evaluation
-    exchange                       the user-facing Exchange class
-    operations                     the methods of Exchange, one module per family
-    autograd                       differentiable communication, eager and compiled
-    engine                         plan execution, envelopes, failure detection
-    topology  transport  runtime   neighbor relations, data movement, rank and device discovery
-    utils  errors                  shared helpers and exception types
+    from adapters.lightning import LightningAdapter
+    from collectives import Exchange, Ring
 
-For ``exchange.shift(x)``, ``operations/p2p.py`` builds a plan of sends and receives,
-``autograd/communicate.py`` records it for autograd, ``engine/request.py`` posts the messages
-and waits for them, and ``transport/`` moves the bytes. The backward pass runs the reversed plan.
+    def __init__(self):
+        super().__init__()
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+
+    def training_step(self, batch):
+        x = self.encoder(batch)
+        from_left, from_right = self.exchange.exchange(to_left=x, to_right=x)
+        return (x * (from_left + from_right)).mean()
+
+Fabric has ``adapters.fabric.FabricAdapter``, and torchrun ``adapters.raw_ddp.RawDDPAdapter``. With
+these two, write ``exchange.join(loss).backward()``. To try a call, simulate the ranks:
+
+    >>> import torch
+    >>> from collectives import Exchange, Ring
+    >>> from collectives.testing import simulate
+    >>> def program(adapter):
+    ...     exchange = Exchange(Ring, adapter)
+    ...     return exchange.shift(torch.tensor(exchange.rank)).item()
+    >>> simulate(3, program)
+    [2, 0, 1]
+
+Where to go next:
+
+- ``help(Exchange)`` lists the operations, from ``shift`` to ``halo_exchange`` and ``all_gather``.
+- :class:`Ring`, :class:`Mesh`, :class:`Graph` and :class:`Schedule` say who the neighbors are.
+- :func:`rank_local` and :func:`independent_replicas` let the ranks hold different weights.
+- ``collectives.nn`` has ring attention and contrastive losses.
+- ``collectives.parallel``, which is experimental, splits an existing model across ranks.
+- ``python -m collectives doctor`` checks an installation and a cluster.
 """
 
-from . import errors as errors
-from .exchange import Exchange as Exchange
-from .operations.p2p import Received as Received
-from .operations.pending import Pending as Pending
-from .operations.steps import even_steps as even_steps
-from .runtime.context import Adapter as Adapter
-from .runtime.context import Context as Context
-from .topology import Graph as Graph
-from .topology import Mesh as Mesh
-from .topology import Ring as Ring
-from .topology import Schedule as Schedule
-from .training.checkpoint import read_checkpoint as read_checkpoint
-from .training.parts import LocalParts as LocalParts
-from .training.parts import independent_replicas as independent_replicas
-from .training.parts import rank_local as rank_local
-from .training.samples import gather_samples as gather_samples
+from . import errors
+from .exchange import Exchange
+from .operations.p2p import Received
+from .operations.pending import Pending
+from .operations.steps import even_steps
+from .runtime.context import Adapter
+from .runtime.context import Context
+from .topology import Graph
+from .topology import Mesh
+from .topology import Ring
+from .topology import Schedule
+from .training.checkpoint import read_checkpoint
+from .training.parts import LocalParts
+from .training.parts import independent_replicas
+from .training.parts import rank_local
+from .training.samples import gather_samples
 
+__all__ = [
+    "Adapter",
+    "Context",
+    "Exchange",
+    "Graph",
+    "LocalParts",
+    "Mesh",
+    "Pending",
+    "Received",
+    "Ring",
+    "Schedule",
+    "errors",
+    "even_steps",
+    "gather_samples",
+    "independent_replicas",
+    "rank_local",
+    "read_checkpoint",
+]
 __version__ = "0.1.0"

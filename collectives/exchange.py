@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import operator
-import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Generic, cast
@@ -12,18 +11,17 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
 
-from .autograd import compile as compiled
 from .autograd.join import check_grad_arguments, grad, join
-from .engine.call import Call, Statistics
-from .engine.description import Description
+from .engine.endpoint import Endpoint, Settings
 from .engine.messages import differentiable
 from .engine.registry import registry
-from .errors import ArgumentError, ContextError, ExchangeClosed, TopologyError
+from .engine.statistics import Statistics
+from .errors import ArgumentError
 from .operations import collective, halo, neighborhood, p2p, ring
 from .runtime.bind import GroupAdapter, group_of_device_mesh
 from .topology import Mesh, Topology
-from .utils.compiler import assume_constant_result, disable_compile
-from .utils.settings import check_settings, check_timeout
+from .utils.compiler import disable_compile
+from .utils.settings import check_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,12 +29,14 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from .engine.communicator import Communicator
     from .runtime.context import Adapter
     from .topology.mesh import Periodic
 
 E = TypeVar("E", bound="Exchange")
 TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
+
+# Besides the settings, a copy of an Exchange inherits these attributes of its endpoint.
+_COPIED_FLAGS = ("is_closed", "is_patient", "last_size")
 
 
 class Exchange(Generic[TopologyT_co]):
@@ -79,6 +79,7 @@ class Exchange(Generic[TopologyT_co]):
         [(2.0, 1.0), (0.0, 2.0), (1.0, 0.0)]
     """
 
+    # The operations are plain functions, with a module for each family.
     shift = p2p.shift
     exchange = p2p.exchange
     permute = p2p.permute
@@ -110,31 +111,17 @@ class Exchange(Generic[TopologyT_co]):
         verify: bool = True,
     ) -> None:
         _check_adapter(adapter)
-        is_function = callable(topology) and not isinstance(topology, torch.nn.Module | Exchange)
-        known = isinstance(topology, Topology) or is_function
-        if not known or cast("object", topology) is Mesh:
-            raise ArgumentError(
-                "Exchange: expected a topology, such as Ring(4), or a function of the number of"
-                " ranks, such as Ring or partial(Mesh.balanced, ndim=2), got"
-                f" {_abbreviate(topology)}"
-            )
+        _check_topology(topology)
         if not isinstance(cast("object", verify), bool):
             raise ArgumentError(f"Exchange: verify must be True or False, got {verify!r}")
-        self._description = Description(name=name or "")
-        self._verify = verify
-        self._timeout = check_timeout(timeout)
-        self._is_patient = False
-        self._statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
-        self._calls: dict[object, Call] = {}
-        self._sequence_numbers: dict[int, int] = {}
-        self._handle = compiled.register(self)
-        self._read_step: Callable[[], tuple[int, ...]] | None = getattr(adapter, "step", None)
-        self._topology_source = topology
-        self._adapter = adapter
-        self._topology: TopologyT_co | None = None
-        self._bound: Communicator | None = None
-        self._last_size = 0
-        self._closed = False
+        settings = Settings(
+            topology=topology,
+            adapter=adapter,
+            name=name or "",
+            timeout=check_timeout(timeout),
+            verify=verify,
+        )
+        self.endpoint = Endpoint(self, settings)  # All state is in there.
 
     @classmethod
     def from_device_mesh(
@@ -165,67 +152,31 @@ class Exchange(Generic[TopologyT_co]):
         topology = Mesh(mesh.shape, axes=mesh.mesh_dim_names, periodic=periodic)
         return cast("type[Exchange[Mesh]]", cls)(topology, adapter, **options)
 
-    # ---- binding to the process group ------------------------------------------------------------
-
-    @property
-    def _communicator(self) -> Communicator:
-        """The communicator of this exchange's process group."""
-        if torch.compiler.is_dynamo_compiling():
-            _bind_while_compiling(self._handle)
-        elif self._bound is None or not self._bound.usable():
-            self._bind()
-        # The Exchange is bound at this point.
-        return self._bound  # type: ignore[return-value]
-
-    def _bind(self) -> None:
-        """Bind to the process group, unless already bound. Operations do this implicitly."""
-        if self._bound is not None and self._bound.usable():
-            return
-        if self._closed:
-            raise ExchangeClosed(f"{self!r} was closed; create a new Exchange")
-        check_settings()
-        self._bound = None
-        self._calls = {}
-        self._sequence_numbers = {}
-        context = self._adapter.context()
-        if context.size == 1 and self._last_size > 1 and not context.alone:
-            raise ContextError(
-                f"this Exchange was bound to {self._last_size} ranks, but there is no process group"
-                " (it was destroyed, or this is a copy in another process). Initialize the"
-                " process group first, or pass alone=True to the adapter"
-            )
-        self._topology = _resolve(self._topology_source, context.size)
-        text = repr(self._topology)
-        # Abbreviate the repr of a large graph.
-        if len(text) >= 1000:
-            text = f"{text[:60]}... #{zlib.crc32(text.encode()):08x}"
-        self._description = self._description._replace(topology=text)
-        self._bound = registry.get(context)
-        self._last_size = context.size
-        attach = getattr(self._adapter, "attach", None)
-        if attach is not None:
-            attach(self)
+    # ---- the ranks -------------------------------------------------------------------------------
 
     @property
     def rank(self) -> int:
         """The rank of this process within the topology."""
-        return operator.index(self._communicator.rank)  # Dynamo must not make it symbolic.
+        rank = self.endpoint.communicator.rank
+        return operator.index(rank)  # Dynamo must not make it symbolic.
 
     @property
     def size(self) -> int:
         """The number of ranks in the topology."""
-        return operator.index(self._communicator.size)  # Dynamo must not make it symbolic.
+        size = self.endpoint.communicator.size
+        return operator.index(size)  # Dynamo must not make it symbolic.
 
     @property
     def device(self) -> torch.device:
         """The device of this rank. Exchanged tensors must be on it or on the CPU."""
-        return self._communicator.device
+        return self.endpoint.communicator.device
 
     @property
     def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
-        self._communicator  # noqa: B018 - binds
-        return self._topology  # type: ignore[return-value]  # The Exchange is bound at this point.
+        endpoint = self.endpoint
+        endpoint.communicator  # noqa: B018 - Unlike bind(), this also works in compiled code.
+        return endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
 
     # ---- backward and steps ----------------------------------------------------------------------
 
@@ -244,10 +195,10 @@ class Exchange(Generic[TopologyT_co]):
         Returns:
             A tensor equal to ``loss``.
         """
-        known: object = loss
-        if not isinstance(known, torch.Tensor) or not differentiable(known.dtype):
+        value: object = loss  # The caller may have ignored the annotation.
+        if not isinstance(value, torch.Tensor) or not differentiable(value.dtype):
             raise ArgumentError(f"join: expected a floating-point tensor, got {loss!r}")
-        return join(self._communicator, loss)
+        return join(self.endpoint.communicator, loss)
 
     @disable_compile
     def grad(
@@ -302,9 +253,11 @@ class Exchange(Generic[TopologyT_co]):
         """
         outputs = _as_sequence(outputs)
         inputs = _as_sequence(inputs)
-        grad_outputs = [None] * len(outputs) if grad_outputs is None else _as_sequence(grad_outputs)
+        if grad_outputs is None:
+            grad_outputs = [None] * len(outputs)
+        grad_outputs = _as_sequence(grad_outputs)
         check_grad_arguments(self, outputs, inputs, grad_outputs)
-        own = self._communicator
+        own = self.endpoint.communicator
         others = [other for other in registry.used_by_this_thread() if other is not own]
         return grad(
             [own, *others],
@@ -330,7 +283,7 @@ class Exchange(Generic[TopologyT_co]):
         """
         if any(type(n) is not int for n in numbers):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
-        communicator = self._communicator
+        communicator = self.endpoint.communicator
         communicator.check_ready()
         communicator.step = numbers
         communicator.order.end_step()
@@ -346,9 +299,9 @@ class Exchange(Generic[TopologyT_co]):
             (time that the host was blocked). Each also appears per operation, as in
             ``shift/bytes``. Local copies and control messages are not counted.
         """
-        self._communicator  # noqa: B018 - binds
+        self.endpoint.bind()
         total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
-        for operation, counted in list(self._statistics.items()):
+        for operation, counted in list(self.endpoint.statistics.items()):
             for name, value in counted.as_dict().items():
                 total[name] += value
                 total[f"{operation}/{name}"] = value
@@ -365,7 +318,7 @@ class Exchange(Generic[TopologyT_co]):
         Args:
             reason: The text to include in the error on all ranks.
         """
-        self._communicator.leave(f"aborted: {reason}", failed=True)
+        self.endpoint.communicator.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
         """Close this Exchange, but not its process group.
@@ -373,17 +326,7 @@ class Exchange(Generic[TopologyT_co]):
         This does not communicate, but the other ranks must not use their counterpart afterward.
         Those that wait for this one in it raise ``PeerLost``.
         """
-        communicator = self._unbind()
-        if communicator is not None:
-            communicator.progress.closed.append(self._sequence_numbers)
-            communicator.run_deferred()
-
-    def _unbind(self) -> Communicator | None:
-        """Mark this Exchange as closed, and return its communicator if it has a usable one."""
-        communicator = self._bound
-        self._bound = None
-        self._closed = True
-        return communicator if communicator is not None and communicator.usable() else None
+        self.endpoint.close()
 
     def __enter__(self: E) -> E:
         return self
@@ -394,32 +337,24 @@ class Exchange(Generic[TopologyT_co]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if error is None or (isinstance(error, SystemExit) and not error.code):
-            communicator = self._bound
-            try:
-                self.close()
-            except BaseException as deferred:
-                _report(communicator, deferred)
-                raise
+        is_clean_exit = isinstance(error, SystemExit) and not error.code
+        if error is None or is_clean_exit:
+            self.endpoint.close_and_report()
         else:
-            _report(self._unbind(), error)
+            self.endpoint.close(error)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the process-local state."""
-        return {
-            **self.__dict__,
-            "_bound": None,
-            "_statistics": None,
-            "_read_step": None,
-            "_calls": {},
-            "_sequence_numbers": {},
-        }
+        """Leave out the endpoint, because a process group cannot be copied. A copy binds again."""
+        state = dict(self.__dict__)
+        endpoint = state.pop("endpoint")
+        state["settings"] = endpoint.settings
+        state["flags"] = {name: getattr(endpoint, name) for name in _COPIED_FLAGS}
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state)
-        self._statistics = defaultdict(Statistics)
-        self._read_step = getattr(self._adapter, "step", None)
-        self._handle = compiled.register(self)
+        self.endpoint = Endpoint(self, state.pop("settings"))
+        vars(self.endpoint).update(state.pop("flags"))
+        vars(self).update(state)
 
     if not TYPE_CHECKING:  # A type checker should keep reporting these mistakes.
 
@@ -439,27 +374,7 @@ class Exchange(Generic[TopologyT_co]):
             raise AttributeError("an Exchange has no world_size; write exchange.size")
 
     def __repr__(self) -> str:
-        name = f", name={self._description.name!r}" if self._description.name else ""
-        topology = getattr(self._topology_source, "__name__", None) or repr(self._topology_source)
-        return f"Exchange({topology}, {type(self._adapter).__name__}{name})"
-
-
-def _report(communicator: Communicator | None, error: BaseException) -> None:
-    """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
-    if communicator is None:
-        return
-    if communicator.size > 1:
-        communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
-    else:
-        communicator.forget_pending()
-
-
-@assume_constant_result
-def _bind_while_compiling(handle: str) -> None:
-    """Call ``_bind`` at trace time instead of tracing it."""
-    exchange = compiled.find(handle)
-    assert isinstance(exchange, Exchange)
-    exchange._bind()
+        return str(self.endpoint)
 
 
 def _as_sequence(values: object) -> Sequence[Any]:
@@ -477,24 +392,22 @@ def _check_adapter(adapter: object) -> None:
         )
 
 
+def _check_topology(topology: object) -> None:
+    if isinstance(topology, Topology):
+        return
+    # These mistakes are callable too. The class Mesh needs a shape, and not a number of ranks.
+    is_mistake = isinstance(topology, torch.nn.Module | Exchange) or topology is Mesh
+    if is_mistake or not callable(topology):
+        raise ArgumentError(
+            "Exchange: expected a topology, such as Ring(4), or a function of the number of"
+            " ranks, such as Ring or partial(Mesh.balanced, ndim=2), got"
+            f" {_abbreviate(topology)}"
+        )
+
+
 def _abbreviate(value: object) -> str:
     """Return a description of a wrong argument that fits on a line, even for a whole model."""
     text = repr(value)
     if len(text) > 80 or "\n" in text:
         return f"an object of type {type(value).__name__}"
     return text
-
-
-def _resolve(source: TopologyT_co | Callable[[int], TopologyT_co], size: int) -> TopologyT_co:
-    topology: object = source if isinstance(source, Topology) else source(size)
-    if not isinstance(topology, Topology):
-        raise TopologyError(
-            "Exchange: expected a topology or a function of the world size that returns one,"
-            f" got {topology!r} from {source!r}"
-        )
-    if topology.size != size:
-        raise TopologyError(
-            f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
-            f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
-        )
-    return cast("TopologyT_co", topology)

@@ -17,13 +17,14 @@ from .sparse import to_dense
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.call import Call, ExchangeLike
+    from ..engine.call import Call
     from ..engine.communicator import Communicator
+    from ..engine.endpoint import Endpoint
     from ..engine.plan import Plan
 
 
 def make_call(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None,
@@ -35,18 +36,19 @@ def make_call(
     Raises:
         ArgumentError: If a tensor or ``fill`` is invalid.
     """
-    communicator = exchange._communicator
+    communicator = endpoint.communicator
     operation = plan.operation
     tensors = [checked(communicator, operation, x) for x in tensors]
     call = prepare_call(
-        exchange,
+        endpoint,
         plan,
         tuple([(x.shape, x.dtype) for x in tensors]),
         expected,
         device=device or common_device(communicator, operation, tensors),
         grad=torch.is_grad_enabled(),
     )
-    if type(fill) is not int or fill != 0:
+    is_default_fill = type(fill) is int and fill == 0
+    if not is_default_fill:
         check_fill(communicator, operation, call.expected, fill)
     return call, tensors
 
@@ -140,17 +142,20 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     Raises:
         ArgumentError: If it is not a dense tensor with data on a supported device.
     """
-    if (
+    is_ordinary = (
         type(x) in _PLAIN_CLASSES
         and (x.is_cpu or x.device == communicator.device)
         and x.layout is torch.strided
         and x.dtype in _COMMON_DTYPES
         and not x.is_nested
         and _has_storage(x)
-    ):
+    )
+    if is_ordinary:
         return x
-    if refusal := _find_refusal(x, communicator.device):
-        raise rank_error(communicator, operation, *refusal)
+    refusal = _find_refusal(x, communicator.device)
+    if refusal is not None:
+        problem, remedy = refusal
+        raise rank_error(communicator, operation, problem, remedy)
     if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
         # A wrapper subclass has no memory of its own. Cloning waits for an AsyncCollectiveTensor,
         # which tensor-parallel layers return, and unwraps it.

@@ -3,6 +3,10 @@
 The backward of an exchange runs the reversed plan, which returns each gradient to the rank that
 sent the tensor. An absent gradient stays ``None``, as it would in a single process.
 
+An exchange runs first, outside of autograd, and is recorded afterward, because a collective learns
+only from the envelopes whether it has a backward. The ``forward`` methods below therefore do not
+communicate. They connect results that already exist to the inputs.
+
 Whatever a neighbor operation receives in grad mode requires grad, because the ranks of an open ring
 could not otherwise be sure to reach each other's exchanges. In a collective, only the tensors that
 require grad on some rank have a backward (see ``engine/flow.py``).
@@ -43,14 +47,15 @@ from .token import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ..engine.call import Call, ExchangeLike
+    from ..engine.call import Call
     from ..engine.description import Label
+    from ..engine.endpoint import Endpoint
     from ..engine.messages import Spec
     from ..engine.plan import Plan
 
 
 def communicate(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None = None,
@@ -61,7 +66,7 @@ def communicate(
     """Send one tensor per send of the plan, and return one tensor per receive.
 
     Args:
-        exchange: The Exchange to communicate over.
+        endpoint: The endpoint of the Exchange to communicate over.
         plan: The transfers of this rank. Gradients follow the reversed plan.
         tensors: The tensors to send. They need not be contiguous.
         expected: The shape and dtype of each received tensor. Defaults to those of ``tensors``.
@@ -73,8 +78,8 @@ def communicate(
         ExchangeError: If communication fails.
     """
     if torch.compiler.is_compiling():
-        return compiled.communicate(exchange, plan, tensors, expected, fill, device)
-    call, tensors = make_call(exchange, plan, tensors, expected, fill, device)
+        return compiled.communicate(endpoint, plan, tensors, expected, fill, device)
+    call, tensors = make_call(endpoint, plan, tensors, expected, fill, device)
     if transforms_active():
         return transforms.communicate(call, Options(fill=fill), tensors)
     if not _needs_autograd(call):
@@ -82,14 +87,15 @@ def communicate(
         if plan.collective and call.grad:
             record_constant(call.communicator, call.device)
         return results
-    flow = None
+
+    flow = None  # Without it, every floating-point tensor has a gradient.
     if plan.collective and call.has_envelopes and not forward_ad_active():
         flow = GradientFlow(call, [x.requires_grad for x in tensors])
     return _run_recorded(call, Options(fill=fill, flow=flow), tensors)
 
 
 def start_communicate(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None = None,
@@ -103,9 +109,9 @@ def start_communicate(
     computation between them overlaps with communication in both passes.
     """
     if transforms_active() or forward_ad_active():
-        arrived = communicate(exchange, plan, tensors, expected, fill=fill, device=device)
+        arrived = communicate(endpoint, plan, tensors, expected, fill=fill, device=device)
         return lambda: arrived
-    call, tensors = make_call(exchange, plan, tensors, expected, fill, device)
+    call, tensors = make_call(endpoint, plan, tensors, expected, fill, device)
     if not _needs_autograd(call):
         return request.start(call, tensors, Options(fill=fill)).wait
     with torch.no_grad():
@@ -125,7 +131,7 @@ def start_communicate(
 
 
 def start_gradient_exchange(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     gradients: Sequence[Tensor | None],
     sent: Sequence[Spec],
@@ -139,7 +145,7 @@ def start_gradient_exchange(
     ``None``, or that has no source rank, arrives as ``None``. The caller must always wait.
     """
     call = prepare_call(
-        exchange, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
+        endpoint, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
     )
     return request.start(call, gradients, Options()).wait
 
@@ -178,7 +184,7 @@ def _run_recorded(
         *tensors,
         is_gradient=forward_token is not None,
     )
-    return outputs[: len(results)]
+    return outputs[: len(results)]  # An anchor may follow them.
 
 
 class _Backward:
@@ -202,7 +208,7 @@ class _Backward:
     ) -> None:
         self.call = call
         self._label = label
-        self._exchange = call.exchange  # The call holds only a weak reference.
+        self._endpoint = call.endpoint  # The call holds only a weak reference.
         self._requires_grad = [x is not None and x.requires_grad for x in tensors]
         if flow is None:
             self._sends = call.differentiable_sends
@@ -217,11 +223,11 @@ class _Backward:
         """Put the node that starts this backward on the token chain, and return its outputs."""
         ctx.backward_pass = self
         constants = [results[j] for j in self._constants]
+        # Autograd runs a node on the thread of the device that its differentiable outputs are on.
+        # If it has none there, an empty one is added. In a double backward, a result may be None.
         device = link.backward_device(self.call.device)
-        # In a double backward, the results are gradients and may be None.
-        reaches_device = device == self.call.device and any(
-            results[j] is not None for j in self._receives
-        )
+        has_differentiable_result = any(results[j] is not None for j in self._receives)
+        reaches_device = has_differentiable_result and device == self.call.device
         if not reaches_device and not forward_ad_active():
             results = [*results, device_anchor(device)]
         return link.finish_forward(ctx, results, label=self._label, constants=constants)
@@ -248,7 +254,7 @@ class _Backward:
                 gradients[i] = gradient
         wanted = compress(gradients, self._requires_grad)
         if any(gradient is None for gradient in wanted):
-            propagate_absence(ctx)
+            propagate_absence(ctx)  # Some nodes upstream would turn None into zeros, or fail.
         return gradients
 
 
@@ -271,7 +277,9 @@ class _Communicate(torch.autograd.Function):
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         token, _ = ctx.link.begin_backward_with_token(ctx)
         ctx.backward_pass.start(token, grad_outputs)
-        return None, None, None, None, None, *ctx.backward_pass.finish(ctx)
+        gradients = ctx.backward_pass.finish(ctx)
+        # The previous token gets None, which is enough for autograd to run its node next.
+        return None, None, None, None, None, *gradients
 
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
@@ -279,8 +287,10 @@ class _Communicate(torch.autograd.Function):
             return _run_recorded(call, Options(), tensors)
 
         call = ctx.backward_pass.call
-        received = send_tangents(call, tangents[len(tangents) - len(call.sent) :], run)
-        return torch.zeros(0, device="cpu"), *received
+        num_other_arguments = len(tangents) - len(call.sent)
+        received = send_tangents(call, tangents[num_other_arguments:], run)
+        token_tangent = torch.zeros(0, device="cpu")
+        return token_tangent, *received
 
 
 class _Start(torch.autograd.Function):

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
-from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
@@ -22,46 +20,28 @@ from torch.fx.node import has_side_effect
 from ..engine import request
 from ..engine.call import differentiable_indices, phase_of_gradient, prepare_call
 from ..engine.description import Description, Label
+from ..engine.endpoint import find_endpoint
 from ..engine.envelope import ANY_FORWARD
 from ..engine.messages import Spec, spec_of
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
-from ..utils.compiler import assume_constant_result, specialize
-from ..utils.torch_internals import inside_backward
+from ..utils.compiler import specialize
+from ..utils.torch_internals import assume_constant_result, inside_backward
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.call import ExchangeLike
     from ..engine.communicator import Communicator
+    from ..engine.endpoint import Endpoint
 
 _MAX_COLLECTIVE_PEERS = 32  # A native collective sends 2 * log3(n) envelopes.
-
-# Operators cannot take Python objects, so compiled graphs refer to an Exchange by its handle.
-_handles = count()
-_exchanges: WeakValueDictionary[str, ExchangeLike] = WeakValueDictionary()
-
-
-def register(exchange: ExchangeLike) -> str:
-    """Return the handle by which compiled code finds an Exchange.
-
-    The handle is a string because Dynamo may treat an integer as dynamic.
-    """
-    handle = f"exchange {next(_handles)}"
-    _exchanges[handle] = exchange
-    return handle
-
-
-def find(handle: str) -> ExchangeLike:
-    """Return the Exchange with this handle."""
-    return _exchanges[handle]
 
 
 class _Constants(NamedTuple):
     """The compile-time arguments of an exchange, which the graph stores as a JSON string."""
 
-    exchange: str
+    handle: str  # That of the endpoint.
     plan: Plan
     outputs: Sequence[tuple[str, int]]  # The dtype name and ndim of each received tensor.
     device: str
@@ -84,10 +64,17 @@ def _encode_value(value: object) -> object:
 
 @lru_cache(maxsize=4096)
 def _deserialize(text: str) -> _Constants:
-    exchange, plan, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
-    name, sends, receives, *plan_options = plan[:6]  # A graph does not keep Plan.inputs.
-    sends, receives = (tuple(Transfer(*t) for t in side) for side in (sends, receives))
-    return _Constants(exchange, Plan(name, sends, receives, *plan_options), *others)
+    handle, fields, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
+    name, sends, receives, arguments, collective, native, *_ = fields  # Plan.inputs is dropped.
+    plan = Plan(
+        name=name,
+        sends=tuple(Transfer(*send) for send in sends),
+        receives=tuple(Transfer(*receive) for receive in receives),
+        arguments=arguments,
+        collective=collective,
+        native=native,
+    )
+    return _Constants(handle, plan, *others)
 
 
 @assume_constant_result
@@ -98,14 +85,13 @@ def _is_exporting() -> bool:
 
 def _as_tuples(plan: Plan) -> tuple[object, ...]:
     # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
-    sends, receives = (
-        tuple([tuple(map(specialize, t)) for t in side]) for side in (plan.sends, plan.receives)
-    )
+    sends = tuple([tuple(map(specialize, send)) for send in plan.sends])
+    receives = tuple([tuple(map(specialize, receive)) for receive in plan.receives])
     return plan.name, sends, receives, plan.arguments, plan.collective, plan.native
 
 
 def communicate(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     tensors: Sequence[Tensor],
     expected: Sequence[Spec] | None,
@@ -115,26 +101,29 @@ def communicate(
     """Add an exchange to the graph that is being traced."""
     if _is_exporting():
         raise ArgumentError("torch.export cannot export exchanges; export the code without them")
-    order = exchange._communicator.order
+    communicator = endpoint.communicator
+    order = communicator.order
     grad = torch.is_grad_enabled()
-    specs = [(x.shape, x.dtype) for x in tensors] if expected is None else expected
+    specs: Sequence[tuple[Sequence[int], torch.dtype]] | None = expected
+    if specs is None:
+        specs = [(x.shape, x.dtype) for x in tensors]
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     # A rank that only sends has no outputs, but it receives gradients in the backward pass.
     dtypes = [x.dtype for x in tensors] + [dtype for dtype, _ in outputs]
-    linked = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
+    is_on_chain = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
     if tensors or device is None:
-        device = common_device(exchange._communicator, plan.operation, tensors)
+        device = common_device(communicator, plan.operation, tensors)
     text = _serialize(
-        exchange._handle, _as_tuples(plan), outputs, device, grad, "forward", specialize(fill)
+        endpoint.handle, _as_tuples(plan), outputs, device, grad, "forward", specialize(fill)
     )
     sizes = [size for shape, _ in specs for size in shape]
-    token = order.token if linked else None
+    token = order.token if is_on_chain else None
     received: list[Tensor]
     token, number, _, *received = torch.ops.collectives.communicate(
         list(tensors), token, order.compiled_number, None, sizes, text
     )
     order.set_compiled_number(number)
-    if linked:
+    if is_on_chain:
         order.advance(token)
     return received
 
@@ -158,15 +147,28 @@ def _run(
     sizes: Sequence[int],
     text: str,
 ) -> list[Tensor]:
+    """Run an exchange of a compiled graph.
+
+    Args:
+        tensors: The tensors to send.
+        token: The previous token, or ``None`` if the exchange has no backward.
+        number: The number of the previous exchange or, in backward, of the forward exchange.
+        sequence_numbers: In backward, the (peer, sequence number) pairs of the forward exchange.
+        sizes: The shapes of the results, one after another. They may be dynamic.
+        text: The :class:`_Constants`.
+
+    Returns:
+        The next token, this exchange's number and its sequence numbers, and then the results.
+    """
     constants = _deserialize(text)
-    exchange = _exchanges.get(constants.exchange)
-    if exchange is None:
+    endpoint = find_endpoint(constants.handle)
+    if endpoint is None:
         raise ContextError(
             f"{constants.plan.operation}: this compiled code belongs to an Exchange that no"
             " longer exists; call torch.compiler.reset() to recompile it"
         )
     call = prepare_call(
-        exchange,
+        endpoint,
         constants.plan,
         tuple([(x.shape, x.dtype) for x in tensors]),
         _specs(constants, sizes),
@@ -179,22 +181,31 @@ def _run(
     order = call.communicator.order
     forward = None
     if sequence_numbers is not None:
-        forward = Label(int(number), Description(), "", dict(sequence_numbers.tolist()))
+        forward = Label(
+            number=int(number),
+            description=Description(),
+            call_site="",
+            sequence_numbers=dict(sequence_numbers.tolist()),
+        )
         order.record_backward(order.find_chain(forward.number))
     options = request.Options(forward, constants.fill)
     label, received = request.run(call, tensors, options)
     received = zeros_for_absent(call.device, call.expected, received)
     if forward is None and token is not None and not inside_backward():
         order.open_chain().add(label)
-        order.compiled_exchanges.add(exchange)
+        order.compiled_endpoints.add(endpoint)
+
     rows = list(label.sequence_numbers.items())
     if inside_backward():
         # A checkpoint hands these to the backward, whereas an eager peer keeps the original ones.
         rows = [(peer, ANY_FORWARD) for peer, _ in rows]
-    rows += [(-1, 0)] * (_max_peers(call.plan) - len(rows))
+    num_unused_rows = _max_peers(call.plan) - len(rows)
+    rows += [(-1, 0)] * num_unused_rows  # The graph expects a table of a fixed size.
     with torch.inference_mode(mode=False):  # A later graph may use these outside inference mode.
-        numbers = [torch.tensor(values, device="cpu") for values in ([label.number], rows)]
-        return [torch.empty(0, device="cpu"), *numbers, *received]
+        next_token = torch.empty(0, device="cpu")
+        new_number = torch.tensor([label.number], device="cpu")
+        table = torch.tensor(rows, device="cpu")
+    return [next_token, new_number, table, *received]
 
 
 def _fake(
@@ -221,23 +232,27 @@ def _max_peers(plan: Plan) -> int:
 
 
 def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
-    remaining = iter(sizes)
-    return tuple(
-        [
-            Spec(tuple([next(remaining) for _ in range(dims)]), getattr(torch, dtype))
-            for dtype, dims in constants.outputs
-        ]
-    )
+    """Return the specs of the results. For example, sizes 2, 3, 5 may be a matrix and a vector."""
+    specs = []
+    start = 0
+    for dtype, ndim in constants.outputs:
+        shape = tuple(sizes[start : start + ndim])
+        specs.append(Spec(shape, getattr(torch, dtype)))
+        start += ndim
+    return tuple(specs)
 
 
 def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
     tensors, token, _, _, ctx.sizes, ctx.text = inputs
-    ctx.linked = token is not None
+    ctx.is_on_chain = token is not None
     ctx.sent = [spec_of(x) for x in tensors]
-    ctx.save_for_backward(output[1], output[2])
+    _, number, sequence_numbers, *_ = output
+    ctx.save_for_backward(number, sequence_numbers)
 
 
 def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
+    """Add the reversed exchange to the backward graph. The token chain runs in reverse, too."""
+    grad_token, _, _, *grad_results = gradients
     constants = _deserialize(ctx.text)
     specs = _specs(constants, ctx.sizes)
     sends = differentiable_indices(ctx.sent)
@@ -246,18 +261,18 @@ def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
     leaving = [specs[j] for j in receives]
     arriving = [ctx.sent[i] for i in sends]
     device = torch.device(constants.device)
-    filled = zeros_for_absent(device, leaving, drop_integers(specs, gradients[3:]))
+    filled = zeros_for_absent(device, leaving, drop_integers(specs, grad_results))
     outputs = [(dtype, len(shape)) for shape, dtype in arriving]
     phase = phase_of_gradient(constants.phase)
-    text = _serialize(constants.exchange, plan, outputs, device, constants.grad, phase, 0)
+    text = _serialize(constants.handle, plan, outputs, device, constants.grad, phase, 0)
     sizes = [size for shape, _ in arriving for size in shape]
     token, _, _, *received = torch.ops.collectives.communicate(
-        filled, gradients[0], *ctx.saved_tensors, sizes, text
+        filled, grad_token, *ctx.saved_tensors, sizes, text
     )
     results = none_for_integers(ctx.sent, received)
     # PyTorch treats an empty list as a list of tensors, and expects a list as its gradient.
     grad_sizes: list[None] | None = None if ctx.sizes else []
-    return results, token if ctx.linked else None, None, None, grad_sizes, None
+    return results, token if ctx.is_on_chain else None, None, None, grad_sizes, None
 
 
 _communicate = torch.library.custom_op(

@@ -69,11 +69,20 @@ def grad(
     Autograd skips the nodes that are not on a path from an output to an input. A whole token chain
     is on such a path if its last token is an output and its root is an input.
     """
-    # This rank's outputs may be constants, while other ranks still owe it gradients.
-    pairs = [pair for pair in zip(outputs, grad_outputs, strict=True) if pair[0].requires_grad]
-    tokens = [communicator.order.last_token() for communicator in communicators]
-    pairs += [(token, torch.zeros_like(token)) for token in tokens if token is not None]
-    if not pairs and not torch.is_grad_enabled():
+    starts = []
+    start_gradients = []
+    for output, gradient in zip(outputs, grad_outputs, strict=True):
+        # This rank's outputs may be constants, while other ranks still owe it gradients.
+        if output.requires_grad:
+            starts.append(output)
+            start_gradients.append(gradient)
+    for communicator in communicators:
+        token = communicator.order.last_token()
+        if token is not None:
+            starts.append(token)
+            start_gradients.append(torch.zeros_like(token))
+
+    if not starts and not torch.is_grad_enabled():
         raise rank_error(
             communicators[0],
             "grad",
@@ -81,7 +90,7 @@ def grad(
             "compute the outputs under torch.enable_grad(); in Lightning's evaluation, also pass"
             " inference_mode=False to the Trainer",
         )
-    if not pairs:
+    if not starts:
         return (None,) * len(inputs)
     roots = [communicator.order.root_token for communicator in communicators]
     # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
@@ -89,9 +98,9 @@ def grad(
     # create_graph=True, it would also number the new nodes separately from those of this thread.
     with torch.autograd.set_multithreading_enabled(False):
         gradients = torch.autograd.grad(
-            [output for output, _ in pairs],
+            starts,
             [*inputs, *roots],
-            cast("list[Tensor]", [gradient for _, gradient in pairs]),
+            cast("list[Tensor]", start_gradients),
             retain_graph=retain_graph,
             create_graph=create_graph,
             allow_unused=True,
@@ -100,6 +109,8 @@ def grad(
 
 
 class _Join(torch.autograd.Function):
+    """An identity on the loss that also takes the last token as an input."""
+
     @staticmethod
     def forward(ctx: Any, loss: Tensor, token: Tensor) -> Tensor:
         ctx.set_materialize_grads(False)

@@ -68,17 +68,23 @@ def apply_ordered(
     order = communicator.order
     # A checkpoint's recomputation repeats exchanges that are already on a chain.
     recomputing = not is_gradient and inside_backward()
-    chain = order.open_chain() if torch.is_grad_enabled() and not recomputing else None
-    token = previous = order.root_token if chain is None else order.token
+    if recomputing or not torch.is_grad_enabled():
+        link = Link(communicator, chain=None, is_freed=False)
+        _, *outputs = function.apply(link, order.root_token, *args)
+        return outputs
+
+    chain = order.open_chain()
+    previous_token = order.token
     is_freed = False
-    if chain is not None and not is_gradient:
+    if not is_gradient:
         args, is_freed = prepare_inputs(communicator, args)
     link = Link(communicator, chain, is_freed=is_freed)
-    token, *outputs = function.apply(link, token, *args)
-    if chain is not None:
+    token, *outputs = function.apply(link, previous_token, *args)
+    if order.token is not previous_token:
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
-        order.advance(token if order.token is previous else token + order.token)
-    return list(outputs)
+        token = token + order.token
+    order.advance(token)
+    return outputs
 
 
 def record_constant(communicator: Communicator, device: torch.device) -> None:
@@ -162,8 +168,9 @@ class Link:
     def backward_device(self, device: torch.device) -> torch.device:
         """Return the device on whose autograd thread a node with tensors on ``device`` must run.
 
-        That is the accelerator once the chain has a node there. Its thread would otherwise go on,
-        and repeat the exchanges of an earlier checkpoint before this node has run its own.
+        Autograd has a thread for the CPU and one for the accelerator. Once a chain has a node on
+        the accelerator, its later nodes must run there too. Otherwise that thread could run ahead,
+        and repeat the exchanges of an earlier checkpoint while the CPU's is still at this node.
         """
         if self._chain is not None and self._chain.uses_accelerator:
             return self._communicator.device
@@ -188,12 +195,15 @@ class Link:
                 ``forward`` started.
             constants: The outputs that do not require grad.
         """
-        if label is None and self._communicator.progress.count > self._previous_count:
-            label = self._communicator.progress.latest
-        if label is not None and self._chain is not None:
-            self._chain.add(label)
-        if self._chain is not None and any(x is not None and not x.is_cpu for x in outputs):
-            self._chain.uses_accelerator = True
+        progress = self._communicator.progress
+        forward_has_exchanged = progress.count > self._previous_count
+        if label is None and forward_has_exchanged:
+            label = progress.latest
+        if self._chain is not None:
+            if label is not None:
+                self._chain.add(label)
+            if any(x is not None and not x.is_cpu for x in outputs):
+                self._chain.uses_accelerator = True
         self._label = label
         ctx.link = self
         # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
@@ -210,7 +220,8 @@ class Link:
         Raises:
             ExchangeError: If an earlier backward pass has freed the node.
         """
-        return self.begin_backward_with_token(ctx)[1]
+        _, saved = self.begin_backward_with_token(ctx)
+        return saved
 
     def begin_backward_with_token(self, ctx: Any) -> tuple[Tensor, list[Any]]:
         """Like :meth:`begin_backward`, but also return the node's own token."""
@@ -264,14 +275,21 @@ def prepare_inputs(
     detached. Otherwise the token would lead the next backward pass into that graph.
     """
     inputs = list(args)
-    freed = []
+    num_with_grad = 0
+    num_freed = 0
     for index, x in enumerate(args):
-        if isinstance(x, Tensor) and x.requires_grad:
-            freed.append(_is_freed(x))
-            if freed[-1] and not forward_ad_active():
-                inputs[index] = leaf = x.detach().requires_grad_()
-                leaf.register_hook(partial(_reject_gradient, at_rank(communicator)))
-    return tuple(inputs), bool(freed) and all(freed)
+        if not isinstance(x, Tensor) or not x.requires_grad:
+            continue
+        num_with_grad += 1
+        if not _is_freed(x):
+            continue
+        num_freed += 1
+        if not forward_ad_active():
+            leaf = x.detach().requires_grad_()
+            leaf.register_hook(partial(_reject_gradient, at_rank(communicator)))
+            inputs[index] = leaf
+    are_all_freed = 0 < num_freed == num_with_grad
+    return tuple(inputs), are_all_freed
 
 
 def _is_freed(x: Tensor) -> bool:
@@ -283,9 +301,11 @@ def _is_freed(x: Tensor) -> bool:
     while stack:
         node = stack.pop()
         link = getattr(node, "link", None)
+        is_exchange = isinstance(link, Link)
         if saved_tensors_freed(node) or (isinstance(link, Link) and link.is_freed):
             continue
-        if isinstance(link, Link) or not node.next_functions or len(visited) > _MAX_VISITED_NODES:
+        is_leaf = not node.next_functions
+        if is_exchange or is_leaf or len(visited) > _MAX_VISITED_NODES:
             return False
         parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
         visited |= parents

@@ -98,7 +98,7 @@ class _Transformed(torch.autograd.Function):
     ) -> tuple[tuple[Tensor, ...], tuple[int, ...]]:
         size = info.batch_size
         batched_call = prepare_call(
-            call.exchange,
+            call.endpoint,
             call.plan,
             _batched(call.sent, size),
             _batched(call.expected, size),

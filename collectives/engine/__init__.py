@@ -1,19 +1,28 @@
 """Executes plans, and explains exchanges that do not complete. See ``docs/inside.md``.
 
-Each module imports only those above it:
+An exchange that goes well uses these modules:
 
-``plan``          which tensors each rank sends and receives in an operation
-``diagnosis``     says in the user's terms why two exchanges do not match
-``description``   what the ranks must agree on, in readable form
-``envelope``      the message with which two ranks begin every exchange
-``messages``      groups the tensors of a plan by peer, and small ones into buckets
-``order``         the order of exchanges in the backward pass
-``rendezvous``    the startup handshake through the store
-``watchdog``      explains stalls, and shares the cause of a failure
-``communicator``  the state of one process group: transports, progress and failure
+``endpoint``      the state of one Exchange: its settings, its process group and its cached calls
+``plan``          which tensors a rank sends and receives in an operation
 ``call``          a plan specialized to its tensors, and cached
-``flow``          which tensors of a collective get a gradient
+``messages``      groups the tensors of a call by peer, and small ones into buckets
 ``request``       one exchange in flight
-``signals``       makes waits interruptible by Ctrl-C
+``envelope``      the message with which two ranks begin every exchange
+``description``   what the ranks must agree on, in readable form
+``order``         the order of exchanges in the backward pass
+``flow``          which tensors of a collective get a gradient
+``statistics``    counts traffic and waiting
+``capture``       which exchanges a CUDA graph may record
+``communicator``  the state of one process group: transports, progress and failure
+
+These start and end a process group's communication, and explain what went wrong:
+
 ``registry``      the communicators of this process and their lifetime
+``rendezvous``    the startup handshake through the store
+``store``         notices that the store has stopped answering
+``progress``      what a rank has done, and what it is waiting for
+``heartbeat``     asks the peers whom they are waiting for, and tells them of a failure
+``watchdog``      explains stalls, and shares the cause of a failure
+``diagnosis``     says in the user's terms why two exchanges do not match
+``signals``       makes waits interruptible by Ctrl-C
 """

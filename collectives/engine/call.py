@@ -1,11 +1,14 @@
-"""Specializes a plan to the shapes of its tensors. This is slow, so the result is cached."""
+"""Specializes a plan to the shapes of its tensors. This is slow, so the result is cached.
+
+A :class:`Call` is all that is known about an exchange before it runs, and a training loop uses the
+same one in every step. Each run of it is a ``Request``.
+"""
 
 from __future__ import annotations
 
 import weakref
-from collections import defaultdict
 from functools import cached_property
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from ..transport import eager_limit
 from ..utils.dissemination import dissemination
@@ -24,100 +27,24 @@ from .messages import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     import torch
 
-    from ..topology import Topology
     from .communicator import Communicator
-    from .plan import Plan
+    from .endpoint import Endpoint
+    from .plan import Plan, Transfer
 
 _MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
 _MAX_DERIVED_CALLS = 16  # A call has one for each set of tensors that has required grad.
-
-
-class Statistics:
-    """Traffic counters for one operation of an Exchange, including its backward pass.
-
-    Attributes:
-        waited: The seconds for which the host was blocked.
-        waited_by_peer: The part of that time in which it waited for a peer to reach the same call,
-            by global rank.
-    """
-
-    def __init__(self) -> None:
-        self.exchanges = 0
-        self.messages_sent = 0
-        self.bytes_sent = 0
-        self.bytes_received = 0
-        self.seconds = 0.0
-        self.waited = 0.0
-        self.waited_by_peer: defaultdict[int, float] = defaultdict(float)
-
-    def add(self, call: Call, seconds: float, waited: float) -> None:
-        """Count an exchange that took ``seconds`` and blocked the host for ``waited`` seconds."""
-        self.exchanges += 1
-        if call.peers:
-            self.messages_sent += call.messages_sent
-            self.bytes_sent += call.bytes_sent
-            self.bytes_received += call.bytes_received
-            self.seconds += seconds
-            self.waited += waited
-
-    def merge(self, other: Statistics, *, sign: int = 1) -> None:
-        """Add the counters of ``other`` or, with ``sign=-1``, subtract them."""
-        self.exchanges += sign * other.exchanges
-        self.messages_sent += sign * other.messages_sent
-        self.bytes_sent += sign * other.bytes_sent
-        self.bytes_received += sign * other.bytes_received
-        self.seconds += sign * other.seconds
-        self.waited += sign * other.waited
-        for peer, seconds in list(other.waited_by_peer.items()):
-            self.waited_by_peer[peer] += sign * seconds
-
-    def as_dict(self) -> dict[str, float]:
-        """Return the counters as metrics for a logger."""
-        return {
-            "exchanges": self.exchanges,
-            "messages_sent": self.messages_sent,
-            "bytes_sent": self.bytes_sent,
-            "bytes_received": self.bytes_received,
-            "bytes": self.bytes_sent + self.bytes_received,
-            "seconds": self.seconds,
-            "wait_ms": 1000 * self.waited,
-        }
-
-
-class ExchangeLike(Protocol):
-    """The private part of ``Exchange``, which the lower layers use."""
-
-    @property
-    def _communicator(self) -> Communicator:
-        """The communicator of this exchange's process group."""
-        ...
-
-    @property
-    def _topology(self) -> Topology | None:
-        """The topology, once the Exchange is bound."""
-        ...
-
-    _handle: str  # identifies the Exchange in compiled graphs
-    _read_step: Callable[[], tuple[int, ...]] | None  # returns the framework's training step
-    _description: Description  # holds the name and the topology
-    _verify: bool
-    _timeout: float
-    _is_patient: bool  # waits long for a rank that is slow, but not for one that is lost
-    _statistics: defaultdict[str, Statistics]
-    _calls: dict[object, Call]
-    _sequence_numbers: dict[int, int]  # of the latest forward exchange with each peer
 
 
 class Call:
     """A plan specialized to the shapes, dtypes and device of its tensors.
 
     Args:
-        exchange: The Exchange that the call belongs to.
-        communicator: The communicator that the Exchange is bound to.
+        endpoint: The endpoint of the Exchange that the call belongs to.
+        communicator: The communicator that the endpoint is bound to.
         plan: The sends and receives of this rank.
         sent: The spec of each input.
         expected: The spec of each result.
@@ -133,6 +60,7 @@ class Call:
         fills: The indices of the results that have no sender.
         on_device_backend: Whether the payloads travel over NCCL or its like.
         has_envelopes: False only for tensors on an accelerator with ``verify=False``.
+        is_connected: False until the first run over NCCL, in which NCCL connects to the peers.
 
     Raises:
         ArgumentError: The tensors do not fit the plan.
@@ -140,7 +68,7 @@ class Call:
 
     def __init__(
         self,
-        exchange: ExchangeLike,
+        endpoint: Endpoint,
         communicator: Communicator,
         plan: Plan,
         sent: tuple[Spec, ...],
@@ -150,8 +78,8 @@ class Call:
         grad: bool,
         phase: str,
     ) -> None:
-        # A weak reference avoids a cycle with the Exchange's cache.
-        self._exchange = weakref.ref(exchange)
+        # A weak reference avoids a cycle with the endpoint's cache.
+        self._endpoint = weakref.ref(endpoint)
         self.communicator = communicator
         self.plan = plan
         self.sent = sent
@@ -164,10 +92,12 @@ class Call:
         self.description = self._describe()
         self.is_backward = self.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
-        self.statistics = exchange._statistics[plan.name]
+        self.statistics = endpoint.statistics[plan.name]
+
         self.on_device_backend = communicator.has_device_backend and device == communicator.device
-        self.has_envelopes = exchange._verify or not self.on_device_backend
-        self.is_connected = not self.on_device_backend  # NCCL connects in the first use of a call.
+        self.has_envelopes = endpoint.settings.verify or not self.on_device_backend
+        self.is_connected = not self.on_device_backend
+
         self.peers: dict[int, tuple[Payload, Payload]] = {}
         self.buckets: list[Bucket] = []
         self.copies: Sequence[tuple[int, int]] = ()
@@ -182,8 +112,9 @@ class Call:
 
     def _check_number_of_tensors(self) -> None:
         """Raise if the envelope has no room for one bit per tensor."""
-        counts = [len(payload.indices) for pair in self.peers.values() for payload in pair]
-        most = max(counts, default=0)
+        most = 0
+        for outgoing, incoming in self.peers.values():
+            most = max(most, len(outgoing.indices), len(incoming.indices))
         if most > MAX_GRADIENTS:
             raise rank_error(
                 self.communicator,
@@ -193,7 +124,7 @@ class Call:
             )
 
     def _describe(self) -> Description:
-        return self.exchange._description._replace(
+        return self.endpoint.description._replace(
             operation=self.plan.operation,
             phase=self.phase,
             grad=grad_mode((*self.sent, *self.expected), grad=self._compared_grad),
@@ -201,70 +132,104 @@ class Call:
         )
 
     def _describe_tensors(self) -> str:
+        """Return the tensors as error messages show them, such as ``(float32[2, 4]) on cuda``."""
+        plan = self.plan
+        transfers = (*plan.sends, *plan.receives)
         if self.phase == "metadata":
             # Its buffers are internal, but the structure of the user's pytrees may differ.
-            trees = {transfer.tree for transfer in (*self.plan.sends, *self.plan.receives)}
+            trees = {transfer.tree for transfer in transfers}
             return " | ".join(sorted(trees))
-        transfers = (*self.plan.sends, *self.plan.receives)
-        if self.plan.inputs and transfers:
-            tensors = format_specs([transfers[0]] * len(self.plan.inputs), self.plan.inputs)
+
+        if plan.inputs and transfers:
+            # The user knows the tensors that were passed, and not the parts that travel.
+            on_first_channel = [transfers[0]] * len(plan.inputs)
+            text = format_specs(on_first_channel, plan.inputs)
         else:
-            inputs = format_specs(self.plan.sends, self.sent)
-            outputs = format_specs(self.plan.receives, self.expected)
-            tensors = inputs if inputs == outputs else f"{inputs} -> {outputs}"
-        return tensors if self.device.type == "cpu" else f"{tensors} on {self.device.type}"
+            text = format_specs(plan.sends, self.sent)
+            outputs = format_specs(plan.receives, self.expected)
+            if outputs != text:
+                text += f" -> {outputs}"
+        if self.device.type != "cpu":
+            text += f" on {self.device.type}"
+        return text
 
     def _plan_native_collective(self) -> None:
         """Plan the envelopes of a native collective, which moves the tensors itself."""
         # A compiled rank does not know plan.inputs, which must therefore stay out of the digest.
+        plan = self.plan._replace(inputs=())
         context = self.description._replace(tensors=self.device.type)
-        key = digest((context, self.plan._replace(inputs=()), self.sent, self.expected))
-        payload = Payload(key, tuple(range(len(self.sent))))
-        rounds = dissemination(self.communicator.rank, self.communicator.size)
-        self.peers = {peer: (payload, payload) for peers in rounds for peer in peers}
+        payload = Payload(
+            digest=digest((context, plan, self.sent, self.expected)),
+            indices=tuple(range(len(self.sent))),
+        )
+        for peers_of_round in dissemination(self.communicator.rank, self.communicator.size):
+            for peer in peers_of_round:
+                self.peers[peer] = (payload, payload)
         self.messages_sent = len(self.sent)
         self.bytes_sent = sum(spec.nbytes for spec in self.sent)
         self.bytes_received = sum(spec.nbytes for spec in self.expected)
 
     def _plan_messages(self) -> None:
+        """Decide what travels to and from each peer, what is copied, and what is filled."""
         plan = self.plan
-        rank = self.communicator.rank
-        grad = self._compared_grad
+        outgoing = self._payloads(plan.sends, self.sent, receive=False)
+        incoming = self._payloads(plan.receives, self.expected, receive=True)
+        nothing = Payload()
+        for peer in sorted(outgoing.keys() | incoming.keys()):
+            self.peers[peer] = (outgoing.get(peer, nothing), incoming.get(peer, nothing))
+
+        self.messages_sent = 0
+        self.bytes_sent = 0
+        self.bytes_received = 0
+        for payload in outgoing.values():
+            self.buckets += payload.buckets
+            self.messages_sent += 1 if payload.inline else len(payload.buckets)
+            self.bytes_sent += payload.nbytes
+        for payload in incoming.values():
+            self.buckets += payload.buckets
+            self.bytes_received += payload.nbytes
+
+        self.fills = [j for j, transfer in enumerate(plan.receives) if transfer.peer is None]
+        self.copies = local_copies(plan, self.communicator.rank)
+        self._check_copies()
+
+    def _payloads(
+        self, transfers: Sequence[Transfer], specs: Sequence[Spec], *, receive: bool
+    ) -> dict[int, Payload]:
         # The two ends may send different tensors, so each payload adds its own to the digest.
         context = self.description._replace(grad="", tensors=self.device.type)
-        limit = eager_limit(self.communicator.size) if self.device.type == "cpu" else -1
-        outgoing = payloads_by_peer(
-            plan.sends, self.sent, rank, context, limit, grad=grad, receive=False
+        inline_limit = -1  # An envelope is in host memory, so it can hold only CPU tensors.
+        if self.device.type == "cpu":
+            inline_limit = eager_limit(self.communicator.size)
+        return payloads_by_peer(
+            transfers,
+            specs,
+            rank=self.communicator.rank,
+            context=context,
+            inline_limit=inline_limit,
+            grad=self._compared_grad,
+            receive=receive,
         )
-        incoming = payloads_by_peer(
-            plan.receives, self.expected, rank, context, limit, grad=grad, receive=True
-        )
-        for peer in sorted(outgoing.keys() | incoming.keys()):
-            self.peers[peer] = outgoing.get(peer, Payload()), incoming.get(peer, Payload())
-        sends = [bucket for payload in outgoing.values() for bucket in payload.buckets]
-        receives = [bucket for payload in incoming.values() for bucket in payload.buckets]
-        self.messages_sent = len(sends) + sum(bool(payload.inline) for payload in outgoing.values())
-        self.bytes_sent = sum(payload.nbytes for payload in outgoing.values())
-        self.bytes_received = sum(payload.nbytes for payload in incoming.values())
-        self.buckets = sends + receives
-        self.copies = local_copies(plan, rank)
-        self.fills = [i for i, transfer in enumerate(plan.receives) if transfer.peer is None]
+
+    def _check_copies(self) -> None:
+        """Compare what this rank sends to itself with what it expects, as an envelope would."""
         for i, j in self.copies:
-            if self.sent[i] != self.expected[j]:
+            sent = self.sent[i]
+            expected = self.expected[j]
+            if sent != expected:
                 raise rank_error(
                     self.communicator,
-                    plan.operation,
-                    f"like= expects {self.expected[j]}, but this rank sends {self.sent[i]} to"
-                    " itself",
+                    self.plan.operation,
+                    f"like= expects {expected}, but this rank sends {sent} to itself",
                     "pass a like= with the shape and dtype of the input",
                 )
 
     @property
-    def exchange(self) -> ExchangeLike:
-        """The Exchange, which the caller must keep alive."""
-        exchange = self._exchange()
-        assert exchange is not None
-        return exchange
+    def endpoint(self) -> Endpoint:
+        """The endpoint, which the caller must keep alive."""
+        endpoint = self._endpoint()
+        assert endpoint is not None
+        return endpoint
 
     @cached_property
     def differentiable_sends(self) -> list[int]:
@@ -288,6 +253,7 @@ class Call:
         return self._gradient(sends, receives)
 
     def _gradient(self, sends: Sequence[int], receives: Sequence[int]) -> Call:
+        # This rank sends the gradients of what it has received, and vice versa.
         return self._derive(
             self.plan.select(sends, receives).reverse(),
             sent=[self.expected[j] for j in receives],
@@ -312,7 +278,7 @@ class Call:
             if len(self._derived) >= _MAX_DERIVED_CALLS:
                 self._derived.clear()
             self._derived[key] = Call(
-                self.exchange,
+                self.endpoint,
                 self.communicator,
                 plan,
                 tuple(sent),
@@ -330,8 +296,12 @@ class Call:
         arguments = self.plan.arguments.replace("'", "").replace(", ", ",")
         if arguments:
             operation = f"{operation}[{arguments}]"
-        phase = "" if self.phase == "forward" else self.phase
-        return " ".join(filter(None, (operation, self.description.name, phase)))
+        words = [operation]
+        if self.description.name:
+            words.append(self.description.name)
+        if self.phase != "forward":
+            words.append(self.phase)
+        return " ".join(words)
 
 
 def phase_of_gradient(phase: str) -> str:
@@ -345,7 +315,7 @@ def differentiable_indices(specs: Sequence[Spec]) -> list[int]:
 
 
 def prepare_call(
-    exchange: ExchangeLike,
+    endpoint: Endpoint,
     plan: Plan,
     sent: tuple[tuple[Sequence[int], torch.dtype], ...],
     expected: Sequence[Spec] | None = None,
@@ -354,15 +324,32 @@ def prepare_call(
     grad: bool,
     phase: str = "forward",
 ) -> Call:
-    """Return the cached call for these arguments. ``expected`` defaults to ``sent``."""
+    """Return the call for these arguments from the endpoint's cache, or create it.
+
+    ``sent`` holds plain (shape, dtype) pairs, which are cheaper to create in every step than specs.
+    ``expected`` defaults to ``sent``. :class:`Call` describes the other arguments.
+    """
     received = sent if expected is None else tuple(expected)
     key = (plan, sent, received, device, grad, phase)
-    call = exchange._calls.get(key)
-    if call is None:
-        specs = [tuple(Spec(tuple(s), d) for s, d in side) for side in (sent, received)]
-        communicator = exchange._communicator
-        call = Call(exchange, communicator, plan, *specs, device=device, grad=grad, phase=phase)
-        if len(exchange._calls) >= _MAX_CACHED_CALLS:
-            exchange._calls.clear()
-        exchange._calls[key] = call
+    call = endpoint.calls.get(key)
+    if call is not None:
+        return call
+
+    call = Call(
+        endpoint,
+        endpoint.communicator,
+        plan,
+        sent=_as_specs(sent),
+        expected=_as_specs(received),
+        device=device,
+        grad=grad,
+        phase=phase,
+    )
+    if len(endpoint.calls) >= _MAX_CACHED_CALLS:
+        endpoint.calls.clear()
+    endpoint.calls[key] = call
     return call
+
+
+def _as_specs(pairs: Sequence[tuple[Sequence[int], torch.dtype]]) -> tuple[Spec, ...]:
+    return tuple(Spec(tuple(shape), dtype) for shape, dtype in pairs)

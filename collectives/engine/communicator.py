@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
-_GRACE = 2.0  # extra seconds for a setup step to report its own, more specific timeout
+_GRACE = 2.0  # The extra seconds in which a setup step can report its own, more specific timeout.
 # Timeouts are enforced on the envelopes, so NCCL's own timeout is only a backstop.
 _MIN_PAYLOAD_TIMEOUT = 1800.0
 # This is logged as well as raised, because a blocked `finally` clause would hide the exception.
@@ -61,7 +61,9 @@ class State(Enum):
 class Communicator:
     """Owns the transports of one process group, its progress, and its failure.
 
-    It stops exchanging in one of three ways:
+    An exchange that goes well calls only :meth:`check_ready`, :attr:`control` and
+    :meth:`payload_transport`, and the first one also :meth:`connect`. The rest handles failure and
+    shutdown. A communicator stops exchanging in one of three ways:
 
     ====================== ====== =================================================================
     Method                 State  What the other ranks learn
@@ -77,6 +79,9 @@ class Communicator:
         device: The device of this rank.
 
     Attributes:
+        order: The token chain, which orders the exchanges of the backward pass.
+        progress: Counts the exchanges, and records what this rank is waiting for.
+        has_device_backend: Whether tensors on ``device`` travel over NCCL or its like.
         global_ranks: For each rank of the group, its rank in the default process group.
         failure: The first reason why the communicator is no longer open.
         shared_failure: The cause that all ranks report. It is not set if this rank has only left.
@@ -96,8 +101,11 @@ class Communicator:
 
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
-        self.rank = 0 if transport is None else transport.rank
-        self.size = 1 if transport is None else transport.size
+        self.rank = 0
+        self.size = 1
+        if transport is not None:
+            self.rank = transport.rank
+            self.size = transport.size
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.shared_failure: Cause | None = None
@@ -112,15 +120,15 @@ class Communicator:
         self.busy_with: Label | None = None
         self.turn = threading.RLock()  # A signal handler enters it again, and is then refused.
         self._transport = transport
-        self._host = transport if isinstance(transport, HostTransport) and self.size > 1 else None
+        self._host: HostTransport | None = None  # None in a single process and in the simulator.
         self.global_ranks = list(range(self.size))
-        if self._host is not None:
-            self.global_ranks = dist.get_process_group_ranks(self._host.group)
-        self.has_device_backend = (
-            self._host is not None
-            and device.type != "cpu"
-            and backend_name(self._host.group, device.type) not in (None, "gloo")
-        )
+        self.has_device_backend = False
+        if isinstance(transport, HostTransport) and self.size > 1:
+            self._host = transport
+            self.global_ranks = dist.get_process_group_ranks(transport.group)
+            if device.type != "cpu":
+                backend = backend_name(transport.group, device.type)
+                self.has_device_backend = backend not in (None, "gloo")
         self.progress = Progress(has_streams=self.has_device_backend)
         self._device_transport: PayloadTransport | None = None
         self._rendezvous: RendezvousResult | None = None
@@ -203,10 +211,11 @@ class Communicator:
         self._deferred = []
         for function, _ in deferred:
             function()
-        if dropped := next((label for _, label in deferred if label), ""):
+        dropped = [label for _, label in deferred if label]
+        if dropped:
             raise rank_error(
                 self,
-                dropped,
+                dropped[0],
                 "the Pending was discarded without wait()",
                 "call wait() on every rank, or use the blocking operation",
                 kind=PendingDropped,
@@ -462,7 +471,9 @@ class Communicator:
             self.progress.wait = None
             if self.shared_failure is None:  # A second signal has interrupted the diagnosis.
                 self._abort(Cause("ExchangeError", self.rank, describe(error)))
-        elapsed = time.monotonic() - (started if wait is None else wait.since)
+        if wait is not None:
+            started = wait.since
+        elapsed = time.monotonic() - started
         if wait is not None and cause.is_rank_lost:
             timeout = min(timeout, wait.outage_timeout)  # This is the limit that has applied.
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
@@ -477,13 +488,15 @@ class Communicator:
         """Derive a cause from the error that ended this rank's wait."""
         if isinstance(error, ConnectionLostError):
             heartbeat.wait_for_notice(error.peer)
-        if cause := heartbeat.received_cause():
-            return cause
+        received = heartbeat.received_cause()
+        if received:
+            return received
         if isinstance(error, TransportTimeoutError) and wait is not None:
             return heartbeat.explain_timeout(wait, error)
         if not isinstance(error, ConnectionLostError):
             return Cause.from_error(error, self.rank)
-        if reason := heartbeat.exit_reason(error.peer):
+        reason = heartbeat.exit_reason(error.peer)
+        if reason:
             status = self.progress.status(wait)._replace(peer=error.peer)
             return Cause("PeerLost", self.rank, status.describe_abandonment(self.rank, reason))
         text = f"rank {error.peer} exited or closed its connection; check its logs"
@@ -506,7 +519,8 @@ class Communicator:
             "PeerLost", self.rank, f"rank {self.rank} {reason}", is_rank_lost=is_rank_lost
         )
         watchdog = self._watchdog
-        if watchdog is None and self._host is not None and self.failure is None and self.usable():
+        is_before_rendezvous = watchdog is None and self.failure is None
+        if is_before_rendezvous and self._host is not None and self.usable():
             announce_exit([self._host.group], reason)
         self.progress.leave(reason)
         if failed:
@@ -556,7 +570,8 @@ class Communicator:
         Raises:
             PeerLost: Another rank failed or did not reach the barrier within ``timeout`` seconds.
         """
-        if (host := self._host) is None:
+        host = self._host
+        if host is None:
             return
         try:
             if host.is_open:

@@ -11,8 +11,8 @@ from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_LOOP = "Break out of an even_steps loop on all ranks at the same step, or on none."
 _LOOP = "even_steps iteration"
+_MAX_LISTED_RANKS = 4
 
 
 class Description(NamedTuple):
@@ -51,7 +51,8 @@ class Description(NamedTuple):
     @property
     def iteration(self) -> str:
         """The iteration of ``even_steps``, or "" outside of such a loop."""
-        return self.step.partition(_LOOP)[2].strip()
+        _, _, iteration = self.step.partition(_LOOP)
+        return iteration.strip()
 
 
 class Label(NamedTuple):
@@ -72,18 +73,25 @@ class Label(NamedTuple):
 
     def diagnose(self, rank: int, other: Label, other_rank: int) -> Diagnosis | None:
         """Compare this exchange of ``rank`` with another, for the simulator's deadlock reports."""
-        return diagnose(Side(rank, self.description), Side(other_rank, other.description))
+        here = Side(rank, self.description)
+        there = Side(other_rank, other.description)
+        return diagnose(here, there)
 
     def remedy_for_absence(self) -> str:
         """Return the remedy if a peer does not come to this exchange."""
         return remedy_for_absence(self.description)
 
     def __str__(self) -> str:
-        d = self.description
-        name = f" of {d.name!r}" if d.name else ""
-        step = f"step {d.step}" if d.step else ""
-        details = ", ".join(filter(None, [d.phase, d.grad, step, d.tensors, str(self.call_site)]))
-        return f"exchange #{self.number} {d.operation}{name} ({details})"
+        description = self.description
+        text = f"exchange #{self.number} {description.operation}"
+        if description.name:
+            text += f" of {description.name!r}"
+        details = [description.phase, description.grad]
+        if description.step:
+            details.append(f"step {description.step}")
+        details += [description.tensors, str(self.call_site)]
+        known_details = ", ".join(filter(None, details))
+        return f"{text} ({known_details})"
 
 
 @lru_cache(maxsize=1024)
@@ -91,8 +99,12 @@ def at_step(
     description: Description, step: tuple[int, ...], iteration: int | None, *, unjoined: bool
 ) -> Description:
     """Return ``description`` at a training step, and at an iteration of ``even_steps``."""
-    parts = ["/".join(map(str, step)), "" if iteration is None else f"{_LOOP} {iteration}"]
-    return in_step(description, ", ".join(filter(None, parts)), unjoined=unjoined)
+    parts = []
+    if step:
+        parts.append("/".join(map(str, step)))
+    if iteration is not None:
+        parts.append(f"{_LOOP} {iteration}")
+    return in_step(description, ", ".join(parts), unjoined=unjoined)
 
 
 @lru_cache(maxsize=1024)
@@ -103,17 +115,25 @@ def in_step(description: Description, step: str, *, unjoined: bool) -> Descripti
 
 def digest(value: object) -> int:
     """Return a 64-bit hash of ``repr(value)``. Unlike ``hash``, it is the same in every process."""
-    return int.from_bytes(blake2b(repr(value).encode(), digest_size=8).digest(), "little")
+    data = repr(value).encode()
+    hashed = blake2b(data, digest_size=8).digest()
+    return int.from_bytes(hashed, "little")
 
 
 def describe(error: BaseException) -> str:
     """Return the type and the first line of an exception."""
-    return f"{type(error).__name__}: {str(error)[:300]}".splitlines()[0].removesuffix(": ")
+    message = str(error)[:300]
+    first_line, *_ = f"{type(error).__name__}: {message}".splitlines()
+    return first_line.removesuffix(": ")
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
     """Format ranks as "rank 2", "ranks 0 and 2" or "ranks 0, 1, 2, 3 and 60 more"."""
-    names = [str(rank) for rank in ranks[:4]] + [f"{len(ranks) - 4} more"] * (len(ranks) > 4)
-    if len(names) == 1:
-        return f"rank {names[0]}"
-    return f"ranks {', '.join(names[:-1])} and {names[-1]}"
+    names = [str(rank) for rank in ranks[:_MAX_LISTED_RANKS]]
+    num_unlisted = len(ranks) - len(names)
+    if num_unlisted:
+        names.append(f"{num_unlisted} more")
+    *others, last = names
+    if not others:
+        return f"rank {last}"
+    return f"ranks {', '.join(others)} and {last}"

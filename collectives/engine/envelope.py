@@ -5,7 +5,18 @@
     key | number and lengths | description | one bit per tensor | payload, if it is small
 
 The k-th envelope to a peer meets the k-th envelope from that peer, whichever calls they belong to.
-Both ranks therefore compare the same two keys, and reach the same verdict.
+Both ranks therefore compare the same two keys, and reach the same verdict. The key has five
+numbers, and they are all that is compared:
+
+========= =========================================================================================
+forward   In a backward pass, the sequence number of the forward exchange. Otherwise 0.
+sequence  The number of this envelope among those that the rank has sent to this peer.
+step      A digest of the position in the training loop.
+sends     A digest of the call, and of the tensors that the rank sends to this peer.
+receives  The same for the tensors that it expects. It must equal the peer's ``sends``.
+========= =========================================================================================
+
+The description has the same facts as text. Only an error message uses it.
 
 In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
 it marks a tensor that requires grad (see ``flow.py``).
@@ -35,7 +46,6 @@ from .diagnosis import (
 if TYPE_CHECKING:
     from .messages import Payload
 
-# The sequence numbers of the forward exchange and of this one; digests of step, sends and receives.
 _KEY = struct.Struct("<5Q")
 # The sender's number for the exchange, and the lengths of the description and of the bits.
 _LENGTHS = struct.Struct("<QHH")
@@ -45,9 +55,13 @@ _NUM_SEPARATORS = len(Description._fields) - 1
 # Only the last field, which has no limit of its own, is cut off at this length.
 _MAX_TEXT_BYTES = _NUM_SEPARATORS * (_MAX_FIELD_BYTES + 1)
 NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
-MAX_GRADIENTS = 8 * (MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES) - NUM_FLAGS
-ANY_FORWARD = 2**63 - 1  # Stands in for an unknown sequence number of a forward exchange.
-REPEATED = 2**63 - 2  # Takes its place in a forward exchange that a checkpoint repeats.
+_MAX_BIT_BYTES = MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES
+MAX_GRADIENTS = 8 * _MAX_BIT_BYTES - NUM_FLAGS
+
+# The special values of the key's first number.
+NO_FORWARD = 0  # An ordinary forward exchange.
+REPEATED = 2**63 - 2  # A forward exchange that a checkpoint repeats.
+ANY_FORWARD = 2**63 - 1  # A backward exchange that does not know its forward. It matches any.
 
 
 class Envelopes:
@@ -57,7 +71,8 @@ class Envelopes:
         rank: The rank of this process.
         label: The exchange.
         forward: In a backward pass, the sequence numbers that identify the forward exchange.
-        default: What takes the place of such a number for other peers: 0 or ``REPEATED``.
+        default: What takes the place of such a number for other peers: ``NO_FORWARD`` or
+            ``REPEATED``.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
@@ -69,7 +84,7 @@ class Envelopes:
         label: Label,
         forward: Mapping[int, int],
         *,
-        default: int = 0,
+        default: int = NO_FORWARD,
         compares_step: bool = True,
     ) -> None:
         self._rank = rank
@@ -88,9 +103,13 @@ class Envelopes:
             receives: The digest of the tensors that are received from it.
             bits: The bits of the tensors that are sent to it.
         """
-        packed_bits = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
-        key = _KEY.pack(*self._key(peer, sends, receives))
-        lengths = _LENGTHS.pack(self._label.number, len(self._text), len(packed_bits))
+        forward = self._forward.get(peer, self._default)
+        sequence_number = self._label.sequence_numbers[peer]
+        key = _KEY.pack(forward, sequence_number, self._step, sends, receives)
+
+        bit_bytes = (bits.bit_length() + 7) // 8
+        packed_bits = bits.to_bytes(bit_bytes, "little")
+        lengths = _LENGTHS.pack(self._label.number, len(self._text), bit_bytes)
         return key + lengths + self._text + packed_bits
 
     def verify(self, peer: int, sends: int, incoming: Payload, envelope: bytes) -> int:
@@ -112,24 +131,33 @@ class Envelopes:
         except struct.error:
             raise self._malformed(peer, envelope, "it ends within its header") from None
         text_end = _TEXT_START + text_bytes
-        separators = envelope.count(0, _TEXT_START, text_end)
+        separators = envelope.count(b"\0", _TEXT_START, text_end)
         if separators != _NUM_SEPARATORS or text_bytes > _MAX_TEXT_BYTES:
             problem = f"its description has {separators + 1} fields in {text_bytes} bytes"
             raise self._malformed(peer, envelope, problem)
 
-        forward, *others = _KEY.unpack_from(envelope)
-        own_forward, *expected = self._key(peer, incoming.digest, sends)
-        same_forward = forward == own_forward or ANY_FORWARD in (forward, own_forward)
-        if others != expected or not same_forward:
-            remote = Label(number, _decode(envelope[_TEXT_START:text_end]), "", {})
+        # Compare the keys.
+        peer_forward, peer_sequence, peer_step, peer_sends, peer_receives = _KEY.unpack_from(envelope)
+        forward = self._forward.get(peer, self._default)
+        same_forward = peer_forward == forward or ANY_FORWARD in (peer_forward, forward)
+        is_match = (
+            same_forward
+            and peer_sequence == self._label.sequence_numbers[peer]
+            and peer_step == self._step
+            and peer_sends == incoming.digest
+            and peer_receives == sends
+        )
+        if not is_match:
+            description = _decode(envelope[_TEXT_START:text_end])
             raise self._mismatch(
                 peer,
-                remote,
-                remote_forward=forward,
+                Label(number, description, call_site="", sequence_numbers={}),
+                remote_forward=peer_forward,
                 same_forward=same_forward,
-                peer_sends_wrongly=others[2] != incoming.digest,
+                peer_sends_wrongly=peer_sends != incoming.digest,
             )
 
+        # The calls match, so the rest of the envelope has a known size.
         header_bytes = text_end + bit_bytes
         payload_bytes = incoming.nbytes if incoming.inline else 0
         if len(envelope) != header_bytes + payload_bytes:
@@ -150,11 +178,6 @@ class Envelopes:
         # The excerpt omits the payload, because error messages never contain tensor values.
         return malformed(what, envelope[:_TEXT_START], problem)
 
-    def _key(self, peer: int, sends: int, receives: int) -> tuple[int, ...]:
-        sequence_number = self._label.sequence_numbers[peer]
-        forward = self._forward.get(peer, self._default)
-        return forward, sequence_number, self._step, sends, receives
-
     def _mismatch(
         self,
         peer: int,
@@ -169,9 +192,9 @@ class Envelopes:
         here = _side(self._rank, local, own_forward)
         there = _side(peer, remote.description, remote_forward)
         both_in_backward = here.description.is_backward and there.description.is_backward
-        if (own_forward, remote_forward) == (REPEATED, 0):
+        if (own_forward, remote_forward) == (REPEATED, NO_FORWARD):
             diagnosis = diagnose_recomputation(repeating=here, other=there)
-        elif (own_forward, remote_forward) == (0, REPEATED):
+        elif (own_forward, remote_forward) == (NO_FORWARD, REPEATED):
             diagnosis = diagnose_recomputation(repeating=there, other=here)
         elif both_in_backward and not same_forward:
             diagnosis = diagnose_skipped_backward(here, there)
@@ -187,22 +210,26 @@ class Envelopes:
 
 
 def _side(rank: int, description: Description, forward: int) -> Side:
-    """A hand-written backward pass runs forward exchanges, which only their key tells apart."""
-    if forward not in (0, REPEATED) and not description.is_backward:
+    """Return what a rank was doing, for a diagnosis."""
+    # A hand-written backward pass calls ordinary operations, so only their key shows the phase.
+    if forward not in (NO_FORWARD, REPEATED) and not description.is_backward:
         description = description._replace(phase="backward")
     return Side(rank, description)
 
 
 def truncate(description: Description) -> Description:
     """Return ``description`` as it fits into an envelope."""
-    return _decode(_encode(description)[0])
+    text, _ = _encode(description)
+    return _decode(text)
 
 
 @lru_cache(maxsize=1024)
 def _encode(description: Description) -> tuple[bytes, int]:
     """Return the truncated text of a description, and the digest of its step."""
-    *fields, tensors = (field.replace("\0", "").encode() for field in description)
-    text = b"\0".join([*(field[:_MAX_FIELD_BYTES] for field in fields), tensors])
+    encoded = [field.replace("\0", "").encode() for field in description]
+    *fields, tensors = encoded
+    truncated = [field[:_MAX_FIELD_BYTES] for field in fields]
+    text = b"\0".join([*truncated, tensors])
     return text[:_MAX_TEXT_BYTES], digest(description.step)
 
 

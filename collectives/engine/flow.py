@@ -37,6 +37,15 @@ def fixed_bits(call: Call, peer: int) -> int:
     return STATIC if sends or receives else 0
 
 
+def select_by_bits(indices: Sequence[int], bits: int) -> list[int]:
+    """Return the indices whose bit is set. For example, ``0b101`` selects the first and third."""
+    selected = []
+    for position, index in enumerate(indices):
+        if bits & (1 << position):
+            selected.append(index)
+    return selected
+
+
 def loses_gradient(bits: int) -> bool:
     """Return whether the combined bits ask for a gradient from a rank that runs no backward."""
     return bool(bits & NO_GRAD) and bits != NO_GRAD
@@ -84,8 +93,11 @@ class GradientFlow:
     def bits(self, peer: int) -> int:
         """Return the bits for the envelope to ``peer``."""
         outgoing, _ = self._call.peers[peer]
-        positions = enumerate(outgoing.indices, start=NUM_FLAGS)
-        return sum([1 << bit for bit, i in positions if i in self.sends])
+        bits = 0
+        for position, i in enumerate(outgoing.indices, start=NUM_FLAGS):
+            if i in self.sends:
+                bits |= 1 << position
+        return bits
 
     def add(self, peer: int, bits: int) -> None:
         """Take into account the bits of ``peer``, or the combined bits of a native collective."""
@@ -93,8 +105,7 @@ class GradientFlow:
             sends, receives = _differentiable_transfers(self._call, peer)
         else:
             _, incoming = self._call.peers[peer]
-            positions = enumerate(incoming.indices, start=NUM_FLAGS)
-            receives = [j for bit, j in positions if bits >> bit & 1]
+            receives = select_by_bits(incoming.indices, bits >> NUM_FLAGS)
             # The backward of a native collective needs every rank, even one that sent a constant.
             sends = receives if self._call.plan.native else []
         self.sends.update(sends)

@@ -3,6 +3,10 @@
 Small CPU payloads travel inside the envelope. Otherwise, small tensors with the same channel and
 dtype are flattened into one message, called a bucket. Both ends compute the same buckets in the
 same order, because both know the shapes.
+
+For example, a rank sends two float32 vectors of 1 KiB, an int64 vector and a float32 matrix of
+1 MiB to its peer. That is too much for the envelope, so three messages follow it: the two vectors
+together, the int64 vector, and the matrix.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ if TYPE_CHECKING:
 
     from .plan import Plan, Transfer
 
-_MAX_BUCKETED_BYTES = 64 * 1024  # up to this size, a copy is cheaper than a separate message
+_MAX_BUCKETED_BYTES = 64 * 1024  # Up to this size, a copy is cheaper than a separate message.
+_MAX_LISTED_ITEMS = 8
 # The dtypes that torch.cat and arithmetic support. Others, such as float8, are never bucketed.
 STANDARD_DTYPES = frozenset(
     {
@@ -38,7 +43,9 @@ class Spec(NamedTuple):
     dtype: torch.dtype
 
     def __str__(self) -> str:
-        return f"{str(self.dtype).removeprefix('torch.')}[{', '.join(map(str, self.shape))}]"
+        dtype = str(self.dtype).removeprefix("torch.")
+        sizes = ", ".join(map(str, self.shape))
+        return f"{dtype}[{sizes}]"
 
     @property
     def nbytes(self) -> int:
@@ -93,10 +100,10 @@ def differentiable(dtype: torch.dtype) -> bool:
 def payloads_by_peer(
     transfers: Sequence[Transfer],
     specs: Sequence[Spec],
+    *,
     rank: int,
     context: object,
-    eager_limit: int,
-    *,
+    inline_limit: int,
     grad: bool | None,
     receive: bool,
 ) -> dict[int, Payload]:
@@ -107,26 +114,48 @@ def payloads_by_peer(
         specs: The spec of each transfer.
         rank: The rank of this process.
         context: Whatever else both ends must agree on.
-        eager_limit: The size of the largest payload that travels inside an envelope.
+        inline_limit: The size of the largest payload that travels inside an envelope.
         grad: Whether grad mode is enabled, or ``None`` if it may differ between the two ends.
         receive: Whether the transfers are receives.
     """
-    by_peer = defaultdict(list)
-    for i in sorted(range(len(specs)), key=lambda i: (transfers[i].channel, transfers[i].leaf)):
-        if (peer := transfers[i].peer) is not None and peer != rank:
-            by_peer[peer].append(i)
     payloads = {}
-    for peer, indices in by_peer.items():
-        leaves = [(transfers[i].channel, transfers[i].leaf, str(specs[i])) for i in indices]
-        trees = sorted({(transfers[i].channel, transfers[i].tree) for i in indices})
-        key = digest((context, grad_mode([specs[i] for i in indices], grad=grad), trees, leaves))
-        payload = Payload(key, tuple(indices), sum(specs[i].nbytes for i in indices))
-        if payload.nbytes <= eager_limit:
+    for peer, indices in _indices_by_peer(transfers, rank).items():
+        own_transfers = [transfers[i] for i in indices]
+        own_specs = [specs[i] for i in indices]
+        payload = Payload(
+            digest=_digest_of_payload(own_transfers, own_specs, context, grad=grad),
+            indices=tuple(indices),
+            nbytes=sum(spec.nbytes for spec in own_specs),
+        )
+        if payload.nbytes <= inline_limit:
             payloads[peer] = payload._replace(inline=payload.indices)
         else:
             buckets = _buckets(peer, indices, transfers, specs, receive=receive)
             payloads[peer] = payload._replace(buckets=buckets)
     return payloads
+
+
+def _indices_by_peer(transfers: Sequence[Transfer], rank: int) -> dict[int, list[int]]:
+    """Return the transfers with each other rank, in an order on which both ends agree."""
+    by_peer = defaultdict(list)
+    for i in sorted(range(len(transfers)), key=lambda i: transfers[i].tag):
+        peer = transfers[i].peer
+        if peer is not None and peer != rank:
+            by_peer[peer].append(i)
+    return by_peer
+
+
+def _digest_of_payload(
+    transfers: Sequence[Transfer], specs: Sequence[Spec], context: object, *, grad: bool | None
+) -> int:
+    """Return a hash that is equal for the sender and the receiver if they agree on the tensors."""
+    trees = set()
+    leaves = []
+    for transfer, spec in zip(transfers, specs, strict=True):
+        trees.add((transfer.channel, transfer.tree))
+        leaves.append((transfer.channel, transfer.leaf, str(spec)))
+    mode = grad_mode(specs, grad=grad)
+    return digest((context, mode, sorted(trees), leaves))
 
 
 def _buckets(
@@ -137,22 +166,34 @@ def _buckets(
     *,
     receive: bool,
 ) -> tuple[Bucket, ...]:
-    groups = defaultdict(list)
+    """Put the small tensors of each channel and dtype into one bucket, and others into their own."""
+    groups: dict[object, list[int]] = defaultdict(list)
     for i in indices:
-        small = specs[i].nbytes <= _MAX_BUCKETED_BYTES and specs[i].dtype in STANDARD_DTYPES
-        groups[transfers[i].channel, specs[i].dtype if small else i].append(i)
-    return tuple(
-        Bucket(peer, tuple(group), tuple(math.prod(specs[i].shape) for i in group), receive)
-        for group in groups.values()
-    )
+        spec = specs[i]
+        is_small = spec.nbytes <= _MAX_BUCKETED_BYTES
+        if is_small and spec.dtype in STANDARD_DTYPES:
+            groups[transfers[i].channel, spec.dtype].append(i)
+        else:
+            groups[i] = [i]
+
+    buckets = []
+    for group in groups.values():
+        sizes = [math.prod(specs[i].shape) for i in group]
+        buckets.append(Bucket(peer, tuple(group), tuple(sizes), receive=receive))
+    return tuple(buckets)
 
 
-def local_copies(plan: Plan, rank: int) -> tuple[tuple[int, int], ...]:
+def local_copies(plan: Plan, rank: int) -> list[tuple[int, int]]:
     """Return the (send index, receive index) pairs of the tensors that a rank sends to itself."""
-    sources = {(t.channel, t.leaf): i for i, t in enumerate(plan.sends) if t.peer == rank}
-    return tuple(
-        (sources[t.channel, t.leaf], j) for j, t in enumerate(plan.receives) if t.peer == rank
-    )
+    send_of_tag = {}
+    for i, send in enumerate(plan.sends):
+        if send.peer == rank:
+            send_of_tag[send.tag] = i
+    copies = []
+    for j, receive in enumerate(plan.receives):
+        if receive.peer == rank:
+            copies.append((send_of_tag[receive.tag], j))
+    return copies
 
 
 def grad_mode(specs: Sequence[Spec], *, grad: bool | None) -> str:
@@ -163,18 +204,31 @@ def grad_mode(specs: Sequence[Spec], *, grad: bool | None) -> str:
 
 
 def format_specs(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> str:
-    """Format the dtypes, shapes and pytree structure of each channel."""
-    leaves: dict[int, list[str]] = {}
+    """Format the tensors of each channel, as in ``(float32[2, 4], int64[2]) 2 times``."""
+    leaves: dict[int, list[str]] = defaultdict(list)
     trees: dict[int, str] = {}
     for transfer, spec in zip(transfers, specs, strict=True):
-        leaves.setdefault(transfer.channel, []).append(str(spec))
-        trees[transfer.channel] = f" as {transfer.tree}" if transfer.tree else ""
-    channels = [_abbreviate(leaves[channel]) + trees[channel] for channel in leaves]
-    if len(set(channels)) == 1 and len(channels) > 1:
+        leaves[transfer.channel].append(str(spec))
+        trees[transfer.channel] = transfer.tree
+
+    channels = []
+    for channel, tree in trees.items():
+        text = _abbreviate(leaves[channel], separator=", ")
+        if tree:
+            text += f" as {tree}"
+        channels.append(text)
+
+    if not channels:
+        return "nothing"
+    if len(channels) == 1:
+        return channels[0]
+    if len(set(channels)) == 1:
         return f"{channels[0]} {len(channels)} times"
-    return _abbreviate(channels, " | ") if len(channels) > 1 else "".join(channels) or "nothing"
+    return _abbreviate(channels, separator=" | ")
 
 
-def _abbreviate(items: Sequence[str], separator: str = ", ") -> str:
-    more = f"{separator}... {len(items)} in total" if len(items) > 8 else ""
-    return f"({separator.join(items[:8])}{more})"
+def _abbreviate(items: Sequence[str], separator: str) -> str:
+    listed = list(items[:_MAX_LISTED_ITEMS])
+    if len(items) > _MAX_LISTED_ITEMS:
+        listed.append(f"... {len(items)} in total")
+    return f"({separator.join(listed)})"

@@ -3,7 +3,14 @@
 Autograd runs the backward of an exchange only if the loss depends on its result. A rank whose loss
 does not, for example because of a causal mask, would leave its peers waiting. Therefore every
 exchange consumes and produces an empty tensor, the token. This makes exchange k + 1 depend on
-exchange k, and ``join(loss)`` makes the loss depend on the last token of the chain.
+exchange k, and ``join(loss)`` makes the loss depend on the last token of the chain::
+
+    root_token --> shift --token--> shift --token--> join --> loss
+                   ^   |            ^   |             ^
+                   x   y --> ... -> z   unused        the rank's own loss
+
+Autograd reaches the second ``shift`` through its token, although its result is unused, and it
+reaches the first one only afterward. Tokens never leave their rank.
 
 This module holds the state of the chain. ``autograd/token.py`` adds autograd nodes to it.
 """
@@ -66,7 +73,7 @@ class BackwardOrder:
         token: The token that the next exchange consumes.
         compiled_number: The number of the last compiled exchange. The next one takes it as an
             input, so the compiler cannot reorder them even under ``no_grad``.
-        compiled_exchanges: The Exchanges of this step's compiled graphs. A graph stores only a
+        compiled_endpoints: The endpoints of this step's compiled graphs. A graph stores only a
             handle, so this keeps them alive for the backward pass.
         expects_backward: Whether the next join must return a loss that requires grad, even if the
             chain is empty.
@@ -80,7 +87,7 @@ class BackwardOrder:
             self.root_token = torch.empty(0, requires_grad=True, device="cpu")
             self.compiled_number = torch.zeros(1, dtype=torch.int64, device="cpu")
         self.token = self.root_token
-        self.compiled_exchanges: set[object] = set()
+        self.compiled_endpoints: set[object] = set()
         self.expects_backward = False
         self.left_behind: set[int] = set()
         self._chain = Chain()
@@ -167,7 +174,7 @@ class BackwardOrder:
         """Drop the exchanges that were never joined, which releases their autograd graphs."""
         self._close_chain()
         self.expects_backward = False
-        self.compiled_exchanges.clear()
+        self.compiled_endpoints.clear()
 
     def _close_chain(self) -> None:
         self._chain = Chain()

@@ -1,6 +1,10 @@
 """Plans describe which tensors a rank sends and receives in one operation.
 
-Plans are plain data, and the backward of a plan is its reverse.
+Plans are plain data, and the backward of a plan is its reverse. On a ring of four, for example,
+rank 1 has these plans for ``shift(x)``::
+
+    forward:   sends=(Transfer(peer=2),)   receives=(Transfer(peer=0),)
+    backward:  sends=(Transfer(peer=0),)   receives=(Transfer(peer=2),)
 """
 
 from __future__ import annotations
@@ -19,6 +23,17 @@ if TYPE_CHECKING:
 
 Axis = str | int | None
 
+# The backward of each native collective. The others are their own adjoints.
+_ADJOINTS = {
+    "all_gather": "reduce_scatter",
+    "reduce_scatter": "all_gather",
+    "broadcast": "reduce",
+    "reduce": "broadcast",
+}
+# The channels of an exchange with both neighbors.
+_LEFTWARD = 0
+_RIGHTWARD = 1
+
 
 class Transfer(NamedTuple):
     """One tensor that is sent to or received from a peer.
@@ -36,6 +51,11 @@ class Transfer(NamedTuple):
     channel: int = 0
     leaf: int = 0
     tree: str = ""
+
+    @property
+    def tag(self) -> tuple[int, int]:
+        """What a send and its receive have in common. No other transfer of their ranks has it."""
+        return self.channel, self.leaf
 
 
 class Plan(NamedTuple):
@@ -71,32 +91,25 @@ class Plan(NamedTuple):
     def select(self, sends: Sequence[int], receives: Sequence[int]) -> Plan:
         """Return the plan that has only the sends and the receives with these indices."""
         return Plan(
-            self.name,
-            tuple([self.sends[i] for i in sends]),
-            tuple([self.receives[j] for j in receives]),
-            self.arguments,
-            self.collective,
-            self.native,
-            self.inputs,
+            name=self.name,
+            sends=tuple([self.sends[i] for i in sends]),
+            receives=tuple([self.receives[j] for j in receives]),
+            arguments=self.arguments,
+            collective=self.collective,
+            native=self.native,
+            inputs=self.inputs,
         )
 
     def reverse(self) -> Plan:
         """Return the adjoint plan, which sends each gradient back to its source."""
-        adjoints = {
-            "all_gather": "reduce_scatter",
-            "reduce_scatter": "all_gather",
-            "broadcast": "reduce",
-            "reduce": "broadcast",
-        }
-        native = adjoints.get(self.native, self.native)
         return Plan(
-            self.name,
-            self.receives,
-            self.sends,
-            self.arguments,
-            self.collective,
-            native,
-            self.inputs,
+            name=self.name,
+            sends=self.receives,
+            receives=self.sends,
+            arguments=self.arguments,
+            collective=self.collective,
+            native=_ADJOINTS.get(self.native, self.native),
+            inputs=self.inputs,
         )
 
 
@@ -105,19 +118,26 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
     """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
     mesh, index = find_axis(topology, axis, "shift")
     source, destination = mesh.neighbors(rank, index, offset)
-    arguments = format_arguments(offset=offset, axis=mesh.axes[index])
-    return Plan("shift", (Transfer(destination),), (Transfer(source),), arguments)
+    return Plan(
+        name="shift",
+        sends=(Transfer(destination),),
+        receives=(Transfer(source),),
+        arguments=format_arguments(offset=offset, axis=mesh.axes[index]),
+    )
 
 
 @cached_unless_compiling
 def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
-    """Return the plan that sends one tensor left (channel 0) and one right (channel 1)."""
+    """Return the plan that sends one tensor to the left and one to the right."""
     mesh, index = find_axis(topology, axis, "exchange")
     left, right = mesh.neighbors(rank, index, 1)
-    arguments = format_arguments(axis=mesh.axes[index])
-    sends = (Transfer(left, 0), Transfer(right, 1))
-    receives = (Transfer(right, 0), Transfer(left, 1))
-    return Plan("exchange", sends, receives, arguments)
+    return Plan(
+        name="exchange",
+        sends=(Transfer(left, _LEFTWARD), Transfer(right, _RIGHTWARD)),
+        # What travels leftward comes from the right.
+        receives=(Transfer(right, _LEFTWARD), Transfer(left, _RIGHTWARD)),
+        arguments=format_arguments(axis=mesh.axes[index]),
+    )
 
 
 def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:
@@ -139,14 +159,30 @@ def _find_group(topology: Topology, rank: int, axis: int) -> Group:
 @cached_unless_compiling
 def plan_permute(rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
     """Return the plan that sends one tensor for each (source, destination) pair."""
-    destination = next((d for s, d in pairs if s == rank), None)
-    source = next((s for s, d in pairs if d == rank), None)
-    arguments = ", ".join(f"{s}->{d}" for s, d in sorted(pairs))
-    return Plan("permute", (Transfer(destination),), (Transfer(source),), arguments)
+    own_destination = None
+    own_source = None
+    arrows = []
+    for source, destination in sorted(pairs):
+        arrows.append(f"{source}->{destination}")
+        if source == rank:
+            own_destination = destination
+        if destination == rank:
+            own_source = source
+    return Plan(
+        name="permute",
+        sends=(Transfer(own_destination),),
+        receives=(Transfer(own_source),),
+        arguments=", ".join(arrows),
+    )
 
 
 def plan_edges(name: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
     """Return the plan that sends one tensor along each edge, on a channel of its own."""
-    sends = tuple(Transfer(d, channel) for channel, (s, d) in enumerate(edges) if s == rank)
-    receives = tuple(Transfer(s, channel) for channel, (s, d) in enumerate(edges) if d == rank)
-    return Plan(name, sends, receives)
+    sends = []
+    receives = []
+    for channel, (source, destination) in enumerate(edges):
+        if source == rank:
+            sends.append(Transfer(destination, channel))
+        if destination == rank:
+            receives.append(Transfer(source, channel))
+    return Plan(name, tuple(sends), tuple(receives))

@@ -1,5 +1,12 @@
 """One exchange in flight: trade envelopes with the peers, post the payload, and wait for it.
 
+:func:`run` creates a :class:`Request`, whose constructor takes steps 1 to 3, and finishes it:
+
+1. Allocate the results.
+2. Send an envelope to each peer, and verify theirs. Small CPU tensors travel inside it.
+3. Post the other tensors, the *payload*, to a transport.
+4. Wait for the payload.
+
 In the backward pass a gradient may be absent (``None``), which differs from zero. It is sent as
 zeros, so that message sizes stay fixed, and the envelope says that it is absent. The receiver thus
 learns which gradients are absent without reading device memory.
@@ -14,7 +21,6 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 
 import torch
-from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
 from ..errors import ArgumentError, CollectivesError
 from ..transport import ConnectionLostError, Message, TransportTimeoutError, memory_of
@@ -37,12 +43,12 @@ from ..utils.torch_internals import (
 from .capture import check_captured_call
 from .communicator import State
 from .description import Label, at_step, describe, in_step
-from .envelope import REPEATED, Envelopes
-from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient
+from .envelope import NO_FORWARD, REPEATED, Envelopes
+from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient, select_by_bits
 from .progress import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
@@ -93,51 +99,45 @@ def start(call: Call, tensors: Sequence[Tensor | None], options: Options) -> Req
 
 
 class Request:
-    """An exchange whose envelopes have matched, and whose payload has been posted."""
+    """An exchange whose envelopes have matched, and whose payload has been posted.
+
+    Attributes:
+        label: Identifies this exchange in error messages, and to its backward exchange.
+        results: One buffer per receive of the plan. They are complete after :meth:`finish`.
+    """
 
     def __init__(self, call: Call, tensors: Sequence[Tensor | None], options: Options) -> None:
-        self._works: list[Work] = []
+        communicator = call.communicator
+        self._works: list[Work] = []  # The messages that have been posted and are not complete.
         self._call = call
         self._options = options
-        self._exchange = exchange = call.exchange
-        self._communicator = communicator = call.communicator
-        self._timeout = exchange._timeout
-        communicator.check_ready()
+        self._communicator = communicator
+        self._endpoint = call.endpoint
+        self._timeout = self._endpoint.settings.timeout
         self._is_captured = is_capturing()
-        if self._is_captured:
-            check_captured_call(call)
-        if not exchange._is_patient:
-            communicator.note_user_timeout(self._timeout)
-        if not communicator.is_connected:
-            settings = {"topology": call.description.topology, "verify": str(exchange._verify)}
-            unverified_timeout = None if call.has_envelopes else self._timeout
-            communicator.connect(settings, self._timeout, unverified_timeout)
-        self.label = communicator.progress.latest = self._make_label()
+        self._check_and_connect()
+
+        self.label = self._make_label()
+        communicator.progress.latest = self.label
         self._started = time.monotonic()
         self._stream = current_stream(call.device)
-        forward = options.forward
-        numbers = communicator.backward_of if forward is None else forward.sequence_numbers
-        self._envelopes = Envelopes(
-            communicator.rank,
-            self.label,
-            numbers,
-            default=_pass_marker(call),
-            compares_step=forward is None,
-        )
+        self._envelopes = self._make_envelopes()
         self._sent_bits: dict[int, int] = {}
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
-        self._matched: set[int] = set()
+        self._matched: set[int] = set()  # The peers whose envelope has passed the check.
         self._has_posted = False
-        self._unpack: list[tuple[Bucket, Tensor]] = []
+        self._unpack: list[tuple[Bucket, Tensor]] = []  # The buffers that hold several results.
         self._absent: list[int] = []  # The indices of the results that are absent gradients.
+
         try:
             self._inputs = self._prepare_inputs(tensors)
             self.results = self._allocate_results()
             self._messages = [self._message(bucket) for bucket in call.buckets]
-        except BaseException as error:  # a local failure, such as running out of memory
+        except BaseException as error:  # For example, this rank is out of memory.
             if communicator.size > 1:
                 communicator.leave(f"raised {describe(error)}", failed=True)
             raise
+
         try:
             communicator.busy_with = self.label
             if call.peers and call.plan.native:
@@ -150,24 +150,60 @@ class Request:
             communicator.busy_with = None
         self._posting_seconds = time.monotonic() - self._started
 
-    def _make_label(self) -> Label:
+    def _check_and_connect(self) -> None:
+        """Raise unless this exchange may run now, and connect the group in its first exchange."""
         call = self._call
         communicator = self._communicator
+        communicator.check_ready()
+        if self._is_captured:
+            check_captured_call(call)
+        if not self._endpoint.is_patient:
+            communicator.note_user_timeout(self._timeout)
+        if not communicator.is_connected:
+            agreed = {
+                "topology": call.description.topology,
+                "verify": str(self._endpoint.settings.verify),
+            }
+            unverified_timeout = None if call.has_envelopes else self._timeout
+            communicator.connect(agreed, self._timeout, unverified_timeout)
+
+    def _make_label(self) -> Label:
+        """Number the exchange and note its step. A backward inherits both from its forward."""
+        communicator = self._communicator
+        description = self._call.description
         forward = self._options.forward
         unjoined = communicator.order.has_unjoined
-        if forward is not None:
-            # An autograd device thread has no user frames, so the call site is also inherited.
-            description = in_step(call.description, forward.description.step, unjoined=unjoined)
-            if forward.number in communicator.order.left_behind:
+        if forward is None:
+            step = communicator.step
+            if self._endpoint.read_step is not None:
+                step = self._endpoint.read_step() + step
+            description = at_step(description, step, communicator.iteration, unjoined=unjoined)
+            communicator.progress.count += 1
+            number = communicator.progress.count
+            call_site: object = find_call_site()
+        else:
+            description = in_step(description, forward.description.step, unjoined=unjoined)
+            number = forward.number
+            if number in communicator.order.left_behind:
                 description = description._replace(retained="retained")
-            return Label(forward.number, description, forward.call_site or find_call_site(), {})
-        read_step = self._exchange._read_step
-        step_numbers = communicator.step if read_step is None else read_step() + communicator.step
-        description = at_step(
-            call.description, step_numbers, communicator.iteration, unjoined=unjoined
+            # The autograd thread of a device has no frames of the user's code.
+            call_site = forward.call_site or find_call_site()
+        # Sending an envelope to a peer adds its sequence number.
+        return Label(number, description, call_site, sequence_numbers={})
+
+    def _make_envelopes(self) -> Envelopes:
+        forward = self._options.forward
+        if forward is None:
+            forward_numbers = self._communicator.backward_of  # Empty outside a BackwardScope.
+        else:
+            forward_numbers = forward.sequence_numbers
+        return Envelopes(
+            self._communicator.rank,
+            self.label,
+            forward_numbers,
+            default=_pass_marker(self._call),
+            compares_step=forward is None,
         )
-        communicator.progress.count += 1
-        return Label(communicator.progress.count, description, find_call_site(), {})
 
     # ---- buffers ---------------------------------------------------------------------------------
 
@@ -175,25 +211,32 @@ class Request:
         """Return tensors that can be sent, and record the absences that are known locally."""
         call = self._call
         if call.is_backward:
-            self._absent += [*call.fills, *(j for i, j in call.copies if tensors[i] is None)]
-        inputs = [
-            torch.zeros(shape, dtype=dtype, device=call.device) if x is None else x
-            for x, (shape, dtype) in zip(tensors, call.sent, strict=True)
-        ]
+            self._absent += call.fills
+            for i, j in call.copies:
+                if tensors[i] is None:
+                    self._absent.append(j)
+        inputs = []
+        for x, (shape, dtype) in zip(tensors, call.sent, strict=True):
+            if x is None:
+                inputs.append(torch.zeros(shape, dtype=dtype, device=call.device))
+            else:
+                inputs.append(x)
         for outgoing, _ in call.peers.values():
             for i in outgoing.indices:
                 inputs[i] = _materialize(inputs[i])
         return inputs
 
     def _allocate_results(self) -> list[Tensor]:
+        """Return a buffer for each result. Those that come from no other rank are complete."""
         call = self._call
         results = [allocate(shape, dtype, call.device) for shape, dtype in call.expected]
         for i, j in call.copies:
             source = self._inputs[i]
+            target = results[j]
             if source.dtype.itemsize == 1:  # copy_() does not support every packed dtype.
-                results[j].view(torch.uint8).copy_(source.view(torch.uint8))
-            else:
-                results[j].copy_(source)
+                source = source.view(torch.uint8)
+                target = target.view(torch.uint8)
+            target.copy_(source)
         for j in call.fills:
             if self._options.fill:
                 results[j].fill_(self._options.fill)
@@ -202,6 +245,7 @@ class Request:
         return results
 
     def _message(self, bucket: Bucket) -> Message:
+        """Return the message of a bucket. If it has only one tensor, nothing is copied."""
         first, *others = bucket.indices
         if bucket.receive:
             buffer = self.results[first]
@@ -215,7 +259,8 @@ class Request:
         return Message(buffer, bucket.peer, bucket.receive)
 
     def _copy_from_envelope(self, incoming: Payload, envelope: bytes) -> None:
-        data = memoryview(envelope)[len(envelope) - incoming.nbytes :]
+        payload_start = len(envelope) - incoming.nbytes
+        data = memoryview(envelope)[payload_start:]
         for i in incoming.inline:
             memory = memory_of(self.results[i])
             memory[:] = data[: len(memory)]
@@ -224,22 +269,27 @@ class Request:
     # ---- posting ---------------------------------------------------------------------------------
 
     def _post_messages(self, tensors: Sequence[Tensor | None]) -> None:
+        """Trade envelopes with the peers, and post the messages that did not fit into them."""
         call = self._call
-        messages = self._messages
+        unposted = self._messages
         if call.has_envelopes:
             for peer in call.peers:
                 self._send_envelope(peer, self._own_bits(peer, tensors))
-            if messages and not call.on_device_backend:
-                # gloo sends a payload only to a buffer that has been announced, and this news now
-                # travels with the envelope. Nothing arrives unless the envelopes match.
-                self._post_payload([message for message in messages if message.receive])
-                messages = [message for message in messages if not message.receive]
+            if unposted and not call.on_device_backend:
+                # gloo holds a send back until the receiver has announced its buffer. Receiving
+                # early lets that announcement travel with the envelope, which saves a round trip.
+                # It is safe, because the peer sends nothing unless the envelopes match.
+                receives = [message for message in unposted if message.receive]
+                unposted = [message for message in unposted if not message.receive]
+                self._post_payload(receives)
             for peer, bits in self._receive_envelopes().items():
                 self._apply_bits(peer, bits)
-        self._post_payload(messages)
+        self._post_payload(unposted)
         if self._works:
-            # Deferring these would gain no overlap, and would block the peer until our wait().
-            self._wait_for([work for work in self._works if not work.in_background], self._started)
+            # Some transports move data only while both ranks wait. Leaving their messages to
+            # finish() would gain no overlap, and would block the peer until then.
+            blocking = [work for work in self._works if not work.in_background]
+            self._wait_for(blocking, self._started)
 
     def _post_payload(self, messages: Sequence[Message]) -> None:
         if messages:
@@ -258,11 +308,10 @@ class Request:
         transport = cast("DeviceTransport", communicator.payload_transport(self._call.device))
 
         def post_all() -> list[Work]:
-            return [
-                work
-                for x, result in zip(self._inputs, self.results, strict=True)
-                for work in transport.post_collective(plan.native, x, result, root)
-            ]
+            works: list[Work] = []
+            for x, result in zip(self._inputs, self.results, strict=True):
+                works += transport.post_collective(plan.native, x, result, root)
+            return works
 
         self._post(post_all)
 
@@ -296,19 +345,22 @@ class Request:
         return fixed_bits(call, peer) if call.plan.collective else 0
 
     def _apply_bits(self, peer: int, bits: int) -> None:
+        """Take note of what :meth:`_own_bits` has returned on ``peer``."""
         if self._call.is_backward:
             _, incoming = self._call.peers[peer]
-            self._absent += _select(incoming.indices, bits)
+            self._absent += select_by_bits(incoming.indices, bits)
         elif self._options.flow is not None:
             self._options.flow.add(peer, bits)
 
     def _check_grad_modes(self, peer: int, bits: int) -> None:
         """Raise if one end of a pair is under ``no_grad``, and the other expects a gradient."""
-        if loses_gradient(bits | self._sent_bits[peer]):
-            ranks = [f"rank {self._communicator.rank}", f"rank {peer}"]
-            if bits & NO_GRAD:
-                ranks.reverse()
-            raise lost_gradient(*ranks)
+        if not loses_gradient(bits | self._sent_bits[peer]):
+            return
+        here = f"rank {self._communicator.rank}"
+        there = f"rank {peer}"
+        if bits & NO_GRAD:
+            raise lost_gradient(debtor=there, creditor=here)
+        raise lost_gradient(debtor=here, creditor=there)
 
     def _send_envelope(self, peer: int, bits: int) -> None:
         communicator = self._communicator
@@ -316,9 +368,10 @@ class Request:
         progress = communicator.progress
         outgoing, incoming = self._call.peers[peer]
         self._sent_bits[peer] = bits
-        previous = progress.envelopes.get(peer, 0)
-        label.sequence_numbers[peer] = progress.envelopes[peer] = previous + 1
-        if not previous:
+        sequence_number = progress.envelopes.get(peer, 0) + 1
+        label.sequence_numbers[peer] = sequence_number
+        progress.envelopes[peer] = sequence_number
+        if sequence_number == 1:  # In a large group, a pair connects at its first envelope.
             self._begin_wait(peer, self._started, is_connecting=True)
             communicator.control.connect(peer, self._started + self._timeout)
             progress.wait = None
@@ -332,20 +385,25 @@ class Request:
         received = {}
         waited_by_peer = self._call.statistics.waited_by_peer
         global_ranks = self._communicator.global_ranks
+        deadline = self._started + self._timeout
         for peer in self._communicator.control.waiting_order(self._unverified):
             self._begin_wait(peer, self._started)
             since = time.monotonic()
-            if bits := self._receive_envelope(peer, self._started + self._timeout):
+            bits = self._receive_envelope(peer, deadline)
+            if bits:
                 received[peer] = bits
             waited_by_peer[global_ranks[peer]] += time.monotonic() - since
+
+        # The watchdog needs these numbers to prove that a wait can never end.
         progress = self._communicator.progress
         progress.wait = None
         progress.payloads.update(self.label.sequence_numbers)
         if not self._call.is_backward:
-            self._exchange._sequence_numbers.update(self.label.sequence_numbers)
+            self._endpoint.sequence_numbers.update(self.label.sequence_numbers)
         return received
 
     def _receive_envelope(self, peer: int, deadline: float) -> int:
+        """Wait for the envelope of ``peer``, verify it, unpack its tensors and return its bits."""
         call = self._call
         outgoing, incoming = call.peers[peer]
         envelope = self._communicator.control.receive_envelope(peer, deadline, self.label)
@@ -366,7 +424,9 @@ class Request:
         if call.is_connected:
             self._works += post()
             return
-        deadline = time.monotonic() + timeout if timeout else self._started + self._timeout
+        deadline = self._started + self._timeout
+        if timeout:
+            deadline = time.monotonic() + timeout
         self._works += communicator.connect_device(post, call.peers, deadline)
         call.is_connected = True
 
@@ -375,10 +435,12 @@ class Request:
     ) -> None:
         """Record what this rank is blocked on, for the watchdog."""
         label = self.label
-        previous = self._exchange._sequence_numbers.get(peer, 0)
+        previous = self._endpoint.sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
         communicator = self._communicator
-        outage_timeout = communicator.outage_timeout if self._exchange._is_patient else math.inf
+        outage_timeout = math.inf
+        if self._endpoint.is_patient:
+            outage_timeout = communicator.outage_timeout
         communicator.progress.wait = Wait(
             label,
             since,
@@ -411,7 +473,8 @@ class Request:
         with self._communicator.turn, _profiling_context(self._call, "wait"):
             self._communicator.check_not_busy()
             if self._stream is not None:
-                take_over_from(self._stream, [*self.results, *(m.tensor for m in self._messages)])
+                buffers = [message.tensor for message in self._messages]
+                take_over_from(self._stream, [*self.results, *buffers])
             results = self.finish()
         # The results own the autograd graph, which owns this object. Break the cycle.
         self.results = []
@@ -431,7 +494,8 @@ class Request:
             communicator.busy_with = self.label
             self._wait_for(self._works, since)
             for bucket, buffer in self._unpack:
-                for i, piece in zip(bucket.indices, buffer.split(bucket.sizes), strict=True):
+                pieces = buffer.split(bucket.sizes)
+                for i, piece in zip(bucket.indices, pieces, strict=True):
                     results[i].copy_(piece.view_as(results[i]))
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
@@ -440,7 +504,7 @@ class Request:
         for i in self._absent:
             results[i] = cast("Tensor", None)
         now = time.monotonic()
-        self._call.statistics.add(self._call, now - self._started, now - since)
+        self._call.statistics.add(self._call, seconds=now - self._started, waited=now - since)
         return results
 
     def _wait_for(self, works: Sequence[Work], since: float) -> None:
@@ -460,6 +524,7 @@ class Request:
             self._communicator.defer(self.wait)
 
     def _fail(self, error: BaseException) -> NoReturn:
+        """Fail the whole group, and raise an exception that explains the first cause."""
         communicator = self._communicator
         failure = communicator.explain(error, self.label, self._started, self._timeout)
         transport = communicator.payload_transport(self._call.device)
@@ -480,26 +545,32 @@ class Request:
         for peer in list(self._unverified):
             with suppress(RuntimeError, OSError):
                 self._receive_envelope(peer, deadline=0)
-        if messages := [message for message in self._messages if message.peer in self._matched]:
+        messages = [message for message in self._messages if message.peer in self._matched]
+        if messages:
+            post = partial(transport.post_last, messages, self.label)
             with suppress(RuntimeError):
-                self._post(partial(transport.post_last, messages, self.label), _LAST_POST_TIMEOUT)
+                self._post(post, timeout=_LAST_POST_TIMEOUT)
 
 
 def _pass_marker(call: Call) -> int:
     """Return what keeps an exchange that a checkpoint repeats from meeting a new, equal one."""
     if call.is_backward or not inside_backward():
-        return 0
-    if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
+        return NO_FORWARD
+    # This is a forward exchange during a backward pass, so it is in a checkpoint or in a hook.
+    if call.grad or torch.is_grad_enabled():
         return REPEATED
-    return 0  # A hook may make a call that another rank makes after its backward pass.
+    if inside_checkpoint() or inside_reentrant_checkpoint():
+        return REPEATED
+    return NO_FORWARD  # A hook may make a call that another rank makes after its backward pass.
 
 
 def _absence_bits(tensors: Sequence[Tensor | None], indices: Sequence[int]) -> int:
-    return sum([1 << bit for bit, i in enumerate(indices) if tensors[i] is None])
-
-
-def _select(indices: Collection[int], bits: int) -> list[int]:
-    return [i for bit, i in enumerate(indices) if bits >> bit & 1]
+    """Return one bit for each of ``indices``, which is set if that gradient is ``None``."""
+    bits = 0
+    for position, i in enumerate(indices):
+        if tensors[i] is None:
+            bits |= 1 << position
+    return bits
 
 
 def _materialize(tensor: Tensor) -> Tensor:
@@ -507,8 +578,11 @@ def _materialize(tensor: Tensor) -> Tensor:
     is_wrapper = type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
     if is_wrapper or is_zero_tensor(tensor):
         # A gradient may have no memory of its own, like an AsyncCollectiveTensor or a ZeroTensor.
-        return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
-    return (tensor.resolve_conj() if tensor.is_complex() else tensor).resolve_neg().contiguous()
+        buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+        return buffer.copy_(tensor)
+    if tensor.is_complex():
+        tensor = tensor.resolve_conj()
+    return tensor.resolve_neg().contiguous()
 
 
 def _profiling_context(call: Call, suffix: str) -> AbstractContextManager[object]:
@@ -519,6 +593,9 @@ def _profiling_context(call: Call, suffix: str) -> AbstractContextManager[object
     profiler = call.communicator.profiler
     if not (profiler or profiler_enabled() or dispatch_modes_active()):
         return _NULL_CONTEXT
+    # Importing this takes long, and few exchanges come here.
+    from torch.fx.experimental.proxy_tensor import get_proxy_mode
+
     if get_proxy_mode() is not None:
         raise ArgumentError(
             f"{call.plan.operation}: make_fx would record the received tensors as constants;"

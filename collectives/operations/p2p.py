@@ -1,4 +1,8 @@
-"""Point-to-point operations on pytrees: shift, exchange, permute and their asynchronous forms."""
+"""Point-to-point operations on pytrees: shift, exchange, permute and their asynchronous forms.
+
+Like all operations, these functions are methods of ``Exchange``, so ``self`` is one. Each builds a
+plan, which says whom this rank sends to and receives from, and passes it on with the data.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +132,8 @@ def shift(
     Source: MPI_Cart_shift with MPI_Sendrecv; JAX ppermute.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
-    (received,) = send_trees(self, plan, [tree], like=_expected_one(like), fill=fill, shapes=shapes)
+    expected = None if like is None else [like]
+    (received,) = send_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
     return cast("T", received)
 
 
@@ -220,7 +225,8 @@ def permute(
     Source: JAX ppermute.
     """
     plan = plan_permute(self.rank, _check_pairs(self, pairs))
-    (received,) = send_trees(self, plan, [tree], like=_expected_one(like), fill=fill, shapes=shapes)
+    expected = None if like is None else [like]
+    (received,) = send_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
     return cast("T", received)
 
 
@@ -242,7 +248,8 @@ def start_shift(
     tensors are on an accelerator and the Exchange has ``verify=False``.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
-    pending = start_trees(self, plan, [tree], like=_expected_one(like), fill=fill, shapes=shapes)
+    expected = None if like is None else [like]
+    pending = start_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
     return pending.then(lambda trees: cast("T", trees[0]))
 
 
@@ -263,11 +270,7 @@ def start_exchange(
     plan = plan_exchange(self.topology, self.rank, axis)
     expected = _expected_pair(self, like)
     pending = start_trees(self, plan, [to_left, to_right], like=expected, shapes=shapes)
-    return pending.then(lambda trees: Received(trees[1], trees[0]))
-
-
-def _expected_one(like: object) -> list[object] | None:
-    return None if like is None else [like]
+    return pending.then(lambda trees: Received(from_left=trees[1], from_right=trees[0]))
 
 
 def _expected_pair(self: Exchange, like: object) -> list[object] | None:
@@ -294,10 +297,15 @@ def _check_pairs(self: Exchange, pairs: Pairs) -> tuple[tuple[int, int], ...]:
             problem = f"pairs must hold ranks in 0..{size - 1}, got {pair}"
             remedy = "pass (source, destination) pairs of topology ranks"
             raise rank_error(self, "permute", problem, remedy)
-    for side, role in enumerate(("source", "destination")):
-        ranks = sorted([pair[side] for pair in checked])
-        for index, rank in enumerate(ranks[1:]):
-            if rank == ranks[index]:
-                problem = f"each {role} may appear in only one pair, but rank {rank} is repeated"
-                raise rank_error(self, "permute", problem, "remove a pair, or call permute twice")
+    _check_distinct(self, "source", [source for source, _ in checked])
+    _check_distinct(self, "destination", [destination for _, destination in checked])
     return checked
+
+
+def _check_distinct(self: Exchange, role: str, ranks: list[int]) -> None:
+    previous = None
+    for rank in sorted(ranks):
+        if rank == previous:
+            problem = f"each {role} may appear in only one pair, but rank {rank} is repeated"
+            raise rank_error(self, "permute", problem, "remove a pair, or call permute twice")
+        previous = rank

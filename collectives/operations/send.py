@@ -1,6 +1,7 @@
 """Sends pytrees along a plan that has one transfer per pytree. All neighbor operations use this.
 
-A call has up to three parts, and every rank runs them in the same order:
+Plain tensors on one device go straight to ``communicate``. Any other call has up to three parts,
+and every rank runs them in the same order:
 
 1. The Python values travel on the host. With ``shapes="discover"``, whole descriptions do.
 2. One exchange carries the tensors that are on the CPU.
@@ -56,8 +57,9 @@ def send_trees(
         fill: The value of the tensors that have no sender.
         shapes: See :func:`~collectives.operations.p2p.shift`.
     """
+    endpoint = exchange.endpoint
     if _are_plain_tensors(trees, like, default_like, shapes):
-        return communicate(exchange, plan, trees, fill=fill)  # type: ignore[arg-type]
+        return communicate(endpoint, plan, trees, fill=fill)  # type: ignore[arg-type]
     if shapes != "same" and torch.compiler.is_dynamo_compiling():
         # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
         pending = start_trees(
@@ -68,7 +70,7 @@ def send_trees(
     received: list[Tensor] = []
     for part in call.parts:
         received += communicate(
-            exchange, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+            endpoint, part.plan, part.tensors, part.expected, fill=fill, device=part.device
         )
     return call.build(received)
 
@@ -85,24 +87,28 @@ def start_trees(
     shapes: Shapes = "same",
 ) -> Pending[list[Any]]:
     """Start an asynchronous :func:`send_trees`."""
+    endpoint = exchange.endpoint
     if _are_plain_tensors(trees, like, default_like, shapes):
         tensors = cast("Sequence[Tensor]", trees)
-        wait = start_communicate(exchange, plan, tensors, fill=fill)
-        return Pending(exchange._communicator, plan.operation, tensors, wait, list)
+        wait = start_communicate(endpoint, plan, tensors, fill=fill)
+        return Pending(endpoint.communicator, plan.operation, tensors, wait, list)
 
     call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
     waits = [
         start_communicate(
-            exchange, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+            endpoint, part.plan, part.tensors, part.expected, fill=fill, device=part.device
         )
         for part in call.parts
     ]
 
     def wait_for_all() -> list[Tensor]:
-        return [x for wait in waits for x in wait()]
+        received: list[Tensor] = []
+        for wait in waits:
+            received += wait()
+        return received
 
     sent = [x for part in call.parts for x in part.tensors]
-    return Pending(exchange._communicator, plan.operation, sent, wait_for_all, call.build)
+    return Pending(endpoint.communicator, plan.operation, sent, wait_for_all, call.build)
 
 
 def check_shapes_option(exchange: Exchange, operation: str, shapes: object) -> None:
@@ -136,7 +142,8 @@ def posting_order(exchange: Exchange, devices: Sequence[torch.device]) -> list[t
     """
     cpu = [device for device in devices if device.type == "cpu"]
     accelerator = [device for device in devices if device.type != "cpu"]
-    return cpu[:1] + accelerator[:1] or [exchange.device]
+    order = cpu[:1] + accelerator[:1]
+    return order or [exchange.device]
 
 
 class _Part(NamedTuple):
@@ -167,8 +174,9 @@ class _PreparedCall(NamedTuple):
         """Assemble the pytrees from the tensors that the parts have received, one after another."""
         indices = [index for part in self.parts for index in part.results]
         by_index = dict(zip(indices, received, strict=True))
-        tensors = iter([by_index[index] for index in range(len(indices))])
-        return [unflatten(tree.spec, tensors, tree.values) for tree in self.incoming]
+        in_order = [by_index[index] for index in range(len(indices))]
+        remaining = iter(in_order)  # Each pytree takes as many as it has.
+        return [unflatten(tree.spec, remaining, tree.values) for tree in self.incoming]
 
 
 def _are_plain_tensors(
@@ -198,9 +206,12 @@ def _prepare(
     outgoing = [flatten_checked(exchange, operation, tree) for tree in trees]
     tensors = [x for tree in outgoing for x in tree.tensors]
 
+    # The incoming pytrees resemble like, or else default_like, or else the outgoing ones.
+    if like is None:
+        like = default_like
     templates = outgoing
-    if (given := default_like if like is None else like) is not None:
-        templates = [flatten(tree, exchange, operation) for tree in given]
+    if like is not None:
+        templates = [flatten(tree, exchange, operation) for tree in like]
     meta_device = tensors[0].device if tensors else exchange.device
     incoming = [_resembling(exchange, template, meta_device) for template in templates]
     if not torch.compiler.is_compiling():
@@ -215,7 +226,8 @@ def _prepare(
     sends = _per_tensor(plan.sends, [tree.spec for tree in outgoing])
     receives = _per_tensor(plan.receives, [tree.spec for tree in incoming])
     flat_plan = Plan(plan.name, sends, receives, plan.arguments)
-    return _PreparedCall(_divide_by_device(exchange, flat_plan, tensors, incoming), incoming)
+    parts = _divide_by_device(exchange, flat_plan, tensors, incoming)
+    return _PreparedCall(parts, incoming)
 
 
 def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.device) -> IncomingTree:
@@ -224,10 +236,17 @@ def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.devic
     for x in template.tensors:
         if x.is_meta:
             devices.append(meta_device)
+        elif x.is_cpu:
+            devices.append(x.device)
         else:
-            devices.append(x.device if x.is_cpu else exchange.device)
+            devices.append(exchange.device)
     specs = [spec_of(x) for x in template.tensors]
-    values = [x[:0] if isinstance(x, (list, tuple)) else None for x in template.values]
+    values: list[Any] = []
+    for value in template.values:
+        if isinstance(value, (list, tuple)):
+            values.append(value[:0])  # An empty sequence of the same type.
+        else:
+            values.append(None)
     return IncomingTree(template.spec, specs, devices, values)
 
 
@@ -254,26 +273,35 @@ def _send_values(
     exchange: Exchange, plan: Plan, outgoing: Sequence[FlatTree], templates: Sequence[IncomingTree]
 ) -> list[IncomingTree]:
     """Exchange the Python values of the pytrees that have any."""
-    sends = [i for i, tree in enumerate(outgoing) if tree.values]
-    receives = [j for j, tree in enumerate(templates) if tree.values]
-    values_plan = plan._replace(
-        sends=tuple(plan.sends[i]._replace(tree=outgoing[i].spec.signature) for i in sends),
-        receives=tuple(
-            plan.receives[j]._replace(tree=templates[j].spec.signature) for j in receives
-        ),
-    )
-    messages = send_bytes(exchange, values_plan, [encode_values(outgoing[i].values) for i in sends])
+    sends = []
+    encoded = []
+    for transfer, tree in zip(plan.sends, outgoing, strict=True):
+        if tree.values:
+            sends.append(transfer._replace(tree=tree.spec.signature))
+            encoded.append(encode_values(tree.values))
+    receives = []
+    with_values = []  # The indices of the results that have values.
+    for j, template in enumerate(templates):
+        if template.values:
+            receives.append(plan.receives[j]._replace(tree=template.spec.signature))
+            with_values.append(j)
+
+    values_plan = plan._replace(sends=tuple(sends), receives=tuple(receives))
+    messages = send_bytes(exchange, values_plan, encoded)
+
     incoming = list(templates)
-    for j, message in zip(receives, messages, strict=True):
+    for j, message in zip(with_values, messages, strict=True):
         if plan.receives[j].peer is not None:
-            values = decode_values(exchange, plan.operation, message, len(templates[j].values))
-            incoming[j] = templates[j]._replace(values=values)
+            template = templates[j]
+            values = decode_values(exchange, plan.operation, message, len(template.values))
+            incoming[j] = template._replace(values=values)
     return incoming
 
 
 def _divide_by_device(
     exchange: Exchange, plan: Plan, tensors: Sequence[Tensor], incoming: Sequence[IncomingTree]
 ) -> list[_Part]:
+    """Split a plan that has one transfer per tensor into a part for each type of device."""
     specs = [spec for tree in incoming for spec in tree.tensors]
     send_devices = [x.device for x in tensors]
     receive_devices = [device for tree in incoming for device in tree.devices]
@@ -302,4 +330,5 @@ def _per_tensor(transfers: Sequence[Transfer], specs: Sequence[TreeSpec]) -> tup
 
 @cached_unless_compiling
 def _leaf_transfers(transfer: Transfer, tree: str, count: int) -> tuple[Transfer, ...]:
-    return tuple([Transfer(transfer.peer, transfer.channel, leaf, tree) for leaf in range(count)])
+    leaves = [Transfer(transfer.peer, transfer.channel, leaf, tree) for leaf in range(count)]
+    return tuple(leaves)

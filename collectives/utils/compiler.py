@@ -1,4 +1,8 @@
-"""Decorators that control how ``torch.compile`` treats a function."""
+"""Decorators that control how ``torch.compile`` treats a function.
+
+Importing Dynamo takes as long as importing torch, so only ``compile_only_callees`` and
+``force_eager`` load it. The others are used by ``import collectives``.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +13,8 @@ from functools import lru_cache, wraps
 from typing import ParamSpec, TypeVar, cast
 
 import torch
-from torch.fx.experimental.symbolic_shapes import guard_scalar
 
-from .torch_internals import inline_or_skip
+from .torch_internals import hide_from_dynamo, inline_or_skip
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -19,8 +22,8 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 def disable_compile(function: F) -> F:
-    """Apply ``torch.compiler.disable``, preserving the signature for type checkers."""
-    return cast("F", torch.compiler.disable(function))
+    """Run a function and all that it calls eagerly, like ``torch.compiler.disable``."""
+    return hide_from_dynamo(function, reason=None)
 
 
 def compile_only_callees(function: F) -> F:
@@ -59,12 +62,7 @@ def runs_on_host(function: F) -> F:
         "Shapes cannot be discovered in compiled code, and Python values cannot be sent. Pass"
         " shapes='same', or sizes= to all_gather or gather, and send only tensors."
     )
-    return cast("F", torch.compiler.disable(function, reason=reason))
-
-
-def assume_constant_result(function: F) -> F:
-    """Apply ``torch.compiler.assume_constant_result``, preserving the type signature."""
-    return cast("F", torch.compiler.assume_constant_result(function))
+    return hide_from_dynamo(function, reason)
 
 
 def specialize(value: T) -> T:
@@ -74,6 +72,8 @@ def specialize(value: T) -> T:
     peers and options of an exchange must be known at compile time. Other values pass through.
     """
     if torch.compiler.is_dynamo_compiling() and isinstance(value, (int, float)):
+        from torch.fx.experimental.symbolic_shapes import guard_scalar  # It imports SymPy.
+
         return cast("T", guard_scalar(value))
     return value
 

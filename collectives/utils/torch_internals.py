@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from functools import lru_cache, wraps
 from operator import attrgetter
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 
 import torch
 import torch.distributed as dist
-from torch._dynamo.eval_frame import skip_code
 from torch.autograd import forward_ad
 from torch.distributed._composable_state import _module_state_mapping
 from torch.nn.attention import SDPBackend
@@ -237,7 +236,34 @@ def inline_or_skip(function: F) -> F:
     A wrapper that many modules share would otherwise use up its recompile limit, after which
     nothing that it calls is compiled. ``torch.compiler.disable`` would break the caller's graph.
     """
-    skip_code(function.__code__)
+    skip_frame = _eval_frame._FrameExecStrategy(
+        _eval_frame._FrameAction.SKIP,  # For the function itself.
+        _eval_frame._FrameAction.DEFAULT,  # For those that it calls.
+    )
+    _eval_frame.set_code_exec_strategy(function.__code__, skip_frame)
+    return function
+
+
+def hide_from_dynamo(function: F, reason: str | None) -> F:
+    """Do what ``torch.compiler.disable`` does, without importing Dynamo."""
+
+    @wraps(function)
+    @inline_or_skip
+    def wrapper(*args: object, **kwargs: object) -> object:
+        previous = _eval_frame.set_eval_frame(None)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _eval_frame.set_eval_frame(previous)
+
+    # With these marks, Dynamo breaks the caller's graph instead of tracing the wrapper.
+    vars(wrapper).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=reason)
+    return cast("F", wrapper)
+
+
+def assume_constant_result(function: F) -> F:
+    """Do what ``torch.compiler.assume_constant_result`` does, without importing Dynamo."""
+    vars(function)["_dynamo_marked_constant"] = True
     return function
 
 
@@ -320,7 +346,8 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     It would give a plain tensor a null pointer, and calls no hook of ``y``. It does call one
     operator, which is intercepted under a dispatch key that plain tensors do not have.
     """
-    name, key = "aten::_has_compatible_shallow_copy_type", "PythonTLSSnapshot"
+    name = "aten::_has_compatible_shallow_copy_type"
+    key = "PythonTLSSnapshot"
     original = torch.library.get_kernel(name, key)
 
     def check(keys: Any, x: Tensor, y: Tensor) -> Any:
@@ -381,7 +408,8 @@ def track_views() -> AbstractContextManager[object]:
 
 def is_composite(operator: Operator) -> bool:
     """Return whether eager mode defines an operator by other operators, rather than by kernels."""
-    key, name = _DispatchKey.CompositeImplicitAutograd, operator.name()
+    key = _DispatchKey.CompositeImplicitAutograd
+    name = operator.name()
     has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
     return has_kernel(name, key) and not has_kernel(name, _DispatchKey.CPU)
 
@@ -521,7 +549,8 @@ def new_gloo_backend(
     """
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
-    options._devices, options._timeout = [device], timeout
+    options._devices = [device]
+    options._timeout = timeout
     return gloo(store, rank, size, options)
 
 

@@ -1,0 +1,216 @@
+"""The state of one Exchange on one rank: its settings, its process group and its cached calls."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections import defaultdict
+from itertools import count
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from ..errors import ContextError, ExchangeClosed, TopologyError
+from ..topology import Topology
+from ..utils.settings import check_settings
+from ..utils.torch_internals import assume_constant_result
+from .description import Description
+from .registry import registry
+from .statistics import Statistics
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ..runtime.context import Adapter
+    from .call import Call
+    from .communicator import Communicator
+
+_MAX_TOPOLOGY_TEXT = 1000  # The repr of a graph lists all of its edges.
+
+_handles = count()
+_endpoints: weakref.WeakValueDictionary[str, Endpoint] = weakref.WeakValueDictionary()
+
+
+class Settings(NamedTuple):
+    """The validated arguments of :class:`~collectives.Exchange`."""
+
+    topology: Topology | Callable[[int], Topology]
+    adapter: Adapter
+    name: str
+    timeout: float
+    verify: bool
+
+
+class Endpoint:
+    """This rank's end of an Exchange. The operations and the engine use it, and users do not.
+
+    An endpoint *binds* to its process group at its first use, and again if that group has been
+    replaced. All endpoints on one group and device share a :class:`Communicator`.
+
+    Args:
+        owner: The Exchange, which is passed to the adapter's ``attach``. The endpoint does not keep
+            it alive.
+        settings: Its arguments.
+
+    Attributes:
+        handle: The name by which compiled graphs, which cannot hold Python objects, refer to it.
+        topology: The topology for the size of the group, once the endpoint has been bound.
+        description: What all of its calls have in common: the name and the topology.
+        read_step: Returns the position of the framework's training loop, if the adapter knows it.
+        is_patient: Whether it waits long for a rank that is slow, but not for one that is lost.
+        is_closed: Whether the Exchange has been closed.
+        last_size: The number of ranks to which it was last bound, or 0.
+        statistics: The counters of each operation.
+        calls: The cache of :func:`prepare_call`.
+        sequence_numbers: For each peer, the sequence number of the latest forward exchange.
+    """
+
+    def __init__(self, owner: object, settings: Settings) -> None:
+        self._owner = weakref.ref(owner)
+        self._bound: Communicator | None = None
+        self.settings = settings
+        self.handle = f"exchange {next(_handles)}"  # Dynamo may treat an integer as dynamic.
+        self.topology: Topology | None = None
+        self.description = Description(name=settings.name)
+        self.read_step: Callable[[], tuple[int, ...]] | None
+        self.read_step = getattr(settings.adapter, "step", None)
+        self.is_patient = False
+        self.is_closed = False
+        self.last_size = 0
+        self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
+        self.calls: dict[object, Call] = {}
+        self.sequence_numbers: dict[int, int] = {}
+        _endpoints[self.handle] = self
+
+    @property
+    def communicator(self) -> Communicator:
+        """The communicator of the process group. Reading this binds the endpoint if necessary."""
+        if torch.compiler.is_dynamo_compiling():
+            _bind_while_compiling(self.handle)
+        elif self._bound is None or not self._bound.usable():
+            self.bind()
+        return self._bound  # type: ignore[return-value]  # It is not None at this point.
+
+    def bind(self) -> None:
+        """Ask the adapter for the process group, unless the endpoint is bound to a usable one.
+
+        This does not communicate. The ranks connect in their first exchange.
+
+        Raises:
+            ExchangeClosed: The Exchange has been closed.
+            ContextError: There is no process group, although there should be one.
+            TopologyError: The topology does not fit the group.
+        """
+        if self._bound is not None and self._bound.usable():
+            return
+        if self.is_closed:
+            raise ExchangeClosed(f"{self} was closed; create a new Exchange")
+        check_settings()
+        self._bound = None
+        self.calls = {}
+        self.sequence_numbers = {}
+
+        adapter = self.settings.adapter
+        context = adapter.context()
+        has_lost_group = context.size == 1 and self.last_size > 1
+        if has_lost_group and not context.alone:
+            raise ContextError(
+                f"this Exchange was bound to {self.last_size} ranks, but there is no process group"
+                " (it was destroyed, or this is a copy in another process). Initialize the"
+                " process group first, or pass alone=True to the adapter"
+            )
+        self.topology = _resolve_topology(self.settings.topology, context.size)
+        topology_text = _describe_topology(self.topology)
+        self.description = self.description._replace(topology=topology_text)
+        self._bound = registry.get(context)
+        self.last_size = context.size
+
+        owner = self._owner()
+        attach = getattr(adapter, "attach", None)
+        if attach is not None and owner is not None:
+            attach(owner)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Unbind for good. The communicator stays open for the other endpoints.
+
+        Args:
+            error: The exception that ends this rank's ``with`` block. The other ranks learn of it.
+
+        Raises:
+            PendingDropped: A ``Pending`` was discarded without ``wait()``.
+        """
+        communicator = self._bound
+        self._bound = None
+        self.is_closed = True
+        if communicator is None or not communicator.usable():
+            return
+        if error is not None:
+            _report(communicator, error)
+            return
+        communicator.progress.closed.append(self.sequence_numbers)
+        communicator.run_deferred()
+
+    def close_and_report(self) -> None:
+        """Call :meth:`close`, and tell the other ranks if that raises."""
+        communicator = self._bound
+        try:
+            self.close()
+        except BaseException as error:
+            if communicator is not None:
+                _report(communicator, error)
+            raise
+
+    def __str__(self) -> str:
+        """Show the Exchange as its user has created it."""
+        settings = self.settings
+        topology = getattr(settings.topology, "__name__", None) or repr(settings.topology)
+        arguments = [topology, type(settings.adapter).__name__]
+        if settings.name:
+            arguments.append(f"name={settings.name!r}")
+        return f"Exchange({', '.join(arguments)})"
+
+
+def find_endpoint(handle: str) -> Endpoint | None:
+    """Return the endpoint that has this handle, or ``None`` if it has been freed."""
+    return _endpoints.get(handle)
+
+
+@assume_constant_result
+def _bind_while_compiling(handle: str) -> None:
+    """Bind while Dynamo traces the caller, instead of tracing ``bind`` too."""
+    _endpoints[handle].bind()
+
+
+def _report(communicator: Communicator, error: BaseException) -> None:
+    """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
+    if communicator.size > 1:
+        communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
+    else:
+        communicator.forget_pending()
+
+
+def _resolve_topology(source: Topology | Callable[[int], Topology], size: int) -> Topology:
+    """Return the topology for a group of ``size`` ranks."""
+    topology: object = source
+    if not isinstance(source, Topology):
+        topology = source(size)
+    if not isinstance(topology, Topology):
+        raise TopologyError(
+            "Exchange: expected a topology or a function of the world size that returns one,"
+            f" got {topology!r} from {source!r}"
+        )
+    if topology.size != size:
+        raise TopologyError(
+            f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
+            f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
+        )
+    return topology
+
+
+def _describe_topology(topology: Topology) -> str:
+    """Return the text by which ranks compare their topologies. A long one ends in its checksum."""
+    text = repr(topology)
+    if len(text) < _MAX_TOPOLOGY_TEXT:
+        return text
+    checksum = zlib.crc32(text.encode())
+    return f"{text[:60]}... #{checksum:08x}"
