@@ -7,6 +7,7 @@ import importlib
 import pickle
 import subprocess
 import sys
+import textwrap
 from types import ModuleType
 
 import pytest
@@ -77,6 +78,33 @@ def test_public_members_of_exchange() -> None:
     names = [name for name in dir(exchange) if not name.startswith("_")]
     members = {name for name in names if hasattr(exchange, name)}
     assert members == set(EXCHANGE_MEMBERS.split())
+
+
+def test_eager_exchanges_do_not_import_dynamo() -> None:
+    script = """
+        import sys, torch
+        import adapters.fabric, adapters.lightning, adapters.raw_ddp, collectives.nn
+        from collectives import Exchange, Ring
+        from collectives.testing import simulate
+
+        def program(adapter):
+            exchange = Exchange(Ring, adapter)
+            x = torch.ones(2, requires_grad=True)
+            shifted = exchange.start_shift(x).wait()
+            exchange.join(exchange.all_gather(shifted).sum()).backward()
+
+        simulate(2, program)
+        print(sorted({"torch._dynamo", "sympy"} & set(sys.modules)))
+    """
+    command = [sys.executable, "-c", textwrap.dedent(script)]
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
+    assert output.strip() == "[]"
+
+
+def test_shallow_copy_of_an_exchange_is_independent() -> None:
+    original = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    copy.copy(original).close()
+    assert original.shift(torch.ones(1)).item() == 1
 
 
 @pytest.mark.timeout(900)  # Without a cache, mypy first analyzes torch and Lightning.

@@ -71,7 +71,7 @@ def apply_ordered(
     if recomputing or not torch.is_grad_enabled():
         link = Link(communicator, chain=None, is_freed=False)
         _, *outputs = function.apply(link, order.root_token, *args)
-        return outputs
+        return list(outputs)
 
     chain = order.open_chain()
     previous_token = order.token
@@ -84,7 +84,7 @@ def apply_ordered(
         # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
         token = token + order.token
     order.advance(token)
-    return outputs
+    return list(outputs)
 
 
 def record_constant(communicator: Communicator, device: torch.device) -> None:

@@ -137,7 +137,8 @@ class Envelopes:
             raise self._malformed(peer, envelope, problem)
 
         # Compare the keys.
-        peer_forward, peer_sequence, peer_step, peer_sends, peer_receives = _KEY.unpack_from(envelope)
+        peer_key = _KEY.unpack_from(envelope)
+        peer_forward, peer_sequence, peer_step, peer_sends, peer_receives = peer_key
         forward = self._forward.get(peer, self._default)
         same_forward = peer_forward == forward or ANY_FORWARD in (peer_forward, forward)
         is_match = (

@@ -166,7 +166,7 @@ def _buckets(
     *,
     receive: bool,
 ) -> tuple[Bucket, ...]:
-    """Put the small tensors of each channel and dtype into one bucket, and others into their own."""
+    """Put the small tensors of each channel and dtype into one bucket. Others travel alone."""
     groups: dict[object, list[int]] = defaultdict(list)
     for i in indices:
         spec = specs[i]
