@@ -117,3 +117,15 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 1
     assert {line.split(":")[0] for line in result.stderr.splitlines()} == set(forbidden)
+
+
+def test_the_reading_path_names_existing_code() -> None:
+    page = (ROOT / "docs/inside.md").read_text()
+    section = page.partition("### The files to read")[2].partition("\n### ")[0]
+    rows = re.findall(r"^\| `(\S+)` \| (.*?) \|", section, re.MULTILINE)
+    assert len(rows) > 10
+    for path, starts in rows:
+        source = (ROOT / "collectives" / path).read_text()
+        defined = re.findall(r"(?:def|class) (\w+)", source)
+        for name in re.findall(r"\w+", " ".join(re.findall(r"`(.*?)`", starts))):
+            assert name in defined, path

@@ -254,7 +254,7 @@ class _Backward:
                 gradients[i] = gradient
         wanted = compress(gradients, self._requires_grad)
         if any(gradient is None for gradient in wanted):
-            propagate_absence(ctx)  # Some nodes upstream would turn None into zeros, or fail.
+            propagate_absence(ctx)  # FSDP and DeepSpeed need a gradient on every rank.
         return gradients
 
 

@@ -124,15 +124,15 @@ def _find_usages(root: Node) -> dict[ProcessGroup, list[_ModuleUsage]]:
     calls = Counter(internals.fsdp2_unit_of(node) for node in functions)
     trained = {unit for unit in units if not parameters.isdisjoint(unit.parameter_ids())}
 
-    last = internals.fsdp2_unit_of(min(functions, key=internals.sequence_number))
+    last_node = min(functions, key=internals.sequence_number)
+    last = internals.fsdp2_unit_of(last_node)
     deferred = [unit for unit in trained if calls[unit] == 0]
     if last not in trained or not _contains_all(last, deferred):
         last = None  # At the end of the pass, only its own submodules certainly come after it.
 
     usages = defaultdict(list)
     for unit in units:
-        # A frozen module reduces nothing, but is gathered again where its input requires grad.
-        if unit not in trained and not (unit.was_resharded_after_forward and unit.is_frozen):
+        if unit not in trained and not _is_gathered_again(unit):
             continue
         count = calls[unit]
         if not unit.reshards_after_backward:
@@ -140,6 +140,11 @@ def _find_usages(root: Node) -> dict[ProcessGroup, list[_ModuleUsage]]:
         for group in unit.reduction_groups():
             usages[group].append(_ModuleUsage(unit.name, calls=count, is_last=unit == last))
     return usages
+
+
+def _is_gathered_again(unit: FSDP2Unit) -> bool:
+    """A frozen module reduces nothing, but is gathered again where its input requires grad."""
+    return unit.was_resharded_after_forward and unit.is_frozen
 
 
 def _walk(root: Node) -> tuple[set[int], list[Node]]:
@@ -227,7 +232,10 @@ class _Comparison:
         """Return the number of ranks that have agreed, or more than ``size`` after an error."""
         started = time.monotonic()
         arrived = add_to_counter(self._store, f"{key}/arrived", 1, self._what)
-        while arrived < size and (waited := time.monotonic() - started) < _WAIT_SECONDS:
+        while arrived < size:
+            waited = time.monotonic() - started
+            if waited >= _WAIT_SECONDS:
+                break
             time.sleep(min(waited / 4, 0.05))  # Polling prolongs the wait by at most a quarter.
             arrived = read_counter(self._store, f"{key}/arrived", self._what)
         return arrived

@@ -37,7 +37,8 @@ def communicate(
     if marker is None:
         _check_reachable(call, tensors)
     apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
-    return apply(call, options, marker, *tensors)[1:]
+    _, *received = apply(call, options, marker, *tensors)
+    return received
 
 
 def _check_reachable(call: Call, tensors: Sequence[Tensor]) -> None:
@@ -61,15 +62,16 @@ class _Transformed(torch.autograd.Function):
     def forward(
         call: Call, options: Options, _: Tensor | None, *tensors: Tensor
     ) -> tuple[Tensor, ...]:
-        received = request.run(call, tensors, options)[1]
+        _, received = request.run(call, tensors, options)
         marker = torch.empty(0, dtype=torch.bool, device="cpu")
         return marker, *zeros_for_absent(call.device, call.expected, received)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, ...]) -> None:
         ctx.call = inputs[0]
-        ctx.save_for_backward(output[0])
-        ctx.save_for_forward(output[0])
+        marker = output[0]
+        ctx.save_for_backward(marker)
+        ctx.save_for_forward(marker)
         configure_outputs(ctx, output)
 
     @staticmethod
@@ -106,10 +108,12 @@ class _Transformed(torch.autograd.Function):
             grad=call.grad,
             phase=call.phase,
         )
-        batches = [
-            x.expand(size, *x.shape) if dim is None else x.movedim(dim, 0)
-            for x, dim in zip(tensors, in_dims[3:], strict=True)
-        ]
+        batches = []
+        for x, batch_dim in zip(tensors, in_dims[3:], strict=True):
+            if batch_dim is None:
+                batches.append(x.expand(size, *x.shape))
+            else:
+                batches.append(x.movedim(batch_dim, 0))
         apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
         marker, *received = apply(batched_call, options, marker, *batches)
         outputs = (marker.expand(size, 0), *received)

@@ -23,8 +23,10 @@ class CallSite(NamedTuple):
         """The line number, or 0 if the location is unknown."""
         if self.code is None:
             return 0
-        lines = (n for start, end, n in self.code.co_lines() if start <= self.offset < end)
-        return next(lines, None) or self.code.co_firstlineno
+        for start, end, line in self.code.co_lines():
+            if start <= self.offset < end:
+                return line or self.code.co_firstlineno
+        return self.code.co_firstlineno
 
     def __str__(self) -> str:
         return "?" if self.code is None else f"{self.filename}:{self.line}"
@@ -35,7 +37,10 @@ _LIBRARY_PREFIXES = ("collectives.", "torch.")
 
 def find_call_site() -> CallSite:
     """Return the innermost frame outside this library and torch."""
-    found: FrameType | None = sys._getframe(1)
-    while found is not None and found.f_globals.get("__name__", "").startswith(_LIBRARY_PREFIXES):
-        found = found.f_back
-    return CallSite(found.f_code, found.f_lasti) if found is not None else CallSite(None, 0)
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if not module.startswith(_LIBRARY_PREFIXES):
+            return CallSite(frame.f_code, frame.f_lasti)
+        frame = frame.f_back
+    return CallSite(code=None, offset=0)
