@@ -25,7 +25,8 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{ABSENT}")
 def rows() -> list[list[str]]:
     """Return the cells of each row of the table."""
     text = (Path(__file__).parents[1] / "docs/where_it_runs.md").read_text()
-    lines = [line for line in text.splitlines() if line.startswith("|")]
+    table = text[text.index("| feature |") :].partition("\n\n")[0]
+    lines = table.splitlines()
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
 

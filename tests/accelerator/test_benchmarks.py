@@ -36,7 +36,7 @@ LIMITS = {
     "siglip": Limit(kernels=35, nccl_calls=2),
     "clip": Limit(kernels=92, nccl_calls=4),
     "clip_64": Limit(kernels=92, nccl_calls=4),
-    # context_parallel has host syncs, which docs/gpu.md describes.
+    # context_parallel has host syncs, which docs/where_it_runs.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
     "resnet": Limit(kernels=628, nccl_calls=95),
 }

@@ -3,7 +3,7 @@
     python -m tests.support.cuda_emulator torchrun --nproc-per-node 2 train.py
 
 A preloaded library stands in for the CUDA runtime, the driver and NCCL. Everything above it is
-torch's own code. docs/gpu.md lists what this can and cannot show.
+torch's own code. docs/maintaining.md lists what this can and cannot show.
 
 ``native/streams``       streams as vector clocks, and the race detector
 ``native/runtime``       devices, memory, streams and events
