@@ -6,7 +6,16 @@ from itertools import pairwise
 from pathlib import Path
 
 IMAGES = Path(__file__).parent / "images"
-BLUE, ORANGE, DARK, GRAY = "#1c6fd1", "#d9560b", "#22384f", "#8a97a5"
+BLUE = "#1c6fd1"
+ORANGE = "#d9560b"
+GREEN = "#2b8a3e"
+PURPLE = "#7048a8"
+DARK = "#22384f"
+GRAY = "#8a97a5"
+
+# The figures of context and domain parallelism are narrow, so that a phone hardly shrinks them.
+NARROW = 420
+RANK_COLORS = (BLUE, GREEN, PURPLE)
 
 
 def write_svg(name: str, width: int, height: int, *parts: str) -> None:
@@ -15,7 +24,8 @@ def write_svg(name: str, width: int, height: int, *parts: str) -> None:
         f'<marker id="{color[1:]}" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="11"'
         f' markerHeight="11" markerUnits="userSpaceOnUse" orient="auto">'
         f'<path d="M0 0 8 4 0 8z" fill="{color}"/></marker>'
-        for color in (BLUE, ORANGE, GRAY)
+        for color in (BLUE, ORANGE, DARK, GRAY)
+        if any(f"url(#{color[1:]})" in part for part in parts)
     )
     (IMAGES / name).write_text(
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}"'
@@ -46,9 +56,42 @@ def tensor(x: float, y: float, name: str, color: str) -> str:
     return box + label(x, y, name, "white", 'font-weight="bold"')
 
 
+def rectangle(
+    x: float, y: float, width: float, height: float, color: str, opacity: float = 1
+) -> str:
+    """Return a rectangle whose top left corner is at a point."""
+    return (
+        f'<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="2" fill="{color}"'
+        f' opacity="{opacity}"/>'
+    )
+
+
+def card(x: float, y: float, width: float, text: str, color: str) -> str:
+    """Return a labeled box that is centered on a point."""
+    return rectangle(x - width / 2, y - 14, width, 28, color) + label(x, y, text, "white")
+
+
+def step(y: float, title: str, explanation: str) -> str:
+    """Return the two lines of text above one step of a figure."""
+    first = label(16, y, title, style='text-anchor="start" font-weight="bold" font-size="15"')
+    second = label(16, y + 19, explanation, style='text-anchor="start"')
+    return first + second
+
+
+def legend(y: float, forward: str, backward: str) -> list[str]:
+    """Return two lines that explain the dark and the orange arrows."""
+    return [
+        rectangle(16, y - 20, NARROW - 32, 1, GRAY),
+        arrow(f"M16 {y}h30", DARK),
+        label(54, y, forward, DARK, 'text-anchor="start"'),
+        arrow(f"M16 {y + 22}h30", ORANGE),
+        label(54, y + 22, backward, ORANGE, 'text-anchor="start"'),
+    ]
+
+
 def draw_halo() -> None:
     """Draw the shards of a 2 x 2 mesh before and after a halo exchange."""
-    colors = (BLUE, ORANGE, "#2b8a3e", "#7048a8")
+    colors = (BLUE, ORANGE, GREEN, PURPLE)
     parts = [label(125, 28, "a tensor in four shards"), arrow("M226 187H302", GRAY)]
     parts.append(label(455, 28, "each shard with its halo"))
 
@@ -135,8 +178,163 @@ def draw_call() -> None:
     write_svg("call.svg", 600, 468, *parts)
 
 
+def draw_context_parallel() -> None:
+    """Draw one transformer layer on three ranks that share a sequence of 12 tokens."""
+    centers = (80, 210, 340)
+    owner_of_chunk = (0, 1, 2, 2, 1, 0)  # A chunk has two tokens.
+    owners = [owner_of_chunk[token // 2] for token in range(12)]
+
+    def shards(y: int) -> list[str]:
+        """Return the tokens of each rank, side by side."""
+        cards = []
+        for rank, center in enumerate(centers):
+            tokens = [token for token, owner in enumerate(owners) if owner == rank]
+            for position, token in enumerate(tokens):
+                x = center - 42 + 28 * position
+                cards.append(card(x, y, 26, str(token), RANK_COLORS[rank]))
+        return cards
+
+    parts = [
+        step(
+            24,
+            "1. One sequence is split in zigzag order",
+            "Pairing early and late tokens balances causal attention.",
+        )
+    ]
+    for token, owner in enumerate(owners):
+        parts.append(card(34 + 32 * token, 76, 30, str(token), RANK_COLORS[owner]))
+    for chunk, owner in enumerate(owner_of_chunk):
+        start = 50 + 64 * chunk
+        end = centers[owner] + (-28 if chunk < 3 else 28)
+        parts.append(
+            f'<path d="M{start} 90C{start} 122 {end} 112 {end} 144" fill="none"'
+            f' stroke="{RANK_COLORS[owner]}" stroke-width="1.5"/>'
+        )
+    parts += shards(158)
+    for rank, center in enumerate(centers):
+        parts.append(label(center, 186, f"rank {rank}", RANK_COLORS[rank], 'font-weight="bold"'))
+
+    parts.append(step(224, "2. Token-wise layers run locally", "They need no communication."))
+    for center, color in zip(centers, RANK_COLORS, strict=True):
+        parts.append(card(center, 274, 110, "norm, MLP, ...", color))
+
+    parts.append(
+        step(
+            320,
+            "3. Keys and values travel around the ring",
+            "The queries stay. After two hops, they have met every key.",
+        )
+    )
+    for rank, center in enumerate(centers):
+        parts.append(card(center, 380, 60, "Q", RANK_COLORS[rank]))
+    for rank, (left, right) in enumerate(pairwise(centers)):
+        parts.append(arrow(f"M{left + 30} 374H{right - 31}", DARK))
+        parts.append(arrow(f"M{left + 30} 387H{right - 31}", ORANGE))
+        parts.append(label(left + 62, 361, "K, V", RANK_COLORS[rank], 'font-weight="bold"'))
+    # The last rank sends to the first.
+    parts.append(
+        arrow("M370 374H392q12 0 12 12V414q0 12-12 12H28q-12 0-12-12V386q0-12 12-12H49", DARK)
+    )
+    parts.append(arrow("M370 387H385q8 0 8 8V405q0 8-8 8H36q-8 0-8-8V395q0-8 8-8H49", ORANGE))
+    parts.append(label(210, 439, "K, V", RANK_COLORS[2], 'font-weight="bold"'))
+
+    parts.append(
+        step(
+            472,
+            "4. The logits stay sharded",
+            "Any loss of them equals that of a single process.",
+        )
+    )
+    parts += shards(522)
+    parts += legend(574, "forward: keys and values", "backward: their gradients go on to the owner")
+    write_svg("context_parallel.svg", NARROW, 616, *parts)
+
+
+def draw_domain_parallel() -> None:
+    """Draw a convolution and a normalization on three ranks that share an image of 9 rows."""
+    left = 104
+
+    def pixels(y: int, row: int, opacity: float = 1) -> list[str]:
+        """Return a row of an image of a disk, in its owner's color. Padding is gray."""
+        is_padding = row not in range(9)
+        color = GRAY if is_padding else RANK_COLORS[row // 3]
+        cells = []
+        for column in range(13):
+            is_in_disk = (row - 4) ** 2 + (column - 6) ** 2 < 13
+            shade = opacity if is_in_disk else 0.6 * opacity
+            cells.append(rectangle(left + 11 * column, y, 10, 10, color, round(shade, 2)))
+        return cells
+
+    def shard(y: int, rank: int) -> list[str]:
+        """Return the name and the three rows of a rank."""
+        cells = [label(38, y + 16, f"rank {rank}", RANK_COLORS[rank], 'font-weight="bold"')]
+        for row in range(3):
+            cells += pixels(y + 11 * row, 3 * rank + row)
+        return cells
+
+    def note(y: int, text: str) -> str:
+        return label(296, y, text, style='text-anchor="start"')
+
+    parts = [
+        step(
+            24,
+            "1. One image is split by rows",
+            "So is every feature map. Each rank has all the weights.",
+        )
+    ]
+    for rank in range(3):
+        top = 62 + 33 * rank
+        parts += shard(top, rank)
+        parts.append(note(top + 16, f"rows {3 * rank} to {3 * rank + 2}"))
+
+    parts.append(
+        step(
+            190,
+            "2. A convolution borrows a halo",
+            "A 3 x 3 kernel needs one row from each neighbor.",
+        )
+    )
+    tops = (242, 334, 426)
+    for rank, top in enumerate(tops):
+        parts += pixels(top - 14, 3 * rank - 1, opacity=0.5)
+        parts += shard(top, rank)
+        parts += pixels(top + 36, 3 * rank + 3, opacity=0.5)
+    for upper, lower in pairwise(tops):
+        # The upper rank's last row and the lower rank's first row each become the other's halo.
+        for row, halo in ((upper + 27, lower - 9), (lower + 5, upper + 41)):
+            parts.append(arrow(f"M248 {row}C294 {row} 294 {halo} 249 {halo}", DARK))
+            parts.append(arrow(f"M102 {halo}C56 {halo} 56 {row} 101 {row}", ORANGE))
+    parts.append(note(233, "padding"))
+    parts.append(note(325, "halo from rank 0"))
+    parts.append(note(350, "own rows"))
+    parts.append(note(375, "halo from rank 2"))
+    parts.append(note(467, "padding"))
+
+    parts.append(
+        step(
+            502,
+            "3. A normalization reduces its statistics",
+            "Only a few numbers per channel travel.",
+        )
+    )
+    for rank, color in enumerate(RANK_COLORS):
+        x = 80 + 130 * rank
+        parts.append(card(x, 552, 116, "local statistics", color))
+        parts.append(arrow(f"M{x - 22} 567V595", DARK))
+        parts.append(arrow(f"M{x - 8} 595V567", DARK))
+        parts.append(arrow(f"M{x + 8} 567V595", ORANGE))
+        parts.append(arrow(f"M{x + 22} 595V567", ORANGE))
+    parts.append(card(210, 610, 376, "mean and variance of the whole image", DARK))
+    parts += legend(
+        662, "forward: halos and statistics", "backward: their gradients are added at the owner"
+    )
+    write_svg("domain_parallel.svg", NARROW, 704, *parts)
+
+
 if __name__ == "__main__":
     IMAGES.mkdir(exist_ok=True)
     draw_halo()
     draw_exchange()
     draw_call()
+    draw_context_parallel()
+    draw_domain_parallel()
