@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from importlib import import_module
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -13,24 +14,39 @@ from sphinx.errors import SphinxError
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 project = "torch-collectives"
+version = import_module("collectives").__version__
+release = version
 author = "the authors of torch-collectives"
 project_copyright = author
-html_title = project
+html_title = f"{project} {version}"
 html_theme = "furo"
 html_copy_source = False
 html_static_path = ["_static"]
-html_css_files = ["tables.css"]
+html_css_files = ["site.css"]
 exclude_patterns = ["_build"]
 suppress_warnings = ["misc.highlighting_failure"]
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.napoleon",
+    "sphinx.ext.viewcode",
+    "sphinx_copybutton",
+    "docs._ext.examples",
+    "docs._ext.links",
+    "docs._ext.reference",
+]
 myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
 
 autodoc_member_order = "bysource"
-autodoc_typehints = "none"  # The docstrings describe the types.
+autodoc_typehints = "none"  # docs._ext.reference adds them.
 autodoc_preserve_defaults = True
 add_module_names = False
+toc_object_entries_show_parents = "hide"
+maximum_signature_line_length = 80  # A longer signature has one parameter per line.
+python_display_short_literal_types = True
+python_use_unqualified_type_names = True
 napoleon_use_rtype = False
 napoleon_custom_sections = [("Source", "notes_style")]
 

@@ -20,9 +20,12 @@ NOTEBOOK = ROOT / "examples" / "tour.ipynb"
 
 
 def outputs(path: Path) -> list[str]:
-    """Return the text that each cell printed."""
-    cells = json.loads(path.read_text())["cells"]
-    return ["".join("".join(x["text"]) for x in cell.get("outputs", [])) for cell in cells]
+    """Return the text that each cell printed, without Lightning's status lines on stderr."""
+    printed = []
+    for cell in json.loads(path.read_text())["cells"]:
+        streams = [output for output in cell.get("outputs", []) if output["name"] == "stdout"]
+        printed.append("".join("".join(stream["text"]) for stream in streams))
+    return printed
 
 
 def test_saved_notebook_output_is_current(tmp_path: Path) -> None:
