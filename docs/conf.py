@@ -46,7 +46,6 @@ add_module_names = False
 toc_object_entries_show_parents = "hide"
 maximum_signature_line_length = 80  # A longer signature has one parameter per line.
 python_display_short_literal_types = True
-python_use_unqualified_type_names = True
 napoleon_use_rtype = False
 napoleon_custom_sections = [("Source", "notes_style")]
 

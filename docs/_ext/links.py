@@ -9,6 +9,7 @@ so the code must be a name or a call of a name, and the name must be unmistakabl
 - A **bare name** must be that of a class, a function or a member of ``Exchange``, and contain an
   underscore or a capital letter. A plain word such as ``exchange`` or ``gather`` may well be a
   variable or a function of torch. The constants below list the exceptions.
+- Code that follows a possessive, as in "open_clip's ``ClipLoss``", belongs to someone else.
 
 To get a link for a name that these rules leave alone, write ``exchange.gather`` for ``gather``.
 """
@@ -28,11 +29,14 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 NAME_OR_CALL = re.compile(r"(?:self\.)?(?P<name>\w+(?:\.\w+)*)(?P<arguments>\(.*\))?")
+POSSESSIVE = re.compile(r"['\u2019]s\s$")
 
 # The guides always give these names to instances of these classes.
 CLASS_OF_VARIABLE = {"exchange": "Exchange", "pending": "Pending", "parts": "LocalParts"}
 # These plain words have no other meaning in the guides.
 OUR_WORDS = {"join", "shift", "simulate"}
+# These pages document another join or shift.
+PAGES_WITHOUT_OUR_WORDS = {"reference/compat", "reference/integration", "reference/topology"}
 # torch.distributed has functions of the same names.
 SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 # The first module copies the names of open_clip, and the second has very general names.
@@ -76,7 +80,7 @@ def _is_unmistakable(name: str, page: str, *, is_call: bool) -> bool:
         return True
     is_plain_word = name.islower() and "_" not in name
     if is_plain_word:
-        return name in OUR_WORDS
+        return name in OUR_WORDS and page not in PAGES_WITHOUT_OUR_WORDS
     return name not in SHARED_NAMES
 
 
@@ -90,7 +94,10 @@ def _bare_name(entry: str) -> str | None:
 
 
 def _can_become_link(code: nodes.Element, anchor: str) -> bool:
-    """Return whether code is outside of headings, links and the entry that it names."""
+    """Return whether code is ours, and outside of headings, links and the entry that it names."""
+    before = code.previous_sibling()
+    if before is not None and POSSESSIVE.search(before.astext()):
+        return False
     parent = code.parent
     while parent is not None:
         if isinstance(parent, (nodes.title, nodes.reference, addnodes.desc_signature)):

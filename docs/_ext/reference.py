@@ -8,6 +8,7 @@ import re
 import sys
 from contextlib import suppress
 from functools import cache
+from importlib.util import resolve_name
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, TypeVar, get_type_hints
 
@@ -17,6 +18,7 @@ from sphinx.pycode import ModuleAnalyzer
 from sphinx.util.docutils import SphinxDirective
 from sphinx.util.inspect import signature_from_str, stringify_signature
 from sphinx.util.typing import stringify_annotation
+from torch.distributed import ProcessGroup
 
 import collectives
 
@@ -27,6 +29,17 @@ if TYPE_CHECKING:
 
 # ---- types ---------------------------------------------------------------------------------------
 
+# Sphinx shows only the last part of a name that starts with a tilde.
+SPELLINGS = {
+    r"~(typing|collections\.abc)\.": "",
+    r"Callable\[\[\.\.\.\]": "Callable[...",
+    r"~torch\.device": "torch.device",
+    r"~networkx\.[a-z.]+": "networkx.",  # It also has a class Graph.
+    r"~?numpy\.ndarray\[.*\]": "numpy.ndarray",
+    r"~adapters\.\w+\._": "",  # A protocol such as _Fabric stands for the class of that name.
+    r"~[\w.]+\.([A-Z])\b": r"\1",  # This is a type variable.
+}
+
 
 @cache
 def _names_for_annotations(module_name: str) -> dict[str, object]:
@@ -36,18 +49,29 @@ def _names_for_annotations(module_name: str) -> dict[str, object]:
     show a private alias such as ``Axis`` instead of ``str | int | None``.
     """
     module = sys.modules[module_name]
-    names = dict(vars(module))
+    names = {"ProcessGroup": ProcessGroup, **vars(module)}  # Aliases refer to it by its name.
     for statement in ast.parse(inspect.getsource(module)).body:
         if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
             for line in statement.body:
-                with suppress(ImportError):  # An optional package is not installed.
+                try:
                     exec(ast.unparse(line), names)
+                except ImportError:
+                    names.update(_import_for_annotations(line, module.__package__))
 
     # Module says more to a reader than a type variable M that is bound to it.
     for name, value in names.items():
         if isinstance(value, TypeVar) and isinstance(value.__bound__, type):
             names[name] = value.__bound__
     return names
+
+
+def _import_for_annotations(line: ast.stmt, package: str | None) -> dict[str, object]:
+    """Return the names of a relative import that the other module hides in the same way."""
+    if not isinstance(line, ast.ImportFrom) or line.level == 0:  # An optional package is missing.
+        return {}
+    other_module = resolve_name("." * line.level + (line.module or ""), package)
+    available = _names_for_annotations(other_module)
+    return {alias.name: available[alias.name] for alias in line.names}
 
 
 def _format_type(annotation: object, module_name: str) -> str:
@@ -57,7 +81,10 @@ def _format_type(annotation: object, module_name: str) -> str:
     holder = SimpleNamespace(__annotations__={"value": annotation})
     with suppress(NameError, TypeError):  # What only a type checker understands stays as written.
         annotation = get_type_hints(holder, _names_for_annotations(module_name))["value"]
-    return stringify_annotation(annotation, "smart")
+    text = stringify_annotation(annotation, "smart")
+    for pattern, replacement in SPELLINGS.items():
+        text = re.sub(pattern, replacement, text)
+    return text
 
 
 def add_types(

@@ -1,0 +1,144 @@
+"""Tests for the reference and the Sphinx extensions. ``make docs`` checks the built site."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+import re
+from typing import TYPE_CHECKING
+
+import pytest
+from sphinx.application import Sphinx
+
+from docs._ext.links import find_entry
+from tests.support.docs import ROOT
+from tests.test_interface import PUBLIC_NAMES, public_names
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+DIRECTIVE = re.compile(r"\.\. auto(?P<kind>\w+):: (?P<name>[\w.]+).*(?P<options>(?:\n +:.*)*)")
+
+ENTRIES = [
+    "collectives",
+    "collectives.Exchange",
+    "collectives.Exchange.all_gather",
+    "collectives.Exchange.exchange",
+    "collectives.Exchange.gather",
+    "collectives.Exchange.join",
+    "collectives.Exchange.ring_pass",
+    "collectives.Exchange.shift",
+    "collectives.LocalParts.clip_grad_norm_",
+    "collectives.Pending.wait",
+    "collectives.compat.join",
+    "collectives.compat.neighbour_exchange",
+    "collectives.nn",
+    "collectives.nn.ClipLoss",
+    "collectives.parallel.context_parallel",
+    "collectives.rank_local",
+    "collectives.topology.Mesh.shift",
+]
+
+
+def documented_objects() -> list[object]:
+    """Return the classes and functions for which the reference has an entry."""
+    text = "\n".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
+    objects = []
+    for directive in DIRECTIVE.finditer(text):
+        target = pkgutil.resolve_name(directive["name"])
+        if directive["kind"] != "module":
+            objects.append(target)
+        elif ":members:" in directive["options"]:
+            _, _, excluded = directive["options"].partition(":exclude-members:")
+            # Without __all__, autodoc shows only what the module itself defines.
+            defined = [
+                name
+                for name in public_names(target)
+                if getattr(target, name).__module__ == target.__name__
+            ]
+            names = set(getattr(target, "__all__", defined)) - set(re.findall(r"\w+", excluded))
+            objects += [getattr(target, name) for name in names]
+    return objects
+
+
+@pytest.mark.parametrize("module_name", PUBLIC_NAMES)
+def test_every_public_name_has_one_entry(module_name: str) -> None:
+    module = importlib.import_module(module_name)
+    documented = documented_objects()
+    for name in PUBLIC_NAMES[module_name].split():
+        assert documented.count(getattr(module, name)) == 1, name
+
+
+@pytest.mark.parametrize(
+    ("code", "entry"),
+    [
+        ("rank_local", "collectives.rank_local"),
+        ("ClipLoss", "collectives.nn.ClipLoss"),
+        ("nn.ClipLoss", "collectives.nn.ClipLoss"),
+        ("collectives.nn", "collectives.nn"),
+        ("context_parallel(model, exchange)", "collectives.parallel.context_parallel"),
+        ("ring_pass", "collectives.Exchange.ring_pass"),
+        ("shift", "collectives.Exchange.shift"),
+        ("Mesh.shift", "collectives.topology.Mesh.shift"),
+        ("Exchange.join", "collectives.Exchange.join"),
+        ("compat.join(loss).backward()", "collectives.compat.join"),
+        ("exchange.gather", "collectives.Exchange.gather"),
+        ("self.exchange.shift(x)", "collectives.Exchange.shift"),
+        ("pending.wait()", "collectives.Pending.wait"),
+    ],
+)
+def test_name_is_linked(code: str, entry: str) -> None:
+    assert find_entry(code, ENTRIES, page="tutorial") == entry
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "gather",
+        "gather(x, 0)",
+        "all_gather",
+        "torch.gather",
+        "dist.all_gather",
+        "Trainer.fit",
+        "exchange",
+        "self.exchange",
+        "self.ring_pass",
+        "exchange.py",
+        "change.shift",
+        "wait()",
+        "clip_grad_norm_",
+        "neighbour_exchange",
+        "torch.distributed.tensor.experimental.context_parallel",
+        "rank_local=True",
+        "shift has failed",
+    ],
+)
+def test_doubtful_name_is_not_linked(code: str) -> None:
+    assert find_entry(code, ENTRIES, page="tutorial") is None
+
+
+def test_name_of_two_entries_is_not_linked() -> None:
+    assert find_entry("ClipLoss", [*ENTRIES, "adapters.ClipLoss"], page="tutorial") is None
+
+
+def test_page_decides_about_bare_names() -> None:
+    assert find_entry("ClipLoss", ENTRIES, page="alternatives") is None
+    assert find_entry("nn.ClipLoss", ENTRIES, page="alternatives") is not None
+    assert find_entry("gather(x, 0)", ENTRIES, page="operations") == "collectives.Exchange.gather"
+    assert find_entry("exchange", ENTRIES, page="operations") is None
+    assert find_entry("shift", ENTRIES, page="reference/topology") is None
+
+
+def test_only_our_names_in_running_text_become_links(tmp_path: Path) -> None:
+    (tmp_path / "conf.py").write_text('extensions = ["docs._ext.links"]')
+    (tmp_path / "index.rst").write_text(
+        "``ClipLoss(heading)``\n"
+        "=====================\n\n"
+        "Replace open_clip's ``ClipLoss(theirs)`` by ``ClipLoss(ours)``.\n\n"
+        ".. py:class:: collectives.nn.ClipLoss\n\n"
+        "   Call ``ClipLoss(itself)``.\n"
+    )
+    app = Sphinx(tmp_path, tmp_path, tmp_path / "out", tmp_path / "cache", "xml", status=None)
+    app.build()
+    page = (tmp_path / "out/index.xml").read_text()
+    assert re.findall(r"<reference .*?<literal>(.*?)</literal>", page) == ["ClipLoss(ours)"]
