@@ -61,9 +61,12 @@ def rank_local(
       has a dataset of its own, pass ``use_distributed_sampler=False`` to the Trainer.
     - Gradients are clipped by the norm of the whole model. An fp16 overflow skips the step on all
       ranks, so all of them must step their optimizers together.
-    - A checkpoint is a directory with one file per rank. See :func:`read_checkpoint`.
+    - A checkpoint is a directory with one file per rank. See :func:`read_checkpoint`. It is written
+      synchronously, even with ``AsyncCheckpointIO``, and cannot be written once a host is lost.
 
-    All ranks must call this.
+    All ranks must call this. A model has one set of local parts, along one mesh axis. The gradients
+    of a part's copies along the other axes are averaged after the backward pass, without overlap.
+    Lightning's model summary counts only the parameters of rank 0.
 
     Args:
         module: The whole model. In a LightningModule, call this in ``__init__`` or, except with
@@ -121,6 +124,9 @@ def independent_replicas(
     module. Each replica keeps its weights, the gradient of its own loss and its own clipping norm.
     An fp16 overflow skips the step on all ranks. A checkpoint is a directory with one file per
     rank; see :func:`read_checkpoint`. All ranks must call this.
+
+    After an exception, a replica may be one step ahead of the rank that failed. The checkpoint then
+    keeps each replica's own weights and the step count of rank 0, and warns.
 
     Args:
         module: See :func:`rank_local`.
