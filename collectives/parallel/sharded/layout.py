@@ -83,20 +83,26 @@ class Split:
         # No rank has the position -1, so the last run is always followed by another owner.
         owner_changes = np.diff(run_owners, append=-1) != 0
 
+        # Of adjacent runs with the same owner, only the last is kept. It then spans all of them.
+        joined_ends = run_ends[owner_changes]
+        first_start = np.zeros(1, np.int64)
+
         self.group = group
         self.origin = origin
         self.owners: Integers = run_owners[owner_changes]
-        self.bounds: Integers = np.concatenate([np.zeros(1, np.int64), run_ends[owner_changes]])
+        self.bounds: Integers = np.concatenate([first_start, joined_ends])
         self.lengths: Integers = np.diff(self.bounds)
         self.size = int(self.bounds[-1])
-        counts = np.bincount(self.owners, weights=self.lengths, minlength=len(group.ranks))
+        rank_count = len(group.ranks)
+        counts = np.bincount(self.owners, weights=self.lengths, minlength=rank_count)
         self.counts: list[int] = counts.astype(np.int64).tolist()
         self.count = self.counts[group.position]
 
     @staticmethod
     def consecutive(group: Group, counts: ArrayLike) -> Split:
         """Give each rank one run, in the order of the ranks."""
-        return Split(group, owners=range(len(group.ranks)), lengths=counts)
+        positions = range(len(group.ranks))
+        return Split(group, owners=positions, lengths=counts)
 
     @staticmethod
     def even(group: Group, size: int, *, zigzag: bool = False) -> Split:
@@ -109,13 +115,17 @@ class Split:
     def _even(group: Group, size: int, *, zigzag: bool) -> Split:
         rank_count = len(group.ranks)
         if not zigzag:
+            # 10 rows on 3 ranks have the bounds 0, 3, 6 and 10.
             bounds = np.arange(rank_count + 1) * size // rank_count
-            return Split.consecutive(group, np.diff(bounds))
+            counts = np.diff(bounds)
+            return Split.consecutive(group, counts)
 
+        # 10 rows on 2 ranks have the owners 0, 1, 1, 0 and the lengths 3, 3, 2, 2.
         positions = range(rank_count)
         owners = [*positions, *reversed(positions)]
-        length, remainder = divmod(size, len(owners))
-        lengths = np.full(len(owners), length)
+        run_count = len(owners)
+        length, remainder = divmod(size, run_count)
+        lengths = np.full(run_count, length)
         lengths[:remainder] += 1
         return Split(group, owners, lengths)
 
@@ -134,7 +144,9 @@ class Split:
         return hash((self.group, self.size))
 
     def __repr__(self) -> str:
-        return f"Split(owners={self.owners.tolist()}, lengths={self.lengths.tolist()})"
+        owners = self.owners.tolist()
+        lengths = self.lengths.tolist()
+        return f"Split(owners={owners}, lengths={lengths})"
 
     @property
     def starts(self) -> Integers:
@@ -150,20 +162,29 @@ class Split:
     def ranges(self, position: int) -> list[range]:
         """Return the runs of one owner."""
         runs = np.flatnonzero(self.owners == position)
-        return [range(self.bounds[run], self.bounds[run + 1]) for run in runs]
+        ranges = []
+        for run in runs:
+            start = self.bounds[run]
+            stop = self.bounds[run + 1]
+            ranges.append(range(start, stop))
+        return ranges
 
     def count_before(self, row: int) -> int:
         """Return how many of this rank's rows precede a global row."""
-        lengths_before = np.diff(self.bounds.clip(max=row))
-        return int(lengths_before[self.is_local].sum())
+        bounds_before = self.bounds.clip(max=row)
+        lengths_before = np.diff(bounds_before)
+        own_lengths = lengths_before[self.is_local]
+        return int(own_lengths.sum())
 
     def sliced(self, rows: range) -> Split:
         """Return the split of the selected ``rows``, whose step must be positive."""
-        # Each bound becomes the number of selected rows that precede it.
+        # Each bound becomes the number of selected rows that precede it. For the rows 1, 3 and 5,
+        # the bounds 0, 4, 8 have the distances -1, 3, 7, take 0, 2, 4 steps, and become 0, 2, 3.
         distances = self.bounds - rows.start
-        steps = (distances + rows.step - 1) // rows.step
+        steps = (distances + rows.step - 1) // rows.step  # This rounds up.
         bounds = steps.clip(0, len(rows))
-        return Split(self.group, self.owners, np.diff(bounds), origin=self)
+        lengths = np.diff(bounds)
+        return Split(self.group, self.owners, lengths, origin=self)
 
     def tiled(self, repeats: int, row_size: int = 1) -> Split:
         """Return the split after expanding each row to ``row_size`` and repeating the whole."""
@@ -176,12 +197,15 @@ class Split:
 
         On a 2 x 2 mesh, the owners 0, 1, 2, 3 have the factors 0, 0, 1, 1 and 0, 1, 0, 1.
         """
-        if len(self.group.axes) == 1:
+        group = self.group
+        if len(group.axes) == 1:
             return [self]
-        coordinates = np.unravel_index(self.owners, self.group.shape)
+        coordinates = np.unravel_index(self.owners, group.shape)
         factors = []
-        for axis, owners in zip(self.group.axes, coordinates, strict=True):
-            factors.append(Split(self.group.along([axis]), owners, self.lengths))
+        for axis, owners in zip(group.axes, coordinates, strict=True):
+            axis_group = group.along([axis])
+            factor = Split(axis_group, owners, self.lengths)
+            factors.append(factor)
         return factors
 
 
@@ -203,9 +227,12 @@ def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
     starts = bounds[:-1]
     owners = []
     for split in splits:
-        runs = np.searchsorted(split.bounds, starts, side="right") - 1
+        # A piece lies in the last run that starts at or before it.
+        started_runs = np.searchsorted(split.bounds, starts, side="right")
+        runs = started_runs - 1
         owners.append(split.owners[runs])
-    return np.diff(bounds), owners
+    lengths = np.diff(bounds)
+    return lengths, owners
 
 
 def merge(factors: Sequence[Split]) -> Split:
@@ -273,7 +300,8 @@ class Layout:
         splits = {}
         for dim, split in self.splits.items():
             if dim in new_dims:
-                splits[new_dims[dim]] = split
+                new_dim = new_dims[dim]
+                splits[new_dim] = split
         return Layout(self.exchange, splits)
 
     def squeezed(self, dims: Collection[int]) -> Layout:
@@ -284,14 +312,26 @@ class Layout:
                 continue
             # Dimensions count from the end, so only those that follow this one renumber it.
             removed_after = [other for other in dims if other > dim]
-            splits[dim + len(removed_after)] = split
+            new_dim = dim + len(removed_after)
+            splits[new_dim] = split
+        return Layout(self.exchange, splits)
+
+    def unsqueezed(self, new_dim: int) -> Layout:
+        """Return the layout after inserting an unsharded dimension, which becomes ``new_dim``."""
+        splits = {}
+        for dim, split in self.splits.items():
+            if dim > new_dim:
+                splits[dim] = split
+            else:  # It precedes the new dimension, so it is now one place further from the end.
+                splits[dim - 1] = split
         return Layout(self.exchange, splits)
 
     def replaced(self, splits: Mapping[int, Split]) -> Layout:
         """Return the layout with other splits for some dimensions, or itself if it has them."""
         for dim, split in splits.items():
             if self.splits.get(dim) is not split:
-                return Layout(self.exchange, {**self.splits, **splits})
+                new_splits = {**self.splits, **splits}
+                return Layout(self.exchange, new_splits)
         return self
 
     def extended(self, other: Layout) -> Layout:
@@ -302,7 +342,8 @@ class Layout:
         for dim, split in other.splits.items():
             if dim in self.splits:
                 continue
-            if set(self.axes).isdisjoint(split.group.axes):
+            used_axes = set(self.axes)
+            if used_axes.isdisjoint(split.group.axes):
                 added[dim] = split
         if not added:
             return self

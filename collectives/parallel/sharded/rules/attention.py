@@ -71,18 +71,31 @@ def _attention(
     batch_layout = layout.without([_TOKENS])
     require(_FEATURES not in layout.splits, "unsharded features")
     require(query.numel() > 0, "queries that are not empty")
-    require(query.dim() == key.dim(), "queries and keys with the same number of dimensions")
-    require(key.shape[:-1] == value.shape[:-1], "one value for each key")
-    require(key.size(_FEATURES) == query.size(_FEATURES), "as many features in keys as in queries")
-    require(fits(batch_layout, key.shape), "keys for each sharded sample or head of the queries")
-    require(attn_mask is None or not is_causal, "either attn_mask or is_causal")
+    _require_matching_shapes(query, key, value, batch_layout)
+    has_two_masks = attn_mask is not None and is_causal
+    require(not has_two_masks, "either attn_mask or is_causal")
     query, key, value = autocast_inputs(query, key, value)
-    require(query.dtype == key.dtype == value.dtype, "queries, keys and values of the same dtype")
+    have_same_dtype = query.dtype == key.dtype == value.dtype
+    require(have_same_dtype, "queries, keys and values of the same dtype")
 
     call = _Attention(query, key, value, attn_mask, dropout_p, is_causal, options)
     if _ring_can_serve(call):
         return _on_ring(call)
     return _with_all_keys(func, call)
+
+
+def _require_matching_shapes(
+    query: Tensor, key: Tensor, value: Tensor, batch_layout: Layout
+) -> None:
+    """Pass the call on if it is invalid, or if it broadcasts in a way that the shards cannot."""
+    require(query.dim() == key.dim(), "queries and keys with the same number of dimensions")
+    values_match = key.shape[:_FEATURES] == value.shape[:_FEATURES]
+    require(values_match, "one value for each key")
+    features_match = key.size(_FEATURES) == query.size(_FEATURES)
+    require(features_match, "as many features in keys as in queries")
+    # The keys are divided among the ranks like the samples and heads of the queries.
+    batches_match = fits(batch_layout, key.shape)
+    require(batches_match, "keys for each sharded sample or head of the queries")
 
 
 # ---- with all keys on every rank -----------------------------------------------------------------
@@ -92,8 +105,11 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
     """Let this rank's queries attend to all keys of their samples and heads."""
     layout = layout_of(call.query)
     if _can_split_heads(call):
-        heads = Split.even(layout.splits[_TOKENS].group, call.query.size(_HEADS))
-        layout = layout.without([_TOKENS]).replaced({_HEADS: heads})
+        group = layout.splits[_TOKENS].group
+        head_count = call.query.size(_HEADS)
+        heads = Split.even(group, head_count)
+        layout = layout.without([_TOKENS])
+        layout = layout.replaced({_HEADS: heads})
     layout = without_empty_shards(layout)
     token_layout = layout.only([_TOKENS])
     batch_layout = layout.without([_TOKENS])
@@ -105,8 +121,11 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
     elif is_causal and token_layout.splits:  # The kernel would count this rank's queries from 0.
         mask = _causal_mask(call, token_layout)
         is_causal = False
-    key = replicate(localize(call.key, batch_layout), token_layout)
-    value = replicate(localize(call.value, batch_layout), token_layout)
+    # The ranks that share the tokens use the same keys and values, so their gradients are summed.
+    key = localize(call.key, batch_layout)
+    key = replicate(key, token_layout)
+    value = localize(call.value, batch_layout)
+    value = replicate(value, token_layout)
     query = localize(call.query, layout)
 
     restore_generators = seed_shard(layout, query.device)
@@ -114,7 +133,8 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
         y = func(query, key, value, mask, call.dropout_p, is_causal, **call.options)
     finally:
         restore_generators()
-    return relayout(assemble(y, layout, like=call.query), layout_of(call.query))
+    result = assemble(y, layout, like=call.query)
+    return relayout(result, layout_of(call.query))
 
 
 def _can_split_heads(call: _Attention) -> bool:
@@ -123,19 +143,24 @@ def _can_split_heads(call: _Attention) -> bool:
     if call.mask is None or not _is_plain_bias_per_head(call.mask):
         return False
     splits = layout_of(call.query).splits
-    if _TOKENS not in splits or _HEADS in splits or not is_split(call.key):
+    shards_tokens_but_not_heads = _TOKENS in splits and _HEADS not in splits
+    if not shards_tokens_but_not_heads or not is_split(call.key):
         return False
     if call.query.dim() < call.mask.dim():  # torch will reject the call.
         return False
     head_count = call.query.size(_HEADS)
+    if call.key.size(_HEADS) != head_count:
+        return False
     rank_count = len(splits[_TOKENS].counts)
-    return call.key.size(_HEADS) == head_count and head_count % rank_count == 0
+    return head_count % rank_count == 0
 
 
 def _is_plain_bias_per_head(mask: Tensor) -> bool:
+    """Return whether a mask is not sharded, and stores separate values for each head."""
     if isinstance(mask, ShardedTensor) or mask.dim() < 3:
         return False
-    return mask.size(_HEADS) > 1 and mask.stride(_HEADS) != 0
+    is_shared_by_heads = mask.size(_HEADS) <= 1 or mask.stride(_HEADS) == 0
+    return not is_shared_by_heads
 
 
 def _local_mask(mask: Tensor, layout: Layout) -> Tensor:
@@ -152,15 +177,19 @@ def _local_mask(mask: Tensor, layout: Layout) -> Tensor:
 
 def _causal_mask(call: _Attention, token_layout: Layout) -> Tensor:
     """Return the rows of the causal mask that belong to this rank's queries."""
-    query_positions = torch.arange(call.query.size(_TOKENS), device=call.query.device)
-    key_positions = torch.arange(call.key.size(_TOKENS), device=call.key.device)
-    return localize(query_positions[:, None], token_layout) >= key_positions
+    query = call.query
+    key = call.key
+    query_positions = torch.arange(query.size(_TOKENS), device=query.device)
+    key_positions = torch.arange(key.size(_TOKENS), device=key.device)
+    own_positions = localize(query_positions[:, None], token_layout)
+    return own_positions >= key_positions
 
 
 # ---- on a ring -----------------------------------------------------------------------------------
 
 
 def _ring_can_serve(call: _Attention) -> bool:
+    """Return whether ring attention supports the shapes, the mask and the options of a call."""
     query = call.query
     key = call.key
     if not is_sharded_along(query, _TOKENS) or not is_split(key):
@@ -169,8 +198,11 @@ def _ring_can_serve(call: _Attention) -> bool:
         return False
 
     # The ring can share keys between heads, but cannot broadcast them in other ways.
-    is_grouped = call.options.get("enable_gqa") and query.size(_HEADS) % key.size(_HEADS) == 0
-    batch_end = _HEADS if is_grouped else _TOKENS
+    batch_end = _TOKENS
+    if call.options.get("enable_gqa"):
+        has_whole_groups = query.size(_HEADS) % key.size(_HEADS) == 0
+        if has_whole_groups:
+            batch_end = _HEADS
     if query.shape[:batch_end] != key.shape[:batch_end]:
         return False
     if call.is_causal:
@@ -182,16 +214,22 @@ def _ring_can_serve(call: _Attention) -> bool:
 
 def _masks_only_keys(mask: Tensor, key: Tensor) -> bool:
     """Return whether a mask is boolean and equal for all queries, without reading it."""
-    if mask.dtype != torch.bool or not 2 <= mask.dim() <= key.dim():
+    if mask.dtype != torch.bool:
+        return False
+    if not 2 <= mask.dim() <= key.dim():
         return False
     for batch_dim in range(-mask.dim(), _TOKENS):
-        if mask.size(batch_dim) not in (1, key.size(batch_dim)):
+        broadcasts = mask.size(batch_dim) in (1, key.size(batch_dim))
+        if not broadcasts:
             return False
+    # A mask has a row for each query and a column for each key.
     has_one_row = mask.size(-2) == 1 or mask.stride(-2) == 0
-    return has_one_row and mask.size(-1) == key.size(_TOKENS)
+    has_all_columns = mask.size(-1) == key.size(_TOKENS)
+    return has_one_row and has_all_columns
 
 
 def _on_ring(call: _Attention) -> Tensor:
+    """Let this rank's queries attend to the keys of one rank after another."""
     layout = layout_of(call.query)
     key_split, is_zigzag = _split_of_keys(call)
     key_layout = layout.replaced({_TOKENS: key_split})
@@ -203,7 +241,8 @@ def _on_ring(call: _Attention) -> Tensor:
 
     has_keys = None
     if call.mask is not None:
-        is_visible = call.mask[..., :1, :].mT  # Like the keys, this has one row per token.
+        first_row = call.mask[..., :1, :]
+        is_visible = first_row.mT  # Like the keys, this has one row per token.
         has_keys = is_visible.any(_TOKENS, keepdim=True)
         # Samples without any key attend to all of them, and their output is zeroed afterward.
         is_masked = localize(has_keys & ~is_visible, key_layout)
@@ -212,10 +251,13 @@ def _on_ring(call: _Attention) -> Tensor:
     ring = RingSequence(layout.exchange, key_split.group, key_split.counts, zigzag=is_zigzag)
     inputs = [_with_one_batch_dim(x) for x in (query, key, value)]
     y = ring.attend(*inputs, is_causal=call.is_causal, scale=call.scale)
-    y = y.view(*query.shape[:-1], y.size(_FEATURES))
+    leading_shape = query.shape[:_FEATURES]
+    y = y.view(*leading_shape, y.size(_FEATURES))
     if has_keys is not None:
-        y = y[..., : call.value.size(_FEATURES)]
-        y = y * localize(has_keys, layout.without([_TOKENS]))
+        feature_count = call.value.size(_FEATURES)
+        y = y[..., :feature_count]  # This drops the features that represent the mask.
+        batch_layout = layout.without([_TOKENS])
+        y = y * localize(has_keys, batch_layout)
     return assemble(y, layout, like=call.query)
 
 
@@ -224,7 +266,9 @@ def _split_of_keys(call: _Attention) -> tuple[Split, bool]:
     query_split = layout_of(call.query).splits[_TOKENS]
     group = query_split.group
     size = call.key.size(_TOKENS)
-    if call.is_causal:  # Only this mask depends on the order, of which the ring knows two.
+    if call.is_causal:
+        # Only a causal mask depends on the order of the tokens. The ring supports two orders:
+        # consecutive and zigzag.
         is_zigzag = query_split != Split.even(group, size)
         return Split.even(group, size, zigzag=is_zigzag), is_zigzag
     key_split = layout_of(call.key).splits.get(_TOKENS)
@@ -249,8 +293,10 @@ def _with_mask_features(
     """
     feature = (-_MASKED_SCORE / scale / _MASK_FEATURE_COUNT) ** 0.5
     key_feature = (is_masked * -feature).to(key.dtype)
-    key_features = key_feature.expand(*key.shape[:-1], _MASK_FEATURE_COUNT)
+    leading_shape = key.shape[:_FEATURES]
+    key_features = key_feature.expand(*leading_shape, _MASK_FEATURE_COUNT)
     key = torch.cat([key, key_features], _FEATURES)
-    query = F.pad(query, (0, _MASK_FEATURE_COUNT), value=feature)
-    value = F.pad(value, (0, _MASK_FEATURE_COUNT))
+    padding = (0, _MASK_FEATURE_COUNT)
+    query = F.pad(query, padding, value=feature)
+    value = F.pad(value, padding)
     return query, key, value

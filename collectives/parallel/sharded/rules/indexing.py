@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from types import EllipsisType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -33,6 +33,10 @@ _Item = int | slice | Tensor
 _Indices = Mapping[int, Tensor]
 _ALL = slice(None)
 
+# What both x[mask] and x[mask] = value need.
+_ONLY_A_MASK = "a mask to be its only tensor index"
+_FITTING_MASK = "a mask with the shape of the dimensions that it indexes"
+
 
 # ---- x[index] ------------------------------------------------------------------------------------
 
@@ -40,38 +44,56 @@ _ALL = slice(None)
 @function_rule(Tensor.__getitem__)
 def _getitem(_: Function, x: Tensor, index: object) -> Tensor:
     items = _one_item_per_dim(x, index)
-    integer_dims = [dim for dim, item in items.items() if isinstance(item, int)]
-    tensors = {dim: item for dim, item in items.items() if isinstance(item, Tensor)}
+    integer_dims = []
+    tensors = {}
+    for dim, item in items.items():
+        if isinstance(item, int):
+            integer_dims.append(dim)
+        elif isinstance(item, Tensor):
+            tensors[dim] = item
     if not tensors:
         return _select_rows(x, items, integer_dims)
 
-    # As in torch, slices and integers are applied first. Each integer removes a dimension.
-    basic_items = [_ALL if dim in tensors else item for dim, item in items.items()]
-    x = Tensor.__getitem__(x, tuple(basic_items))
+    # As in torch, slices and integers are applied first: x[i, 0] becomes x[:, 0][i].
+    basic_items = dict(items)
+    for dim in tensors:
+        basic_items[dim] = _ALL
+    basic_index = tuple(basic_items.values())
+    x = Tensor.__getitem__(x, basic_index)
+
+    # Each integer has removed a dimension. In the example, i now indexes -1 instead of -2.
     indices = {}
     for dim, tensor in tensors.items():
         removed_after = [other for other in integer_dims if other > dim]
-        indices[dim + len(removed_after)] = tensor
+        new_dim = dim + len(removed_after)
+        indices[new_dim] = tensor
 
     first_dim = min(indices)
     last_dim = max(indices)
     if indices[first_dim].dtype != torch.bool:
         return _select_by_integers(x, indices)
+
     mask = indices[first_dim]
-    require(all(other is mask for other in indices.values()), "a mask to be its only tensor index")
+    is_only_tensor = all(other is mask for other in indices.values())
+    require(is_only_tensor, _ONLY_A_MASK)
     masked_shape = x.shape[first_dim:][: len(indices)]
-    require(masked_shape == mask.shape, "a mask with the shape of the dimensions that it indexes")
-    return _select_by_mask(x.flatten(first_dim, last_dim), last_dim, mask.flatten())
+    require(masked_shape == mask.shape, _FITTING_MASK)
+    # Merging the masked dimensions turns the mask into a vector.
+    merged = x.flatten(first_dim, last_dim)
+    return _select_by_mask(merged, last_dim, mask.flatten())
 
 
 @function_rule(torch.select, Tensor.select)
 def _select(func: Function, x: Tensor, dim: int, index: int) -> Tensor:
-    return _getitem(func, x, _index_along(x, negative_dim(x, dim), index))
+    dim = negative_dim(x, dim)
+    items = _index_along(x, dim, index)
+    return _getitem(func, x, items)
 
 
 def _index_along(x: Tensor, dim: int, item: _Item) -> tuple[_Item, ...]:
     """Return the index that applies ``item`` to the negative dimension ``dim``."""
-    leading = [_ALL] * (x.dim() + dim)
+    leading_count = x.dim() + dim
+    leading = [_ALL] * leading_count
     return (*leading, item)
 
 
@@ -102,12 +124,17 @@ def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
     require(missing_count >= 0, "at most one index for each dimension")
     if has_ellipsis:  # Even an empty ellipsis separates tensor indices, which moves their result.
         require(missing_count > 0, "an ellipsis that stands for at least one dimension")
-    items = [*before, *[_ALL] * missing_count, *after]
+    missing = [_ALL] * missing_count
+    items = [*before, *missing, *after]
     return dict(enumerate(items, start=-x.dim()))
 
 
 def _list_to_tensor(part: object) -> object:
-    if type(part) is list and set(map(type, part)) == {int}:
+    """Convert a list of integers to an index tensor, and return anything else unchanged."""
+    if type(part) is not list:
+        return part
+    element_types = set(map(type, part))
+    if element_types == {int}:
         return torch.tensor(part, device="cpu")
     return part
 
@@ -116,29 +143,39 @@ def _items_of(part: object) -> list[_Item]:
     """Return one item for each dimension that a part of an index applies to."""
     if isinstance(part, slice):
         return [part]
-    if type(part) is int or isinstance(part, np.integer):  # A bool would add a dimension.
+    is_python_int = type(part) is int  # This excludes a bool, which would add a dimension.
+    if is_python_int or isinstance(part, np.integer):
         return [int(part)]
     if not isinstance(part, Tensor):
         raise NoRuleError("an index of integers, slices and tensors, without None")
+    # torch reads the value of a tensor without dimensions, and treats it like a Python scalar.
     require(part.dim() > 0, "index tensors with at least one dimension")
     if part.dtype == torch.bool:
         return [part] * part.dim()
-    require(part.dtype in (torch.int32, torch.int64), "indices of dtype bool, int32 or int64")
+    has_index_dtype = part.dtype in (torch.int32, torch.int64)
+    require(has_index_dtype, "indices of dtype bool, int32 or int64")
     return [part]
 
 
 def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int]) -> Tensor:
     """Apply an index such as ``x[:, -1]`` as ``x[:, -1:].squeeze(1)``, to shard its gradient."""
     layout = layout_of(x)
-    # Other indices are views of the shard.
-    require(layout.only(integer_dims).splits, "an integer index for a sharded dimension")
+    # Without an integer in a sharded dimension, the rules for views keep the result sharded.
+    selected_splits = layout.only(integer_dims).splits
+    require(selected_splits, "an integer index for a sharded dimension")
+
     slices = dict(items)
     for dim, item in items.items():
-        if isinstance(item, int):
-            require(-x.shape[dim] <= item < x.shape[dim], "indices that are in bounds")
-            stop = None if item == -1 else item + 1
-            slices[dim] = slice(item, stop)
-    rows = Tensor.__getitem__(x, tuple(slices.values()))
+        if not isinstance(item, int):
+            continue
+        size = x.shape[dim]
+        require(-size <= item < size, "indices that are in bounds")
+        if item == -1:  # The slice -1:0 would be empty.
+            slices[dim] = slice(item, None)
+        else:
+            slices[dim] = slice(item, item + 1)
+    index = tuple(slices.values())
+    rows = Tensor.__getitem__(x, index)
     return _with_sharded_gradient(rows).squeeze(integer_dims)
 
 
@@ -149,14 +186,18 @@ def _with_sharded_gradient(rows: Tensor) -> Tensor:
     layout = layout_of(rows)
 
     def shard_gradient(grad: Tensor | None) -> Tensor | None:
-        return None if grad is None else relayout(grad, layout)
+        if grad is None:
+            return None
+        return relayout(grad, layout)
 
     rows.register_hook(shard_gradient)
     return rows
 
 
 def _append_dims(x: Tensor, count: int) -> Tensor:
-    return x.reshape(x.shape + (1,) * count)
+    """Append ``count`` dimensions of size 1."""
+    new_sizes = (1,) * count
+    return x.reshape(x.shape + new_sizes)
 
 
 # ---- masks ---------------------------------------------------------------------------------------
@@ -166,32 +207,52 @@ def _append_dims(x: Tensor, count: int) -> Tensor:
 def _masked_select(_: Function, x: Tensor, mask: Tensor) -> Tensor:
     require(mask.dtype == torch.bool, "a mask of dtype bool")
     x, mask = torch.broadcast_tensors(x, mask)
-    x = relayout(x, common_layout([x, mask], x.shape))
+    layout = common_layout([x, mask], x.shape)
+    x = relayout(x, layout)
     return _select_by_mask(x.flatten(), -1, mask.flatten())
 
 
 def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
     """Keep the rows where a vector is true. They stay with their owners."""
-    layout = layout_of(x) if is_split(x) else layout_of(mask).moved({-1: dim})
-    local_mask = localize(mask, layout.moved({dim: -1}))
-    rows = localize(x, layout)[_index_along(x, dim, local_mask)]
+    if is_split(x):
+        layout = layout_of(x)
+    else:
+        layout = layout_of(mask).moved({-1: dim})
+    mask_layout = layout.moved({dim: -1})
+    local_mask = localize(mask, mask_layout)
+    index = _index_along(x, dim, local_mask)
+    rows = localize(x, layout)[index]
+
     if dim in layout.splits:
-        split = _masked_split(layout.exchange, layout.splits[dim], local_mask)
-        layout = layout.replaced({dim: split})
+        old_split = layout.splits[dim]
+        new_split = _masked_split(layout.exchange, old_split, local_mask)
+        layout = layout.replaced({dim: new_split})
     return assemble(rows, layout)
 
 
 def _masked_split(exchange: Exchange, split: Split, local_mask: Tensor) -> Split:
     """Return the split of the rows that a mask keeps.
 
-    With the mask ``[1, 0 | 1, 1 | 0, 0]``, of which the first rank has the first and the last run,
-    the ranks count ``[1, 0, 0]`` and ``[0, 2, 0]`` rows per run. The sum gives the new lengths.
+    Take the mask ``[1, 0 | 1, 1 | 0, 1]``, of which the first rank has the first and the last run.
+    That rank computes::
+
+        is_kept            1 0 0 1
+        kept_before_row    0 1 1 1 2
+        local_run_ends     2 2 4
+        kept_per_run       1 0 1
+
+    The second rank counts ``[0, 2, 0]``. The sum, ``[1, 2, 1]``, gives the new lengths of the runs.
     """
     # Like torch, this reads the mask on the host, because it determines the shape.
-    kept_before_row = np.concatenate([[0], local_mask.cpu().numpy().cumsum()])
-    local_run_ends = np.where(split.is_local, split.lengths, 0).cumsum()
-    kept_per_run = np.diff(kept_before_row[local_run_ends], prepend=0)
-    lengths = sum_over(exchange, torch.from_numpy(kept_per_run), split.group.axes)
+    is_kept = local_mask.cpu().numpy()
+    kept_before_row = np.concatenate([[0], is_kept.cumsum()])
+    local_lengths = np.where(split.is_local, split.lengths, 0)
+    local_run_ends = local_lengths.cumsum()
+    kept_before_run_end = kept_before_row[local_run_ends]
+    kept_per_run = np.diff(kept_before_run_end, prepend=0)
+
+    contribution = torch.from_numpy(kept_per_run)
+    lengths = sum_over(exchange, contribution, split.group.axes)
     return Split(split.group, split.owners, lengths.numpy())
 
 
@@ -209,16 +270,23 @@ def _fill_by_mask(
     *leading, mask = indices
     if mask is None or mask.dtype != torch.bool:
         raise NoRuleError("a boolean mask as its index")
-    require(all(index is None for index in leading), "a mask to be its only tensor index")
+    is_only_tensor = all(index is None for index in leading)
+    require(is_only_tensor, _ONLY_A_MASK)
+    # The assignment becomes a torch.where, which cannot add, would broadcast a value with
+    # dimensions instead of scattering it, and would promote the dtype.
     require(not accumulate, "accumulate=False")
     require(value.dim() == 0, "a single value to assign")
     require(value.dtype == x.dtype, "a value with the dtype of the tensor")
-    masked_shape = x.shape[len(leading) :][: mask.dim()]
-    require(masked_shape == mask.shape, "a mask with the shape of the dimensions that it indexes")
+    first_dim = len(leading)
+    end_dim = first_dim + mask.dim()
+    masked_shape = x.shape[first_dim:end_dim]
+    require(masked_shape == mask.shape, _FITTING_MASK)
 
-    trailing_count = x.dim() - len(leading) - mask.dim()
-    mask = _append_dims(mask.to(x.device, non_blocking=True), trailing_count)
-    result = torch.where(mask, value.to(x.device, non_blocking=True), x)
+    trailing_count = x.dim() - end_dim
+    mask = mask.to(x.device, non_blocking=True)
+    mask = _append_dims(mask, trailing_count)
+    value = value.to(x.device, non_blocking=True)
+    result = torch.where(mask, value, x)
     if func is aten.index_put.default:
         return torch.empty_like(x).copy_(result)
     return x.copy_(result)
@@ -228,29 +296,43 @@ def _fill_by_mask(
 
 
 def _select_by_integers(x: Tensor, indices: _Indices) -> Tensor:
+    """Apply integer tensors that broadcast against each other, as in ``x[i, :, j]``."""
     has_mask = any(index.dtype == torch.bool for index in indices.values())
-    require(not has_mask, "a mask to be its only tensor index")
+    require(not has_mask, _ONLY_A_MASK)
     layout = layout_of(x)
     index_shape = broadcast_shape(list(indices.values()))
-    if layout.only(indices).splits:
+    indexed_splits = layout.only(indices).splits
+    if indexed_splits:
         available = math.prod(x.shape[dim] for dim in indices)
-        _require_small_part(index_shape.numel(), available)
+        _require_small_part(selected=index_shape.numel(), available=available)
 
     def select(local: Tensor, rows: _Indices) -> Tensor:
-        items = [rows.get(dim, _ALL) for dim in range(-x.dim(), 0)]
+        all_dims = range(-x.dim(), 0)
+        items = [rows.get(dim, _ALL) for dim in all_dims]
         return local[tuple(items)]
 
     whole_indices = {}
     for dim, index in indices.items():
         whole_indices[dim] = replicate(index, layout).to(x.device, non_blocking=True)
-    new_dims, trailing_count = _dims_after_indexing(x.dim(), indices, len(index_shape))
-    return _look_up(x, whole_indices, select, layout.moved(new_dims), trailing_count)
+    kept = _dims_after_indexing(x.dim(), indexed=indices, index_ndim=len(index_shape))
+    result_layout = layout.moved(kept.new_dims)
+    return _look_up(x, whole_indices, select, result_layout, kept.trailing_count)
 
 
-def _dims_after_indexing(
-    ndim: int, indexed: Collection[int], index_ndim: int
-) -> tuple[dict[int, int], int]:
-    """Return where the other dimensions end up, and how many follow those of the indices.
+class _KeptDims(NamedTuple):
+    """The dimensions that no tensor indexes.
+
+    Attributes:
+        new_dims: Maps each of them to its place in the result.
+        trailing_count: How many of them follow the dimensions of the indices in the result.
+    """
+
+    new_dims: dict[int, int]
+    trailing_count: int
+
+
+def _dims_after_indexing(ndim: int, indexed: Collection[int], index_ndim: int) -> _KeptDims:
+    """Return where the dimensions that are not ``indexed`` end up.
 
     The dimensions of the indices replace the indexed ones if those are adjacent, and otherwise
     come first.
@@ -259,20 +341,28 @@ def _dims_after_indexing(
         For vectors ``i`` and ``j``, these are ``x[:, i, j, :]`` and ``x[:, i, :, j]``.
 
         >>> _dims_after_indexing(4, indexed=[-3, -2], index_ndim=1)
-        ({-4: -3, -1: -1}, 1)
+        _KeptDims(new_dims={-4: -3, -1: -1}, trailing_count=1)
         >>> _dims_after_indexing(4, indexed=[-3, -1], index_ndim=1)
-        ({-4: -2, -2: -1}, 2)
+        _KeptDims(new_dims={-4: -2, -2: -1}, trailing_count=2)
     """
-    kept = [dim for dim in range(-ndim, 0) if dim not in indexed]
-    are_adjacent = max(indexed) - min(indexed) + 1 == len(indexed)
-    trailing = kept
+    all_dims = range(-ndim, 0)
+    kept = [dim for dim in all_dims if dim not in indexed]
+    first_indexed = min(indexed)
+    last_indexed = max(indexed)
+    span = last_indexed - first_indexed + 1
+    are_adjacent = span == len(indexed)
     if are_adjacent:
-        trailing = [dim for dim in kept if dim > max(indexed)]
+        trailing = [dim for dim in kept if dim > last_indexed]
+    else:
+        trailing = kept
 
     new_dims = {}
     for position, dim in enumerate(kept, start=-len(kept)):
-        new_dims[dim] = position if dim in trailing else position - index_ndim
-    return new_dims, len(trailing)
+        if dim in trailing:
+            new_dims[dim] = position
+        else:
+            new_dims[dim] = position - index_ndim
+    return _KeptDims(new_dims, trailing_count=len(trailing))
 
 
 @function_rule(torch.gather, Tensor.gather)
@@ -282,20 +372,25 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     dim = negative_dim(x, dim)
     others = layout.without([dim])
     require(dim in layout.splits, "a sharded dim")  # Otherwise, the operator has a rule.
-    require(fits(others, index.shape), "an index that spans the other sharded dimensions")
+    # torch also allows a smaller index, but that could not be divided like the input.
+    spans_others = fits(others, index.shape)
+    require(spans_others, "an index that spans the other sharded dimensions")
     require(index.dim() == x.dim(), "an index with as many dimensions as its input")
     require(index.numel() > 0, "an index that is not empty")
-    _require_small_part(index.shape[dim], x.shape[dim])
+    _require_small_part(selected=index.shape[dim], available=x.shape[dim])
 
     def select(local: Tensor, rows: _Indices) -> Tensor:
         return local.gather(dim, rows[dim])
 
     indices = {dim: localize(index, others)}
-    return _look_up(x, indices, select, others, trailing_count=0)
+    return _look_up(x, indices, select, result_layout=others, trailing_count=0)
 
 
 def _require_small_part(selected: int, available: int) -> None:
-    """Every rank gets all of the selected elements. If they are many, that is a gather."""
+    """Pass the call on if it selects so much that it amounts to a gather, which is reported.
+
+    Every rank gets all of the selected elements.
+    """
     require(2 * selected <= available, "indices that select at most half of the sharded rows")
 
 
@@ -321,8 +416,10 @@ def _look_up(
     layout = layout_of(x)
     indexed = layout.only(indices)
     if not indexed.splits:
-        return assemble(select(localize(x, layout), indices), result_layout)
+        values = select(localize(x, layout), indices)
+        return assemble(values, result_layout)
 
+    # The contributions of the ranks are added up, which takes numbers.
     require(x.dtype != torch.bool, "a dtype other than bool")
     local = localize(x, layout)
     local_indices = dict(indices)
@@ -335,15 +432,20 @@ def _look_up(
         if split.count == 0:  # The lookup needs a row, whose values are then discarded.
             local = local.sum(dim, keepdim=True, dtype=local.dtype)
     values = select(local, local_indices)
-    contribution = values.where(_append_dims(is_owner, trailing_count), 0)
+    is_owner = _append_dims(is_owner, trailing_count)
+    contribution = values.where(is_owner, 0)
     return assemble(contribution, result_layout, total=indexed.axes)
 
 
 def _local_row_table(split: Split) -> Tensor:
-    """Return the index of each global row in this rank's shard, or -1 if another rank has it."""
+    """Return the index of each global row in this rank's shard, or -1 if another rank has it.
+
+    If the rank owns the rows 0, 1 and 4 of 5, the table is ``[0, 1, -1, -1, 2]``.
+    """
     is_local = np.repeat(split.is_local, split.lengths)
     local_rows = is_local.cumsum() - 1
-    return torch.from_numpy(np.where(is_local, local_rows, -1))
+    table = np.where(is_local, local_rows, -1)
+    return torch.from_numpy(table)
 
 
 @function_rule(torch.max, Tensor.max)
@@ -351,21 +453,24 @@ def max_and_position(
     _: Function, x: Tensor, dim: int, keepdim: bool = False
 ) -> torch.return_types.max:
     """Compute ``max`` along a sharded dimension, with a sharded gradient."""
-    return torch.return_types.max(_take_extremum(torch.argmax, x, dim, keepdim))
+    values_and_positions = _take_extremum(torch.argmax, x, dim, keepdim)
+    return torch.return_types.max(values_and_positions)
 
 
 @function_rule(torch.min, Tensor.min)
 def _min_and_position(
     _: Function, x: Tensor, dim: int, keepdim: bool = False
 ) -> torch.return_types.min:
-    return torch.return_types.min(_take_extremum(torch.argmin, x, dim, keepdim))
+    values_and_positions = _take_extremum(torch.argmin, x, dim, keepdim)
+    return torch.return_types.min(values_and_positions)
 
 
 def _take_extremum(find: Function, x: Tensor, dim: int, keepdim: bool) -> tuple[Tensor, Tensor]:
     """Return the values at the positions that ``argmax`` or ``argmin`` finds, and the positions."""
     require(type(dim) is int, "an integer dim")  # It may be the second tensor of max(a, b).
-    require(negative_dim(x, dim) in layout_of(x).splits, "a sharded dim")
-    require(x.dtype != torch.bool, "a dtype other than bool")
+    is_sharded_dim = negative_dim(x, dim) in layout_of(x).splits
+    require(is_sharded_dim, "a sharded dim")
+    require(x.dtype != torch.bool, "a dtype other than bool")  # argmax and argmin refuse it.
     positions = find(x.detach(), dim, keepdim=True)
     values = _gather(torch.gather, x, dim, positions)
     if keepdim:

@@ -32,47 +32,64 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
     layout = layout_of(x)
     mode = options["mode"]
     is_linear = mode in _LINEAR_MODES
-    require(is_linear or mode in _NEAREST_MODES, "a nearest or linear mode")
+    is_nearest = mode in _NEAREST_MODES
+    # Other modes, and antialiasing, read more than the two rows around a source.
+    require(is_linear or is_nearest, "a nearest or linear mode")
     require_only_spatial_splits(x)
     require(not options["antialias"], "antialias=False")
     if is_linear:
         require(x.is_floating_point(), "a floating-point tensor for a linear mode")
+
     # Resizing one element validates the mode, and gives the dtype that follows from autocast.
-    element = torch.zeros([1] * x.dim(), dtype=x.dtype, device=x.device)
+    element_shape = [1] * x.dim()
+    element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
     result_dtype = func(element, size=1, mode=mode).dtype
     wide_dtype = torch.promote_types(x.dtype, torch.float32)
 
-    sources = {dim: _sources(x, dim, wide_dtype, options) for dim in spatial_dims(x)}
-    output = output_layout(layout, {dim: len(sources[dim]) for dim in layout.splits})
+    sources = {}
+    for dim in spatial_dims(x):
+        sources[dim] = _sources(x, dim, wide_dtype, options)
+    output_sizes = {dim: len(sources[dim]) for dim in layout.splits}
+    output = output_layout(layout, output_sizes)
+
     tiles = {}
     for dim, split in output.splits.items():
+        own = split.group.position
         sources_by_rank = sources[dim].split(split.counts)
         tiles[dim] = [_rows_around(part) for part in sources_by_rank]
-        own_tile = tiles[dim][split.group.position]
-        sources[dim] = sources_by_rank[split.group.position] - own_tile.start
+        # From here on, the sources are those of this rank, and count from the start of its tile.
+        own_tile = tiles[dim][own]
+        own_sources = sources_by_rank[own]
+        sources[dim] = own_sources - own_tile.start
 
     y = apply_to_tile(lambda tile: tile.to(wide_dtype), x, tiles)
     for dim in reversed(sources):
         y = _resample(y, dim, sources[dim], is_linear=is_linear)
-    return assemble(y.to(result_dtype), output, like=first_channels_last(x))
+    y = y.to(result_dtype)
+    return assemble(y, output, like=first_channels_last(x))
 
 
 def _sources(x: Tensor, dim: int, dtype: torch.dtype, options: Mapping[str, Any]) -> Tensor:
     """Return the source of each output row, by letting torch interpolate the row indices."""
     size = x.shape[dim]
     indices = torch.arange(size, dtype=dtype, device="cpu")
+    mode = options["mode"]
     options_1d = dict(options)
-    options_1d["size"] = option_at(options["size"], dim)
-    options_1d["scale_factor"] = option_at(options["scale_factor"], dim)
-    if options["mode"] in _LINEAR_MODES:
+    for name in ("size", "scale_factor"):
+        options_1d[name] = option_at(options[name], dim)
+    if mode in _LINEAR_MODES:
         options_1d["mode"] = "linear"
-    sources: Tensor = F.interpolate(indices[None, None], **options_1d)
+    signal = indices[None, None]  # One sample with one channel.
+    sources: Tensor = F.interpolate(signal, **options_1d)
     sources = sources.flatten().clamp(max=size - 1)
 
-    # At these two sizes, some of torch's 2-D and 3-D kernels ignore scale_factor.
+    # If the output is exactly as large as the input, or twice as large, some of torch's 2-D and 3-D
+    # kernels ignore scale_factor and repeat each row. The 1-D kernel above does not ignore it.
     ratio = len(sources) / size
-    if options["mode"] == "nearest" and x.dim() > 3 and ratio in (1, 2):
-        kernels_agree = sources.equal(indices.repeat_interleave(int(ratio)))
+    is_2d_or_3d = x.dim() > 3
+    if mode == "nearest" and is_2d_or_3d and ratio in (1, 2):
+        repeated_rows = indices.repeat_interleave(int(ratio))
+        kernels_agree = sources.equal(repeated_rows)
         require(kernels_agree, "size= in place of a scale_factor that is just above 1 or 2")
     return sources
 
@@ -85,11 +102,13 @@ def _rows_around(sources: Tensor) -> range:
 
 
 def _resample(x: Tensor, dim: int, sources: Tensor, *, is_linear: bool) -> Tensor:
+    """Read ``x`` at fractional rows. The source 1.25 gives ``0.75 * x[1] + 0.25 * x[2]``."""
     sources = upload(sources, x.device)
     lower = x.index_select(dim, sources.long())
     if not is_linear:
         return lower
     upper = x.index_select(dim, sources.ceil().long())
-    trailing_shape = [1] * (-1 - dim)
+    trailing_count = -1 - dim
+    trailing_shape = [1] * trailing_count
     weight = sources.frac().view(-1, *trailing_shape)
     return lower * (1 - weight) + upper * weight

@@ -27,16 +27,13 @@ aten = torch.ops.aten
 def _linear(func: Function, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     layout = layout_of(x)
     require(-1 not in layout.splits, "unsharded features")
-    require(bias is None or bias.dim() <= 1, "a bias with at most one dimension")
+    # A bias with more dimensions could differ between the rows.
+    is_bias_shared = bias is None or bias.dim() <= 1
+    require(is_bias_shared, "a bias with at most one dimension")
     y = func(localize(x, layout), replicate(weight, layout), replicate(bias, layout))
-    if weight.dim() == 2:
-        return assemble(y, layout)
-    return assemble(y, layout.squeezed([-1]))  # A vector of weights leaves no features.
-
-
-def _with_last_dim(layout: Layout) -> Layout:
-    """Return the layout after a dimension has been appended to the tensor."""
-    return layout.moved({dim: dim - 1 for dim in layout.splits})
+    if weight.dim() != 2:  # A vector of weights leaves no features.
+        layout = layout.squeezed([-1])
+    return assemble(y, layout)
 
 
 @function_rule(F.embedding)
@@ -54,18 +51,20 @@ def _embedding(func: Function, indices: Tensor, weight: Tensor, **options: objec
     if local_indices.numel() > 0:
         y = func(local_indices, local_weight, **options)
     else:  # torch's double backward fails without indices, so look up a row and discard it.
-        row = func(local_indices.new_zeros(1), local_weight, **options)
-        y = row[:0].view(*local_indices.shape, row.size(-1))
-    return assemble(y, _with_last_dim(layout))
+        any_index = local_indices.new_zeros(1)
+        row = func(any_index, local_weight, **options)
+        feature_count = row.size(-1)
+        y = row[:0].view(*local_indices.shape, feature_count)
+    return assemble(y, layout.unsqueezed(-1))
 
 
 @function_rule(F.one_hot)
 def _one_hot(func: Function, x: Tensor, num_classes: int = -1) -> Tensor:
     layout = layout_of(x)
-    if num_classes == -1:
+    if num_classes == -1:  # Each rank would infer another number from its own rows.
         num_classes = int(x.max()) + 1
     y = func(localize(x, layout), num_classes)
-    return assemble(y, _with_last_dim(layout))
+    return assemble(y, layout.unsqueezed(-1))
 
 
 # Think of a @ b as a tensor of shape (inner, batch, rows, columns) that is summed over its first
@@ -81,11 +80,15 @@ _DIMS_OF_B = {-3: _BATCH, -2: _INNER, -1: _COLUMNS}
 @operator_rule(aten.mm, aten.bmm)
 def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     """Multiply the shards. If the inner dimension is sharded, add up the ranks' products."""
-    require(a.layout == b.layout == torch.strided, "operands that are not sparse")
+    are_strided = a.layout == b.layout == torch.strided
+    require(are_strided, "operands that are not sparse")
+    # The shards might hide these mistakes. The fallback raises torch's own error for them.
     require(a.dtype == b.dtype, "operands of the same dtype")
     require(a.dim() == b.dim(), "operands with the same number of dimensions")
-    require(a.shape[:-2] == b.shape[:-2], "operands with the same batch size")
-    require(a.shape[-1] == b.shape[-2], "operands whose inner dimensions match")
+    batches_match = a.shape[:-2] == b.shape[:-2]
+    require(batches_match, "operands with the same batch size")
+    inner_dims_match = a.shape[-1] == b.shape[-2]
+    require(inner_dims_match, "operands whose inner dimensions match")
 
     product = _layout_of_product(a, b)
     local_a = _localize_operand(a, _DIMS_OF_A, product)
@@ -94,7 +97,8 @@ def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     if summed_axes:  # Only the total is rounded to half precision.
         local_a = upcast(local_a)
         local_b = upcast(local_b)
-    result = assemble(func(local_a, local_b), product.without([_INNER]), total=summed_axes)
+    result_layout = product.without([_INNER])
+    result = assemble(func(local_a, local_b), result_layout, total=summed_axes)
     return result.to(a.dtype)
 
 
@@ -102,25 +106,32 @@ def _layout_of_product(a: Tensor, b: Tensor) -> Layout:
     """Combine the layouts of the operands. Where they disagree, the larger one keeps its own."""
     layouts = []
     if is_split(a):
-        layouts.append(layout_of(a).moved(_DIMS_OF_A))
+        layout_from_a = layout_of(a).moved(_DIMS_OF_A)
+        layouts.append(layout_from_a)
     if is_split(b):
-        layouts.append(layout_of(b).moved(_DIMS_OF_B))
+        layout_from_b = layout_of(b).moved(_DIMS_OF_B)
+        layouts.append(layout_from_b)
     require(layouts, WHOLE_ROWS)
     if b.numel() > a.numel():
         layouts.reverse()
-    return layouts[0].extended(layouts[-1])
+    preferred = layouts[0]
+    other = layouts[-1]  # This is the same layout if only one operand has one.
+    return preferred.extended(other)
 
 
 def _localize_operand(x: Tensor, dims_in_product: Mapping[int, int], product: Layout) -> Tensor:
+    """Return the part of an operand that this rank's part of the product needs."""
     dims_in_operand = {in_product: dim for dim, in_product in dims_in_product.items()}
-    return localize(x, product.moved(dims_in_operand))
+    layout = product.moved(dims_in_operand)
+    return localize(x, layout)
 
 
 @operator_rule(aten.addmm, aten.baddbmm)
 def _add_matmul(
     _: Operator, bias: Tensor, a: Tensor, b: Tensor, *, beta: float = 1, alpha: float = 1
 ) -> Tensor:
-    require(bias.dtype == a.dtype == b.dtype, "operands of the same dtype")
+    have_same_dtype = bias.dtype == a.dtype == b.dtype
+    require(have_same_dtype, "operands of the same dtype")
     require(a.is_floating_point(), "real floating-point operands")
     product = torch.matmul(a, b) * alpha
     if beta == 0:  # As in torch, even a NaN in the bias is then ignored.
@@ -130,7 +141,11 @@ def _add_matmul(
 
 @operator_rule(aten.dot, aten.mv)
 def _vector_product(_: Operator, a: Tensor, b: Tensor) -> Tensor:
+    """Treat the vector ``b`` as a matrix with one column, so that the rule for ``mm`` applies."""
     require(a.dim() in (1, 2), "a vector or a matrix as its first operand")
     require(b.dim() == 1, "a vector as its second operand")
-    column = torch.mm(torch.atleast_2d(a), b[:, None])
-    return column.reshape(a.shape[:-1]).clone()
+    matrix_a = torch.atleast_2d(a)
+    matrix_b = b[:, None]
+    column = torch.mm(matrix_a, matrix_b)
+    result_shape = a.shape[:-1]
+    return column.reshape(result_shape).clone()

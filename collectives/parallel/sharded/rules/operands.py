@@ -22,7 +22,11 @@ WHOLE_ROWS = "whole rows, but an earlier view or reshape has cut across the shar
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
     """Combine the splits of the operands that fit a result of ``shape``. Earlier ones win."""
-    candidates = [layout_of(x).matching(shape) for x in operands if is_split(x)]
+    candidates = []
+    for x in operands:
+        if is_split(x):
+            candidate = layout_of(x).matching(shape)
+            candidates.append(candidate)
     require(candidates, WHOLE_ROWS)
     layouts = [layout for layout in candidates if layout.splits]
     require(layouts, "a sharded operand that is not broadcast along its sharded dimension")
@@ -44,9 +48,12 @@ def without_empty_shards(layout: Layout) -> Layout:
     match those of the input. Only dimensions that have an empty shard are split anew.
     """
     for dim, split in layout.splits.items():
-        if 0 in split.counts:
-            require(split.size >= len(split.counts), "at least as many rows as ranks")
-            layout = layout.replaced({dim: Split.even(split.group, split.size)})
+        if 0 not in split.counts:
+            continue
+        rank_count = len(split.counts)
+        require(split.size >= rank_count, "at least as many rows as ranks")
+        even_split = Split.even(split.group, split.size)
+        layout = layout.replaced({dim: even_split})
     return layout
 
 
@@ -62,7 +69,8 @@ def is_sharded_along(x: Tensor, dim: int) -> bool:
 
 def broadcast_shape(tensors: Sequence[Tensor]) -> torch.Size:
     """Return the shape of an elementwise function of strided tensors."""
-    require(all(x.layout == torch.strided for x in tensors), "operands that are not sparse")
+    are_strided = all(x.layout == torch.strided for x in tensors)
+    require(are_strided, "operands that are not sparse")
     shapes = {x.shape for x in tensors if x.dim() > 0}
     if len(shapes) == 1:  # This is the usual case, and torch.broadcast_shapes is slow.
         return shapes.pop()
@@ -79,9 +87,12 @@ def localize_if_tensor(argument: T, layout: Layout) -> T:
 
 def negative_dim(x: Tensor, dim: int) -> int:
     """Normalize a ``dim`` argument that names one dimension."""
-    require(hasattr(dim, "__index__"), "dimensions that are integers")
-    require(-x.dim() <= dim < x.dim(), "dimensions that the tensor has")
-    return range(-x.dim(), 0)[dim]
+    is_integer = hasattr(dim, "__index__")  # The dim of a named tensor may be a string.
+    require(is_integer, "dimensions that are integers")
+    ndim = x.dim()
+    require(-ndim <= dim < ndim, "dimensions that the tensor has")
+    all_dims = range(-ndim, 0)
+    return all_dims[dim]
 
 
 def negative_dims(x: Tensor, dim: Dims) -> list[int]:
@@ -92,7 +103,8 @@ def negative_dims(x: Tensor, dim: Dims) -> list[int]:
     if not isinstance(dim, Sequence):
         return [negative_dim(x, dim)]
     dims = [negative_dim(x, item) for item in dim]
-    require(len(set(dims)) == len(dims), "dimensions that are not repeated")
+    are_distinct = len(set(dims)) == len(dims)
+    require(are_distinct, "dimensions that are not repeated")
     return dims or all_dims
 
 
@@ -108,10 +120,15 @@ def spatial_dims(x: Tensor) -> range:
 
 def require_only_spatial_splits(x: Tensor) -> None:
     """Pass the call on if ``N`` or ``C`` of a tensor of shape ``(N, C, ...)`` is sharded."""
-    is_spatial = min(layout_of(x).splits) in spatial_dims(x)
+    first_sharded_dim = min(layout_of(x).splits)
+    is_spatial = first_sharded_dim in spatial_dims(x)
     require(is_spatial, "unsharded batch and channel dimensions")
 
 
 def is_channels_last(x: Tensor) -> bool:
     """Return whether ``x`` has the channels-last format, which torch's kernels preserve."""
-    return x.dim() > 3 and order_of(x) == (0, *range(2, x.dim()), 1)
+    ndim = x.dim()
+    if ndim <= 3:
+        return False
+    channels_last_order = (0, *range(2, ndim), 1)
+    return order_of(x) == channels_last_order

@@ -24,6 +24,7 @@ from .operands import (
 
 if TYPE_CHECKING:
     from ....topology.group import Group
+    from ..layout import Layout
 
 aten = torch.ops.aten
 
@@ -34,43 +35,70 @@ def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
     contents = contents_of(x)
     layout = contents.layout.matching(shape)
     kwargs["dtype"] = kwargs.get("dtype") or x.dtype
-    is_similar = is_split(x) and len(shape) == x.dim() and bool(layout.splits)
+    has_same_ndim = len(shape) == x.dim()
+    has_same_rows = bool(layout.splits)  # At least one sharded dimension has kept its size.
+    is_similar = is_split(x) and has_same_ndim and has_same_rows
     is_strided = kwargs.get("layout") in (None, torch.strided)
-    if not (is_similar and is_strided):
+    if not is_similar or not is_strided:
         plain: Tensor = func(contents.local, shape, *args, **kwargs)
         return plain
 
     local_shape = layout.local_shape(shape)
     if func is aten.new_empty_strided.default:
+        # The strides are those of the whole tensor. A shard can only follow their order.
         (strides,) = args
-        order = order_of(torch.empty_strided(shape, strides, device="meta"))
-        return wrap(contents.local.new_empty(local_shape, **kwargs), layout, order)
-    return wrap(func(contents.local, local_shape, *args, **kwargs), layout)
+        meta = torch.empty_strided(shape, strides, device="meta")
+        order = order_of(meta)
+        local = contents.local.new_empty(local_shape, **kwargs)
+        return wrap(local, layout, order)
+    local = func(contents.local, local_shape, *args, **kwargs)
+    return wrap(local, layout)
 
 
 @operator_rule(aten.cat)
 def _cat(func: Operator, tensors: list[Tensor], dim: int = 0) -> Tensor:
-    """Concatenate each rank's rows. Along a sharded dimension, it gets runs of every tensor."""
+    """Concatenate each rank's rows. Along a sharded dimension, it gets runs of every tensor.
+
+    On two ranks, ``[a | b]`` and ``[c | d]`` give ``[a | b | c | d]``, with the owners 0, 1, 0, 1.
+    """
     ignored = [x for x in tensors if _is_ignored_by_cat(x)]
     tensors = [x for x in tensors if not _is_ignored_by_cat(x)]
-    require(len({x.dim() for x in tensors}) == 1, "tensors with the same number of dimensions")
+    ndims = {x.dim() for x in tensors}
+    require(len(ndims) == 1, "tensors with the same number of dimensions")
     dim = negative_dim(tensors[0], dim)
-    first = next(filter(is_split, tensors), tensors[0])
+    sharded = filter(is_split, tensors)
+    first = next(sharded, tensors[0])
     layout = common_layout(tensors, first.shape)
     others = layout.without([dim])
-    require(all(fits(others, x.shape) for x in tensors), "equal sizes in the other dimensions")
+    have_equal_sizes = all(fits(others, x.shape) for x in tensors)
+    require(have_equal_sizes, "equal sizes in the other dimensions")
 
     if dim in layout.splits:
-        group = layout.splits[dim].group
-        splits = [_split_within(group, x, dim) for x in tensors]
-        parts = []
-        for x, split in zip(tensors, splits, strict=True):
-            parts.append(localize(x, layout.replaced({dim: split})))
-        layout = layout.replaced({dim: concatenate(splits)})
+        parts, layout = _parts_along_sharded_dim(tensors, dim, layout)
     else:
         parts = [localize(x, layout) for x in tensors]
-    like = first if all(map(is_channels_last, tensors)) else None
-    return assemble(func([*parts, *ignored], dim), layout, like)
+
+    like = None
+    if all(map(is_channels_last, tensors)):
+        like = first
+    local = func([*parts, *ignored], dim)
+    return assemble(local, layout, like)
+
+
+def _parts_along_sharded_dim(
+    tensors: list[Tensor], dim: int, layout: Layout
+) -> tuple[list[Tensor], Layout]:
+    """Return this rank's rows of each tensor, and the layout of their concatenation."""
+    group = layout.splits[dim].group
+    splits = []
+    parts = []
+    for x in tensors:
+        split = _split_within(group, x, dim)
+        part_layout = layout.replaced({dim: split})
+        splits.append(split)
+        parts.append(localize(x, part_layout))
+    result_split = concatenate(splits)
+    return parts, layout.replaced({dim: result_split})
 
 
 def _is_ignored_by_cat(x: Tensor) -> bool:
@@ -89,15 +117,18 @@ def _split_within(group: Group, x: Tensor, dim: int) -> Split:
 
 @operator_rule(aten.stack)
 def _stack(_: Operator, tensors: list[Tensor], dim: int = 0) -> Tensor:
-    require(len({x.shape for x in tensors}) == 1, "tensors of the same shape")
-    return torch.cat([x.unsqueeze(dim) for x in tensors], dim)
+    shapes = {x.shape for x in tensors}
+    require(len(shapes) == 1, "tensors of the same shape")
+    unsqueezed = [x.unsqueeze(dim) for x in tensors]
+    return torch.cat(unsqueezed, dim)
 
 
 @operator_rule(aten.roll)
 def _roll(_: Operator, x: Tensor, shifts: list[int], dims: list[int] | None = None) -> Tensor:
+    """Swap the two ends. Rolling 10 rows by 3 gives the rows 7 to 9, followed by 0 to 6."""
     require_split(x)
     dims = dims or []
-    require(dims, "a dims argument")
+    require(dims, "a dims argument")  # Without one, torch rolls the flattened tensor.
     require(len(dims) == len(shifts), "one shift for each of its dims")
     require(x.numel() > 0, "a tensor that is not empty")
     for shift, dim in zip(shifts, dims, strict=True):
@@ -111,12 +142,18 @@ def _roll(_: Operator, x: Tensor, shifts: list[int], dims: list[int] | None = No
 def _flip(func: Operator, x: Tensor, dims: list[int]) -> Tensor:
     """Flip each shard, and reverse the order of the owners."""
     layout = layout_of(x)
-    flipped_dims = negative_dims(x, dims) if dims else []
-    splits = {}
-    for dim, split in layout.only(flipped_dims).splits.items():
-        splits[dim] = Split(split.group, split.owners[::-1], split.lengths[::-1])
+    flipped_dims = []
+    if dims:  # Unlike a reduction, flip does not take an empty list for all dimensions.
+        flipped_dims = negative_dims(x, dims)
+    old_splits = layout.only(flipped_dims).splits
+    new_splits = {}
+    for dim, split in old_splits.items():
+        owners = split.owners[::-1]
+        lengths = split.lengths[::-1]
+        new_splits[dim] = Split(split.group, owners, lengths)
+    result_layout = layout.replaced(new_splits)
     flipped = func(localize(x, layout), dims)
-    return assemble(flipped, layout.replaced(splits), like=x)
+    return assemble(flipped, result_layout, like=x)
 
 
 @operator_rule(aten.repeat)
@@ -126,7 +163,9 @@ def _repeat(func: Operator, x: Tensor, repeats: list[int]) -> Tensor:
     require(len(repeats) >= x.dim(), "a number of repeats for every dimension")
     splits = {}
     for dim, split in layout.splits.items():
-        if repeats[dim] != 1:
-            splits[dim] = split.tiled(repeats[dim])
+        count = repeats[dim]
+        if count != 1:
+            splits[dim] = split.tiled(repeats=count)
+    result_layout = layout.replaced(splits)
     repeated = func(localize(x, layout), repeats)
-    return assemble(repeated, layout.replaced(splits))
+    return assemble(repeated, result_layout)

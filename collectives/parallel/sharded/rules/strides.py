@@ -49,52 +49,84 @@ def in_dense_copy(view: Geometry, base: Geometry) -> Geometry | None:
         return None
     dims = _memory_dims(base)
     itemsize = view.dtype.itemsize
-    start = view.offset * itemsize - base.offset * base.dtype.itemsize
+    view_address = view.offset * itemsize
+    base_address = base.offset * base.dtype.itemsize
+    start = view_address - base_address
     first = _index_at(start, dims)
 
-    # Each dimension of the view moves through the base by a constant step. The bytes of an element
-    # count as one more dimension.
-    sizes = [*view.shape, itemsize]
-    strides = [stride * itemsize for stride in view.stride] + [1]
-    steps = [_index_at(start + stride, dims) - first for stride in strides]
-    lowest = first.copy()
-    highest = first.copy()
-    for size, step in zip(sizes, steps, strict=True):
-        lowest += (size - 1) * step.clip(max=0)
-        highest += (size - 1) * step.clip(min=0)
-    limits = np.array([dim.size for dim in dims])
-    if (lowest < 0).any() or (highest >= limits).any():
+    # Each dimension of the view moves the index in the base by a constant step. For the diagonal of
+    # the example, that is one row and one column, which is [1, 4] because a column has 4 bytes.
+    steps = []
+    for stride in view.stride:
+        second_address = start + stride * itemsize
+        second = _index_at(second_address, dims)
+        steps.append(second - first)
+
+    # The bytes of an element count as one more dimension, because the base must have all of them.
+    byte_step = _index_at(start + 1, dims) - first
+    all_steps = [*steps, byte_step]
+    all_sizes = [*view.shape, itemsize]
+    if not _stays_in_base(first, all_steps, all_sizes, dims):
         return None
 
     dense_strides = np.array([dim.dense_stride for dim in dims])
 
     def distance_in_copy(step: Integers) -> int:
-        return int((step * dense_strides).sum()) // itemsize
+        byte_count = (step * dense_strides).sum()
+        return int(byte_count) // itemsize
 
-    # The step of a dimension with one element is never taken, and may be negative.
-    new_strides = tuple(max(distance_in_copy(step), 0) for step in steps[:-1])
-    return view._replace(stride=new_strides, offset=distance_in_copy(first))
+    new_strides = []
+    for step in steps:
+        distance = distance_in_copy(step)
+        # The step of a dimension with one element is never taken, and may be negative.
+        new_strides.append(max(distance, 0))
+    new_offset = distance_in_copy(first)
+    return view._replace(stride=tuple(new_strides), offset=new_offset)
+
+
+def _stays_in_base(
+    first: Integers, steps: list[Integers], sizes: list[int], dims: list[_MemoryDim]
+) -> bool:
+    """Return whether the index stays in bounds when each step is taken up to ``size - 1`` times."""
+    lowest = first.copy()
+    highest = first.copy()
+    for size, step in zip(sizes, steps, strict=True):
+        distance = (size - 1) * step
+        lowest += distance.clip(max=0)
+        highest += distance.clip(min=0)
+    if (lowest < 0).any():
+        return False
+    limits = np.array([dim.size for dim in dims])
+    return bool((highest < limits).all())
 
 
 def _memory_dims(base: Geometry) -> list[_MemoryDim]:
-    """Return the dimensions from the outermost, and merge those that have no gap between them."""
+    """Return the dimensions from the outermost, and merge those that have no gap between them.
+
+    ``torch.empty(4, 10)[:, 2:6]`` has two: 4 rows that are 40 bytes apart, or 16 in the copy, and
+    the 16 consecutive bytes of a row.
+    """
     itemsize = base.dtype.itemsize
-    dense_strides = torch.empty_like(base.meta()).stride()
-    dims = [_MemoryDim(size=itemsize, stride=1, dense_stride=1)]
-    for stride, dense_stride, size in sorted(
-        zip(base.stride, dense_strides, base.shape, strict=True)
-    ):
+    dense_copy = torch.empty_like(base.meta())
+    base_dims = zip(base.stride, dense_copy.stride(), base.shape, strict=True)
+    innermost_first = sorted(base_dims)
+
+    bytes_of_element = _MemoryDim(size=itemsize, stride=1, dense_stride=1)
+    dims = [bytes_of_element]
+    for stride, dense_stride, size in innermost_first:
         if size == 1 or stride == 0:  # All of its indices have the same address.
             continue
-        outer = _MemoryDim(size, stride * itemsize, dense_stride * itemsize)
+        outer = _MemoryDim(size, stride=stride * itemsize, dense_stride=dense_stride * itemsize)
         inner = dims[-1]
         is_adjacent = outer.stride == inner.size * inner.stride
         is_adjacent_in_copy = outer.dense_stride == inner.size * inner.dense_stride
         if is_adjacent and is_adjacent_in_copy:
-            dims[-1] = inner._replace(size=inner.size * size)
+            merged_size = inner.size * size
+            dims[-1] = inner._replace(size=merged_size)
         else:
             dims.append(outer)
-    return dims[::-1]
+    dims.reverse()
+    return dims
 
 
 def _index_at(address: int, dims: list[_MemoryDim]) -> Integers:

@@ -76,20 +76,25 @@ def _view(func: Operator, x: Tensor, *args: Any, **kwargs: object) -> Tensor:
 
 
 def _hashable(argument: object) -> object:
-    return tuple(argument) if isinstance(argument, list) else argument
+    if isinstance(argument, list):
+        return tuple(argument)
+    return argument
 
 
 @lru_cache(maxsize=4096)
 def _view_geometry(func: Operator, base: Geometry, *args: object, **kwargs: object) -> Geometry:
     """Return the geometry of a view in a single process. Invalid arguments raise torch's error."""
-    return geometry_of(func(base.meta(), *args, **kwargs))
+    view = func(base.meta(), *args, **kwargs)
+    return geometry_of(view)
 
 
 def _narrow_before_select(x: Tensor, dim: int, index: int) -> tuple[Tensor, tuple[int, int]]:
     """Return arguments for ``select`` with which reading the view gathers only the selected row."""
     if not is_sharded_along(x, negative_dim(x, dim)):
         return x, (dim, index)
-    stop = None if index == -1 else index + 1
+    stop: int | None = index + 1
+    if index == -1:  # The slice -1:0 would be empty.
+        stop = None
     row = _view(aten.slice.Tensor, x, dim, index, stop)
     return row, (dim, 0)
 
@@ -114,10 +119,12 @@ def _deferred_view(call: _ViewCall, kwargs: Mapping[str, object]) -> Contents:
         view: Tensor = func(gathered, *args, **kwargs)
         return view
 
-    return contents._replace(base=base, views=(*contents.views, apply))
+    views = (*contents.views, apply)
+    return contents._replace(base=base, views=views)
 
 
 def _wrap_view(call: _ViewCall, contents: Contents) -> Tensor:
+    """Create the sharded tensor, with the flags that the view would have in a single process."""
     x = call.x
     if x.is_inference() == torch.is_inference_mode_enabled():
         view = ShardedTensor(contents, call.result)
@@ -144,7 +151,10 @@ def _alias(call: _ViewCall, layout: Layout) -> Contents:
 
 
 def _reinterpret(call: _ViewCall, layout: Layout) -> Contents:
-    require(call.result.dtype.itemsize == call.x.dtype.itemsize, "a dtype of the same size")
+    # Another element size would change the number of elements in the last dimension.
+    old_itemsize = call.x.dtype.itemsize
+    new_itemsize = call.result.dtype.itemsize
+    require(new_itemsize == old_itemsize, "a dtype of the same size")
     return call.on_shard(layout)
 
 
@@ -153,39 +163,47 @@ def _reshape(call: _ViewCall, layout: Layout) -> Contents:
     shape = call.result.shape
     splits = reshape_splits(layout.splits, call.x.shape, shape, has_gaps=contents.has_gaps)
     layout = Layout(layout.exchange, splits)
-    local = aten.view.default(contents.local, layout.local_shape(shape))
+    local_shape = layout.local_shape(shape)
+    local = aten.view.default(contents.local, local_shape)
     return Contents(local, layout, has_gaps=contents.has_gaps)
 
 
 def _expand(call: _ViewCall, layout: Layout) -> Contents:
     shape = call.result.shape
+    # A sharded dimension of size 1 has its row on one rank, so the others could not expand it.
     require(fits(layout, shape), "the sharded dimensions to keep their size")
-    local_call = call._replace(args=(layout.local_shape(shape),))
+    local_shape = layout.local_shape(shape)
+    local_call = call._replace(args=(local_shape,))
     return local_call.on_shard(layout)
 
 
 def _select(call: _ViewCall, layout: Layout) -> Contents:
     dim = negative_dim(call.x, call.args[0])
     require(dim not in layout.splits, "a dim that is not sharded")
-    return call.on_shard(layout.squeezed([dim]))
+    new_layout = layout.squeezed([dim])
+    return call.on_shard(new_layout)
 
 
 def _permute(call: _ViewCall, layout: Layout) -> Contents:
     # Using the numbers of the dimensions as their strides shows where each one ends up. For
     # example, transpose(0, 1) turns the strides (3, 2, 1) into (2, 3, 1), so -2 has become -3.
     dims = range(-call.x.dim(), 0)
-    marked = geometry_of(call.x)._replace(stride=tuple(-dim for dim in dims), offset=0)
-    marks = _view_geometry(call.func, marked, *call.args).stride
-    new_dims = {-marks[dim]: dim for dim in dims}
+    marks = tuple(-dim for dim in dims)
+    marked = geometry_of(call.x)._replace(stride=marks, offset=0)
+    permuted = _view_geometry(call.func, marked, *call.args)
+    new_dims = {}
+    for new_dim in dims:
+        old_dim = -permuted.stride[new_dim]
+        new_dims[old_dim] = new_dim
     return call.on_shard(layout.moved(new_dims))
 
 
 def _view_as_real(call: _ViewCall, layout: Layout) -> Contents:
-    new_dims = {dim: dim - 1 for dim in layout.splits}
-    return call.on_shard(layout.moved(new_dims))
+    return call.on_shard(layout.unsqueezed(-1))
 
 
 def _view_as_complex(call: _ViewCall, layout: Layout) -> Contents:
+    # The last dimension holds the real and the imaginary part, which must be on the same rank.
     require(-1 not in layout.splits, "an unsharded last dimension")
     new_dims = {dim: dim + 1 for dim in layout.splits}
     return call.on_shard(layout.moved(new_dims))
@@ -198,22 +216,28 @@ def _slice(call: _ViewCall, layout: Layout) -> Contents:
     contents = contents_of(call.x)
     split = layout.splits[dim]
     if len(rows) == split.size:
-        return contents._replace(local=aten.alias.default(contents.local))
+        alias = aten.alias.default(contents.local)
+        return contents._replace(local=alias)
 
     has_gaps = rows.step > 1 and len(rows) > 1
     if has_gaps:
         # The selected rows are evenly spaced in a shard only if they come from a single run of it.
         run_counts = np.bincount(split.owners)
-        require(run_counts.max() == 1, "a step of 1, unless each rank's rows are consecutive")
+        are_consecutive = run_counts.max() == 1
+        require(are_consecutive, "a step of 1, unless each rank's rows are consecutive")
 
     # Take rows 1, 3, 5 and 7 of a tensor whose second rank has rows 4 to 7. Its first selected row
     # is number 2 of the slice, 5 of the tensor and 1 of its shard, so it takes local[1:4:2].
     new_split = split.sliced(rows)
-    start = stop = 0
+    start = 0
+    stop = 0
     if new_split.count > 0:
-        first_in_slice = new_split.starts[new_split.is_local][0]
-        start = split.count_before(rows[first_in_slice])
-        stop = start + (new_split.count - 1) * rows.step + 1
+        own_run_starts = new_split.starts[new_split.is_local]
+        first_in_slice = own_run_starts[0]
+        first_in_tensor = rows[first_in_slice]
+        start = split.count_before(first_in_tensor)
+        last = start + (new_split.count - 1) * rows.step
+        stop = last + 1
     local = aten.slice.Tensor(contents.local, dim, start, stop, rows.step)
     new_layout = layout.replaced({dim: new_split})
     return Contents(local, new_layout, has_gaps=contents.has_gaps or has_gaps)
@@ -224,7 +248,9 @@ def _sliced_rows(
 ) -> tuple[int, range]:
     """Return the dimension and the rows that the arguments of ``aten.slice`` select."""
     all_rows = range(x.shape[dim])
-    return negative_dim(x, dim), all_rows[start:stop:step]
+    dim = negative_dim(x, dim)
+    rows = all_rows[start:stop:step]
+    return dim, rows
 
 
 _LOCAL_VIEWS: dict[Operator | OperatorPacket, Callable[[_ViewCall, Layout], Contents]] = {
@@ -252,7 +278,9 @@ _LOCAL_VIEWS: dict[Operator | OperatorPacket, Callable[[_ViewCall, Layout], Cont
 def _local_view(call: _ViewCall) -> Contents:
     """Apply a view operation to the shard, if a layout describes the result."""
     layout = layout_of(call.x)
-    make_view = _LOCAL_VIEWS.get(call.func) or _LOCAL_VIEWS.get(call.func.overloadpacket)
+    make_view = _LOCAL_VIEWS.get(call.func)
+    if make_view is None:
+        make_view = _LOCAL_VIEWS.get(call.func.overloadpacket)
     if make_view is None:
         raise NoRuleError("a view that consists of whole rows")
     return make_view(call, layout)
@@ -263,18 +291,23 @@ def _local_view(call: _ViewCall) -> Contents:
 
 @operator_rule(aten.split, aten.split_with_sizes, aten.unsafe_split, aten.unsafe_split_with_sizes)
 def _split(func: Operator, x: Tensor, sizes: int | list[int], dim: int = 0) -> list[Tensor]:
+    # Splitting a meta tensor validates the arguments, and gives the size of each part.
+    meta = geometry_of(x).meta()
+    meta_parts = func(meta, sizes, dim)
     parts = []
     start = 0
-    for meta_part in func(geometry_of(x).meta(), sizes, dim):
+    for meta_part in meta_parts:
         stop = start + meta_part.shape[dim]
-        parts.append(_view(aten.slice.Tensor, x, dim, start, stop))
+        part = _view(aten.slice.Tensor, x, dim, start, stop)
+        parts.append(part)
         start = stop
     return parts
 
 
 @operator_rule(aten.unbind)
 def _unbind(_: Operator, x: Tensor, dim: int = 0) -> list[Tensor]:
-    return [_view(aten.select.int, x, dim, index) for index in range(x.size(dim))]
+    indices = range(x.size(dim))
+    return [_view(aten.select.int, x, dim, index) for index in indices]
 
 
 # ---- turning a tensor into a view ----------------------------------------------------------------
@@ -295,9 +328,10 @@ _SET_DATA: Function = cast("Any", Tensor.data).__set__
 @operator_rule(Kind.INPLACE_VIEW)
 def _view_in_place(func: Operator, x: Tensor, *args: object, **kwargs: object) -> Tensor:
     if func.overloadpacket is aten.set_:
-        sharded = next(arg for arg in (x, *args) if isinstance(arg, ShardedTensor))
+        arguments = (x, *args)
+        sharded = next(arg for arg in arguments if isinstance(arg, ShardedTensor))
         raise unsupported(sharded, "set_ cannot share memory with a sharded tensor")
-    # The fallback allows resizing to the same shape.
+    # Other operators, such as resize_, take the fallback. It allows them if they keep the shape.
     require(func in _OUT_OF_PLACE, "a plain tensor")
     assert isinstance(x, ShardedTensor)
     view = _view(_OUT_OF_PLACE[func], x, *args, **kwargs)
@@ -317,24 +351,27 @@ def _set_data(func: Function, x: ShardedTensor, data: Tensor) -> None:
 
 @operator_rule(aten.select_backward)
 def _select_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, index: int) -> Tensor:
-    dim = range(-len(shape), 0)[dim]
-    layout = layout_of(grad)
-    # Restoring the selected dimension moves those before it one place further from the end.
-    new_dims = {old: old - 1 if old <= dim else old for old in layout.splits}
-    result = _zeros(grad, shape, layout.moved(new_dims))
-    _view(aten.select.int, result, dim, index).copy_(grad)
+    all_dims = range(-len(shape), 0)
+    dim = all_dims[dim]
+    layout = layout_of(grad).unsqueezed(dim)
+    result = _zeros(grad, shape, layout)
+    selected = _view(aten.select.int, result, dim, index)
+    selected.copy_(grad)
     return result
 
 
 @operator_rule(aten.slice_backward)
 def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *bounds: int) -> Tensor:
     """Give the gradient of a slice the layout of the tensor that it was taken from."""
-    dim = range(-len(shape), 0)[dim]
+    all_dims = range(-len(shape), 0)
+    dim = all_dims[dim]
     layout = layout_of(grad)
     if dim in layout.splits:
-        layout = layout.replaced({dim: _before_slicing(layout.splits[dim], shape[dim])})
+        split = _before_slicing(layout.splits[dim], size=shape[dim])
+        layout = layout.replaced({dim: split})
     result = _zeros(grad, shape, layout)
-    _view(aten.slice.Tensor, result, dim, *bounds).copy_(grad)
+    selected = _view(aten.slice.Tensor, result, dim, *bounds)
+    selected.copy_(grad)
     return result
 
 
@@ -342,11 +379,14 @@ def _before_slicing(split: Split, size: int) -> Split:
     """Return the split of ``size`` rows that ``split`` is a slice of, or else an even one."""
     if split.size == size:
         return split
-    if split.origin is not None and split.origin.size == size:
-        return split.origin
+    origin = split.origin
+    if origin is not None and origin.size == size:
+        return origin
     return Split.even(split.group, size)
 
 
 def _zeros(like: Tensor, shape: list[int], layout: Layout) -> Tensor:
-    local = contents_of(like).local.new_zeros(layout.local_shape(shape))
+    """Return sharded zeros with the dtype and the device of ``like``."""
+    local_shape = layout.local_shape(shape)
+    local = contents_of(like).local.new_zeros(local_shape)
     return wrap(local, layout)

@@ -67,15 +67,18 @@ class Window(NamedTuple):
         full_windows = steps + 1
         # ceil_mode adds a partial window unless that window would start in the padding.
         next_start = full_windows * self.stride - self.before
-        if self.ceil_mode and remainder > 0 and next_start < size:
+        has_partial_window = remainder > 0 and next_start < size
+        if self.ceil_mode and has_partial_window:
             return full_windows + 1
         return full_windows
 
     def tile(self, rows: range, size: int) -> range:
         first_window_start = rows.start * self.stride - self.before
-        last_window_stop = rows[-1] * self.stride - self.before + self.extent
+        last_window_start = rows[-1] * self.stride - self.before
+        last_window_stop = last_window_start + self.extent
         # Including the rows that a large stride skips often makes the tile equal to the shard.
-        stop = max(last_window_stop, rows.stop * self.stride)
+        skipped_stop = rows.stop * self.stride
+        stop = max(last_window_stop, skipped_stop)
         tile = _clip(first_window_start, stop, size, min_rows=self.extent)
         aligned_start = tile.start - tile.start % self.stride
         return range(aligned_start, tile.stop)
@@ -106,18 +109,25 @@ class PaddedWindow(NamedTuple):
     after: int
 
     def output_size(self, size: int) -> int:
-        return Window(self.extent, self.stride, self.before, self.after).output_size(size)
+        window = Window(self.extent, self.stride, self.before, self.after)
+        return window.output_size(size)
 
     def tile(self, rows: range, size: int) -> range:
-        start = rows.start * self.stride - self.before
-        last_window_stop = rows[-1] * self.stride - self.before + self.extent
-        # Including the rows that a large stride skips often makes the tile equal to the shard.
-        # They must be too few for another window.
-        skipped_stop = min(rows.stop * self.stride, last_window_stop + self.stride - 1, size)
-        return range(start, max(last_window_stop, skipped_stop))
+        first_window_start = rows.start * self.stride - self.before
+        last_window_start = rows[-1] * self.stride - self.before
+        last_window_stop = last_window_start + self.extent
+        # Including the rows that a large stride skips often makes the tile equal to the shard. With
+        # an extent of 1 and a stride of 2, output rows 0 to 2 read the rows 0, 2 and 4, and the
+        # tile also gets row 5. It must not get row 6, which would complete another window.
+        next_window_stop = last_window_stop + self.stride
+        skipped_stop = rows.stop * self.stride
+        skipped_stop = min(skipped_stop, next_window_stop - 1, size)
+        stop = max(last_window_stop, skipped_stop)
+        return range(first_window_start, stop)
 
     def first_output(self, tile: range) -> int:
-        return (tile.start + self.before) // self.stride
+        padded_start = tile.start + self.before
+        return padded_start // self.stride
 
 
 class TransposedWindow(NamedTuple):
@@ -144,16 +154,27 @@ class TransposedWindow(NamedTuple):
     output_padding: int = 0
 
     def output_size(self, size: int) -> int:
-        uncropped_size = (size - 1) * self.stride + self.extent
-        return uncropped_size - 2 * self.padding + self.output_padding
+        last_window_start = (size - 1) * self.stride
+        uncropped_size = last_window_start + self.extent
+        cropped_size = uncropped_size - 2 * self.padding
+        return cropped_size + self.output_padding
 
     def tile(self, rows: range, size: int) -> range:
-        # The tile must hold every input row that contributes to `rows`.
-        first_contributing = (rows.start + self.padding - self.extent) // self.stride + 1
-        last_contributing = (rows[-1] + self.padding) // self.stride
-        # Its output, from which the operation crops the padding, must also cover `rows`.
-        first_covering = rows.start // self.stride
-        last_covering = (rows[-1] - self.output_size(1)) // self.stride + 1
+        first_row = rows.start
+        last_row = rows[-1]
+        # The tile must hold every input row that contributes to `rows`. Before the padding is
+        # cropped, the example's rows are 7 to 12. The window of input row 1 ends at 5, that of row
+        # 2 at 7, and that of row 6, which does not exist, would start at 12.
+        first_uncropped = first_row + self.padding
+        last_uncropped = last_row + self.padding
+        last_too_early = (first_uncropped - self.extent) // self.stride
+        first_contributing = last_too_early + 1
+        last_contributing = last_uncropped // self.stride
+
+        # The output of the tile, from which the operation crops the padding, must cover `rows`.
+        first_covering = first_row // self.stride
+        last_too_short = (last_row - self.output_size(1)) // self.stride
+        last_covering = last_too_short + 1
 
         first = min(first_contributing, first_covering)
         last = max(last_contributing, last_covering)
@@ -187,8 +208,10 @@ class Padding(NamedTuple):
         # A negative width crops the tile too, which therefore needs that many more rows.
         cropped_before = max(-self.before, 0)
         cropped_after = max(-self.after, 0)
-        start = rows.start - self.before - cropped_before
-        stop = rows.stop - self.before + cropped_after
+        unpadded_start = rows.start - self.before
+        unpadded_stop = rows.stop - self.before
+        start = unpadded_start - cropped_before
+        stop = unpadded_stop + cropped_after
         # Reflection requires an input that is larger than the padding.
         min_rows = abs(self.before) + abs(self.after) + 1
         return _clip(start, stop, size, min_rows=min_rows)
@@ -198,7 +221,12 @@ class Padding(NamedTuple):
 
 
 def _clip(start: int, stop: int, size: int, min_rows: int) -> range:
-    """Clip a range to the field, and extend it to ``min_rows`` rows if the field allows."""
+    """Clip a range to a tensor of ``size`` rows, and extend it to ``min_rows`` rows if possible.
+
+    Example:
+        >>> _clip(9, 12, size=10, min_rows=3)
+        range(7, 10)
+    """
     start = min(start, size - min_rows)
     start = max(start, 0)
     stop = max(stop, start + min_rows)
