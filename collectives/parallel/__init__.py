@@ -1,4 +1,25 @@
-"""Context and domain parallelism for existing models, and the sampler that feeds them."""
+"""Split each sample of an existing model across ranks.
+
+Usage::
+
+    exchange = Exchange(Ring, adapter)
+    model = context_parallel(model, exchange)  # For a long sequence.
+    # For a large image or field: model = domain_parallel(model, exchange, dims={2: "ring"})
+    sampler = distributed_sampler(dataset, exchange, replicate="ring")
+
+The ranks that split a sample load the same batch, and each computes a part of it. The model keeps
+its code, its parameters and its ``state_dict``, and :func:`remove_parallelism` undoes the
+conversion.
+
+Inside the model, an activation is a :class:`ShardedTensor`. It has the shape of the whole tensor,
+but stores only this rank's part. :func:`shard` and :func:`from_local` create one, and
+:func:`full_tensor` and :func:`to_local` return plain tensors. :func:`local_map` runs a custom
+kernel on the parts, and :func:`set_gather_debug_mode` finds operations that gather them.
+
+.. warning::
+    This package is experimental until real GPUs have run it. So far, it has been tested on CPUs
+    and on emulated GPUs only. Its interface may change between releases.
+"""
 
 from .context import context_parallel
 from .conversion import remove_parallelism

@@ -79,33 +79,48 @@ def plan_halo(
         needed: The global rows that each rank needs. They may span any number of shards.
         wraps: Whether rows outside of the tensor wrap around, at most once. Otherwise, they are 0.
     """
-    owned = tuple(_only_run(split, position) for position in range(len(needed)))
+    positions = range(len(needed))
+    owned = tuple(_only_run(split, position) for position in positions)
     if needed == owned:
         return None
     own = split.group.position
+    shard = owned[own]
     tile = needed[own]
+    # To wrap around, imagine a copy of the tensor on either side. Each copy has its own channel,
+    # because one peer may send rows from two of them.
+    shifts = [0]
+    if wraps:
+        shifts = [-split.size, 0, split.size]
+
     pieces = []
     sent = {}
     received = {}
-    # To wrap around, imagine a copy of the tensor on either side. Each copy has its own channel,
-    # because one peer may send rows from two of them.
-    shifts = (-split.size, 0, split.size) if wraps else (0,)
     for channel, shift in enumerate(shifts):
         for position, peer in enumerate(split.group.ranks):
-            incoming = _overlap(owned[position], shift, tile)
-            start = owned[position].start + shift + incoming.start - tile.start
+            peer_shard = owned[position]
+            peer_tile = needed[position]
+            incoming = _overlap(peer_shard, shift, tile)
+            first_row = peer_shard.start + shift + incoming.start
+            start_in_tile = first_row - tile.start
             if position == own:
                 if incoming:
-                    pieces.append(Piece("own", start, incoming))
+                    pieces.append(Piece("own", start_in_tile, incoming))
                 continue
-            if incoming:
-                pieces.append(Piece("peer", start, incoming))
-                received[Transfer(peer, channel)] = len(incoming)
-            outgoing = _overlap(owned[own], shift, needed[position])
-            if outgoing:
-                sent[Transfer(peer, channel)] = outgoing
 
-    plan = Plan("halo_exchange", tuple(sent), tuple(received), f"dim={dim}, size={split.size}")
+            transfer = Transfer(peer, channel)
+            if incoming:
+                pieces.append(Piece("peer", start_in_tile, incoming))
+                received[transfer] = len(incoming)
+            outgoing = _overlap(shard, shift, peer_tile)
+            if outgoing:
+                sent[transfer] = outgoing
+
+    plan = Plan(
+        name="halo_exchange",
+        sends=tuple(sent),
+        receives=tuple(received),
+        arguments=f"dim={dim}, size={split.size}",
+    )
     return HaloGeometry(
         dim=dim,
         row_count=split.count,
@@ -118,7 +133,9 @@ def plan_halo(
 
 def _only_run(split: Split, position: int) -> range:
     runs = split.ranges(position)
-    return runs[0] if runs else range(0)
+    if not runs:
+        return range(0)
+    return runs[0]
 
 
 def _overlap(owned: range, shift: int, needed: range) -> range:
@@ -139,11 +156,13 @@ def _filled_with_zeros(pieces: Sequence[Piece], row_count: int) -> tuple[Piece, 
     """Add the rows at either end of a tile that no rank owns."""
     if not pieces:
         return (Piece("zeros", 0, range(row_count)),)
-    start = pieces[0].start
-    stop = pieces[-1].start + len(pieces[-1].rows)
-    before = Piece("zeros", 0, range(start))
-    after = Piece("zeros", stop, range(row_count - stop))
-    return tuple(piece for piece in (before, *pieces, after) if piece.rows)
+    first = pieces[0]
+    last = pieces[-1]
+    stop = last.start + len(last.rows)
+    before = Piece("zeros", start=0, rows=range(first.start))
+    after = Piece("zeros", start=stop, rows=range(row_count - stop))
+    all_pieces = (before, *pieces, after)
+    return tuple(piece for piece in all_pieces if piece.rows)
 
 
 # ---- building tiles ------------------------------------------------------------------------------
@@ -171,19 +190,22 @@ def apply_with_halos(
         received = _fetch(tile, exchange, halo)
         tile = _Extend.apply(tile, exchange, halo, received)  # type: ignore[no-untyped-call]
         fetched.append((halo, received))
-        is_copied |= len(halo.pieces) > 1
+        if len(halo.pieces) > 1:  # A single piece is not concatenated.
+            is_copied = True
     if not is_copied:
         return function(tile)
     # The preceding layer has usually saved the shard. Saving the tile too would add half to the
     # activations of a block of convolution, normalization and ReLU.
-    return call_without_saving(function, tile, source=local, rebuild=partial(_rebuild, fetched))
+    rebuild = partial(_rebuild, fetched)
+    return call_without_saving(function, tile, source=local, rebuild=rebuild)
 
 
 def _fetch(x: Tensor, exchange: Exchange, halo: HaloGeometry) -> list[Tensor]:
     """Send the rows that the peers need, and return the pieces that they send."""
+    dim = halo.dim
     data = x.detach()
-    sent = [data.narrow(halo.dim, rows.start, len(rows)) for rows in halo.sent]
-    expected = [spec_with_rows(x, halo.dim, count) for count in halo.received]
+    sent = [data.narrow(dim, rows.start, len(rows)) for rows in halo.sent]
+    expected = [spec_with_rows(x, dim, count) for count in halo.received]
     received = run_plan(exchange, halo.plan, sent, expected, x.device)
     # cat keeps a memory format only if all of its inputs have it.
     memory_format = memory_format_of(x)
@@ -192,19 +214,22 @@ def _fetch(x: Tensor, exchange: Exchange, halo: HaloGeometry) -> list[Tensor]:
 
 def _join(x: Tensor, halo: HaloGeometry, received: Sequence[Tensor]) -> Tensor:
     """Concatenate the pieces of a tile."""
+    dim = halo.dim
     remaining = iter(received)
     parts = []
     for source, _, rows in halo.pieces:
         if source == "own":
-            parts.append(x.narrow(halo.dim, rows.start, len(rows)))
+            part = x.narrow(dim, rows.start, len(rows))
         elif source == "peer":
-            parts.append(next(remaining))
+            part = next(remaining)
         else:
-            parts.append(_zeros(x, halo.dim, len(rows), memory_format_of(x)))
-    return concatenate_rows(parts, halo.dim)
+            part = _zeros(x, dim, len(rows), memory_format_of(x))
+        parts.append(part)
+    return concatenate_rows(parts, dim)
 
 
 def _rebuild(fetched: Sequence[tuple[HaloGeometry, Sequence[Tensor]]], x: Tensor) -> Tensor:
+    """Turn a shard into its tile again, from the pieces that the forward pass has received."""
     for halo, received in fetched:
         x = _join(x, halo, received)
     return x
@@ -223,7 +248,9 @@ def _fold(
         if source == "peer":
             sent.append(part)
         elif source == "own":
-            if shard is None and len(rows) == halo.row_count:
+            # Starting from a copy of a piece that spans the shard saves a fill and an addition.
+            spans_shard = len(rows) == halo.row_count
+            if shard is None and spans_shard:
                 shard = part.clone(memory_format=memory_format)
             else:
                 terms.append((rows, part))
@@ -231,10 +258,12 @@ def _fold(
         shard = _zeros(tile, dim, halo.row_count, memory_format)
 
     expected = [spec_with_rows(tile, dim, len(rows)) for rows in halo.sent]
-    received = run_plan(exchange, halo.plan.reverse(), sent, expected, tile.device)
+    plan = halo.plan.reverse()
+    received = run_plan(exchange, plan, sent, expected, tile.device)
     terms += zip(halo.sent, received, strict=True)
     for rows, term in terms:
-        shard.narrow(dim, rows.start, len(rows)).add_(term)
+        target = shard.narrow(dim, rows.start, len(rows))
+        target.add_(term)
     return shard
 
 
@@ -251,7 +280,9 @@ class _Extend(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, exchange: Exchange, halo: HaloGeometry, received: Sequence[Tensor]
     ) -> Tensor:
-        ctx.arguments = (exchange, halo, memory_format_of(x))
+        ctx.exchange = exchange
+        ctx.halo = halo
+        ctx.memory_format = memory_format_of(x)
         ctx.set_materialize_grads(False)
         # Saving a tensor makes an activation checkpoint replay the same exchanges on all ranks.
         ctx.save_for_backward(x.new_empty(0))
@@ -263,7 +294,8 @@ class _Extend(torch.autograd.Function):
         _ = ctx.saved_tensors  # This starts the replay.
         if grad is None:  # No rank's loss depends on its tile.
             return None, None, None, None
-        return _Fold.apply(grad, *ctx.arguments), None, None, None  # type: ignore[no-untyped-call]
+        grad_x = _Fold.apply(grad, ctx.exchange, ctx.halo, ctx.memory_format)  # type: ignore[no-untyped-call]
+        return grad_x, None, None, None
 
 
 class _Fold(torch.autograd.Function):
@@ -277,7 +309,8 @@ class _Fold(torch.autograd.Function):
         halo: HaloGeometry,
         memory_format: torch.memory_format,
     ) -> Tensor:
-        ctx.arguments = (exchange, halo)
+        ctx.exchange = exchange
+        ctx.halo = halo
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(tile.new_empty(0))
         return _fold(tile, exchange, halo, memory_format)
@@ -288,6 +321,6 @@ class _Fold(torch.autograd.Function):
         _ = ctx.saved_tensors
         if grad is None:
             return None, None, None, None
-        received = _fetch(grad, *ctx.arguments)
-        tile = _Extend.apply(grad, *ctx.arguments, received)  # type: ignore[no-untyped-call]
+        received = _fetch(grad, ctx.exchange, ctx.halo)
+        tile = _Extend.apply(grad, ctx.exchange, ctx.halo, received)  # type: ignore[no-untyped-call]
         return tile, None, None, None

@@ -119,7 +119,8 @@ class _Units(NamedTuple):
 
     def layout(self, dim: int = -1, rows_per_unit: int = 1) -> Layout:
         """Return the layout of a tensor that has the units along ``dim``."""
-        return Layout(self.exchange, {dim: _split_of_rows(self.split, rows_per_unit)})
+        split = _split_of_rows(self.split, rows_per_unit)
+        return Layout(self.exchange, {dim: split})
 
 
 @lru_cache(maxsize=1024)
@@ -139,8 +140,11 @@ class _MappedFunction:
 
     @disable_compile
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if not any(is_split(x) for x in args):
-            return self.function(*full_tensor(args), **full_tensor(kwargs))
+        has_split_argument = any(is_split(x) for x in args)
+        if not has_split_argument:
+            whole_args = full_tensor(args)
+            whole_kwargs = full_tensor(kwargs)
+            return self.function(*whole_args, **whole_kwargs)
         if self.check:
             _compare_with_one_process(self, args, kwargs)
         token = current_operation.set("local_map")
@@ -151,18 +155,27 @@ class _MappedFunction:
 
     def run(self, /, *args: Any, **kwargs: Any) -> Any:
         """Divide the arguments, call the function, and combine its results."""
-        largest = max(filter(is_split, args), key=Tensor.numel)
+        split_args = filter(is_split, args)
+        largest = max(split_args, key=Tensor.numel)
         layout = layout_of(largest)
-        mapped = self._find_mapped_inputs(args, layout.exchange)
+        exchange = layout.exchange
+        mapped = self._find_mapped_inputs(args, exchange)
         units = self._choose_units(mapped.values(), layout)
         if units is None:
+            # Unlike full_tensor, replicate reports the gather.
             gather = partial(replicate, layout=layout.unsharded())
-            return self.function(*pytree.tree_map(gather, args), **full_tensor(kwargs))
+            whole_args = pytree.tree_map(gather, args)
+            whole_kwargs = full_tensor(kwargs)
+            return self.function(*whole_args, **whole_kwargs)
 
         local_args, local_kwargs = _localize_arguments(args, kwargs, mapped, units)
         inputs = _tensors((local_args, local_kwargs))
         versions = _versions(inputs)
-        inputs_by_node = {x.grad_fn: x for x in inputs if x.grad_fn is not None}
+        inputs_by_node = {}
+        for x in inputs:
+            if x.grad_fn is not None:
+                inputs_by_node[x.grad_fn] = x
+
         restore_generators = seed_shard(units.layout(), largest.device)
         try:
             result = self.function(*local_args, **local_kwargs)
@@ -170,21 +183,38 @@ class _MappedFunction:
             restore_generators()
         if _versions(inputs) != versions:
             problem = "the function writes to an argument"
-            raise _invalid(layout.exchange, problem, "return a new tensor instead")
+            raise _invalid(exchange, problem, "return a new tensor instead")
 
-        outputs, spec = pytree.tree_flatten(result)
-        out_dims = _one_for_each(self.out_dims, outputs, "out_dims", layout.exchange)
-        _check_outputs(outputs, layout.exchange)
-        unused = _find_unused_inputs(outputs, inputs_by_node, layout.exchange)
         # If the largest input was sharded along another dimension, the results return to that.
-        was_moved = not any(x is largest and dim in layout.splits for x, dim in mapped.values())
+        original: Layout | None = layout
+        for x, dim in mapped.values():
+            if x is largest and dim in layout.splits:
+                original = None
+        return self._combine_results(result, inputs_by_node, units, original)
+
+    def _combine_results(
+        self,
+        result: object,
+        inputs_by_node: Mapping[Node, Tensor],
+        units: _Units,
+        original: Layout | None,
+    ) -> object:
+        """Check what the function has returned, and combine each tensor in it over the ranks."""
+        exchange = units.exchange
+        outputs, spec = pytree.tree_flatten(result)
+        out_dims = _one_for_each(self.out_dims, outputs, "out_dims", exchange)
+        _check_outputs(outputs, exchange)
+        unused = _find_unused_inputs(outputs, inputs_by_node, exchange)
+
         results: list[Tensor | None] = []
         for output, out_dim in zip(outputs, out_dims, strict=True):
             if output is None:
                 results.append(None)
                 continue
-            connected = _depend_on(unused, output, is_summed=out_dim == "sum")
-            results.append(_combine(connected, out_dim, units, layout if was_moved else None))
+            is_summed = out_dim == "sum"
+            connected = _depend_on(unused, output, is_summed=is_summed)
+            combined = _combine(connected, out_dim, units, original)
+            results.append(combined)
         return pytree.tree_unflatten(results, spec)
 
     def _find_mapped_inputs(
@@ -193,10 +223,15 @@ class _MappedFunction:
         """Return the arguments to divide, by their position."""
         in_dims = _one_for_each(self.in_dims, args, "in_dims", exchange)
         mapped = {}
-        for index, (x, dim) in enumerate(zip(args, in_dims, strict=True)):
-            if isinstance(x, Tensor) and dim is not None:
-                mapped[index] = _MappedInput(x, _negative_dim(x, dim, "in_dims", exchange))
-        if self.repeats_groups or all(x.size <= 1 for x in mapped.values()):
+        for index, x in enumerate(args):
+            in_dim = in_dims[index]
+            if isinstance(x, Tensor) and in_dim is not None:
+                dim = _negative_dim(x, in_dim, "in_dims", exchange)
+                mapped[index] = _MappedInput(x, dim)
+        if self.repeats_groups:
+            return mapped
+        has_several_rows = any(x.size > 1 for x in mapped.values())
+        if not has_several_rows:
             return mapped
         # A single row is broadcast against the others, so every rank needs it.
         return {index: x for index, x in mapped.items() if x.size != 1}
@@ -204,33 +239,52 @@ class _MappedFunction:
     def _choose_units(self, mapped: Collection[_MappedInput], layout: Layout) -> _Units | None:
         """Divide the independent dimension, or return None if some rank would get no unit."""
         sizes = [x.size for x in mapped]
-        if not sizes or any(max(sizes) % size for size in sizes if size):
-            raise _invalid(
-                layout.exchange,
-                f"expected sizes along in_dims that divide the largest of them, got {sizes}",
-                "pass None for an argument that each rank needs in full",
-            )
-        any_split = next(iter(layout.splits.values()))
+        _check_sizes(sizes, layout.exchange)
+        # All ranks that share the tensor take part, whichever of its dimensions they shard.
+        any_split, *_ = layout.splits.values()
         group = any_split.group.along(layout.axes)
-        max_units = max(sizes) if self.repeats_groups else math.gcd(*sizes)
-        if max_units < len(group.ranks) or 0 in sizes:
+        rank_count = len(group.ranks)
+
+        # 8 query heads and 2 key heads make 2 units, or up to 8 if the keys may be repeated.
+        if self.repeats_groups:
+            max_units = max(sizes)
+        else:
+            max_units = math.gcd(*sizes)
+        if max_units < rank_count or 0 in sizes:
             return None
 
         split = _find_existing_split(mapped, group, max_units)
-        if split is None and self.repeats_groups:
-            split = Split.even(group, _fewest_balanced_units(sizes, len(group.ranks)))
-        elif split is None:
-            split = Split.even(group, max_units)
+        if split is None:
+            unit_count = max_units
+            if self.repeats_groups:
+                unit_count = _fewest_balanced_units(sizes, rank_count)
+            split = Split.even(group, unit_count)
         return _Units(layout.exchange, split)
+
+
+def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
+    """Raise unless there are mapped inputs, and each row serves a whole number of rows."""
+    largest = max(sizes, default=0)
+    remainders = [largest % size for size in sizes if size > 0]
+    if not sizes or any(remainders):
+        raise _invalid(
+            exchange,
+            f"expected sizes along in_dims that divide the largest of them, got {sizes}",
+            "pass None for an argument that each rank needs in full",
+        )
 
 
 def _find_existing_split(mapped: Collection[_MappedInput], group: Group, size: int) -> Split | None:
     """Return the split of an input that can stay where it is."""
     for x, dim in mapped:
-        if not is_split(x) or dim not in layout_of(x).splits:
+        if not is_split(x):
             continue
-        split = layout_of(x).splits[dim]
-        if split.group == group and split.size == size and 0 not in split.counts:
+        split = layout_of(x).splits.get(dim)
+        if split is None or split.group != group:
+            continue
+        has_one_row_per_unit = split.size == size
+        has_empty_shard = 0 in split.counts
+        if has_one_row_per_unit and not has_empty_shard:
             return split
     return None
 
@@ -242,8 +296,11 @@ def _fewest_balanced_units(sizes: Sequence[int], rank_count: int) -> int:
     """
     largest = max(sizes)
     for units in range(rank_count, largest, rank_count):
+        if largest % units != 0:
+            continue
+        # Each input is either divided into the units, or repeated to fill them.
         fits_inputs = all(size % units == 0 or units % size == 0 for size in sizes)
-        if fits_inputs and largest % units == 0:
+        if fits_inputs:
             return units
     return largest
 
@@ -258,21 +315,30 @@ def _localize_arguments(
     units: _Units,
 ) -> tuple[list[Any], dict[str, Any]]:
     """Return this rank's units of the mapped arguments, and all of the other ones."""
-    rows = {index: _local_rows(x, units) for index, x in mapped.items()}
-    other_args = [None if index in mapped else x for index, x in enumerate(args)]
+    rows = {}
+    other_args = list(args)
+    for index, mapped_input in mapped.items():
+        rows[index] = _local_rows(mapped_input, units)
+        other_args[index] = None
+
     others = full_tensor((other_args, kwargs))
-    local_args, local_kwargs = pytree.tree_map(partial(replicate, layout=units.layout()), others)
+    # Every rank uses the other tensors for its own units, so their gradients are summed.
+    share = partial(replicate, layout=units.layout())
+    local_args, local_kwargs = pytree.tree_map(share, others)
     for index, x in rows.items():
         local_args[index] = x
     return local_args, local_kwargs
 
 
 def _local_rows(mapped: _MappedInput, units: _Units) -> Tensor:
+    """Return the rows of an input that belong to this rank's units."""
     x, dim = mapped
     unit_count = units.split.size
     if mapped.size < unit_count:
-        x = x.repeat_interleave(unit_count // mapped.size, dim)
-    layout = units.layout(dim, rows_per_unit=x.size(dim) // unit_count)
+        repeats = unit_count // mapped.size
+        x = x.repeat_interleave(repeats, dim)
+    rows_per_unit = x.size(dim) // unit_count
+    layout = units.layout(dim, rows_per_unit)
     with disable_subclass_functions():
         return localize(x, layout)
 
@@ -284,16 +350,18 @@ def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | N
         return assemble(local, layout.unsharded(), total=layout.axes)
 
     dim = _negative_dim(local, out_dim, "out_dims", units.exchange)
-    rows_per_unit, remainder = divmod(local.size(dim), units.split.count)
+    own_unit_count = units.split.count
+    rows_per_unit, remainder = divmod(local.size(dim), own_unit_count)
     if remainder or not rows_per_unit:
+        shape = tuple(local.shape)
         raise _invalid(
             units.exchange,
-            f"expected a multiple of {units.split.count} rows along out_dims, got"
-            f" {tuple(local.shape)}",
+            f"expected a multiple of {own_unit_count} rows along out_dims, got {shape}",
             "name the dimension that corresponds to in_dims",
         )
+    layout = units.layout(dim, rows_per_unit)
     with disable_subclass_functions():
-        result = assemble(local, units.layout(dim, rows_per_unit), like=local)
+        result = assemble(local, layout, like=local)
         if original is None:
             return result
         return _move_back(result, dim, original)
@@ -304,17 +372,24 @@ def _move_back(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
     if len(original.splits) > 1:
         return result
     ((old_dim, split),) = original.splits.items()
-    other_dims = [dim for dim in range(-result.dim(), 0) if dim != mapped_dim]
-    candidates = [dim for dim in other_dims if result.size(dim) == split.size]
+    candidates = []
+    for dim in range(-result.dim(), 0):
+        if dim != mapped_dim and result.size(dim) == split.size:
+            candidates.append(dim)
     if not candidates:
         return result
-    new_dim = old_dim if old_dim in candidates else candidates[0]
-    return relayout(result, original.moved({old_dim: new_dim}))
+    if old_dim in candidates:
+        new_dim = old_dim
+    else:
+        new_dim = candidates[0]
+    layout = original.moved({old_dim: new_dim})
+    return relayout(result, layout)
 
 
 def _one_for_each(
     dims: object, values: Sequence[object], name: str, exchange: Exchange
 ) -> Sequence[object]:
+    """Return one entry of ``in_dims`` or ``out_dims`` for each of the ``values``."""
     if not isinstance(dims, tuple | list):
         return [dims] * len(values)
     if len(dims) != len(values):
@@ -325,18 +400,24 @@ def _one_for_each(
 
 
 def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
-    if not isinstance(dim, int) or not -x.dim() <= dim < x.dim():
-        problem = f"expected a dimension of shape {tuple(x.shape)} in {name}, got {dim!r}"
+    ndim = x.dim()
+    if not isinstance(dim, int) or not -ndim <= dim < ndim:
+        shape = tuple(x.shape)
+        problem = f"expected a dimension of shape {shape} in {name}, got {dim!r}"
         remedy = 'use None for an argument without that dimension, and "sum" for such a result'
         raise _invalid(exchange, problem, remedy)
-    return dim % x.dim() - x.dim()
+    if dim < 0:
+        return dim
+    return dim - ndim
 
 
 def _check_outputs(outputs: Sequence[object], exchange: Exchange) -> None:
-    if any(isinstance(y, ShardedTensor) for y in outputs):
+    has_sharded = any(isinstance(y, ShardedTensor) for y in outputs)
+    if has_sharded:
         problem = "the function uses a sharded tensor that is not an argument"
         raise _invalid(exchange, problem, _PASS_AS_ARGUMENT)
-    if not all(y is None or isinstance(y, Tensor) for y in outputs):
+    has_only_tensors = all(y is None or isinstance(y, Tensor) for y in outputs)
+    if not has_only_tensors:
         types = [type(y).__name__ for y in outputs]
         problem = f"expected tensors as results, got {types}"
         raise _invalid(exchange, problem, "return numbers as tensors")
@@ -347,7 +428,8 @@ def _invalid(exchange: Exchange, problem: str, remedy: str) -> CollectivesError:
 
 
 def _tensors(tree: object) -> list[Tensor]:
-    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
+    leaves = pytree.tree_leaves(tree)
+    return [x for x in leaves if isinstance(x, Tensor)]
 
 
 def _versions(tensors: Sequence[Tensor]) -> list[int]:
@@ -375,11 +457,15 @@ def _find_unused_inputs(
         if node in visited:
             continue
         visited.add(node)
-        if hasattr(node, "variable"):
+        is_leaf = hasattr(node, "variable")  # Only AccumulateGrad has this attribute.
+        if is_leaf:
             problem = "the function uses a tensor that requires grad and is not an argument"
             raise _invalid(exchange, problem, _PASS_AS_ARGUMENT)
-        if node not in inputs_by_node:
-            pending += [child for child, _ in node.next_functions if child is not None]
+        if node in inputs_by_node:
+            continue
+        for child, _ in node.next_functions:
+            if child is not None:
+                pending.append(child)
     return [x for node, x in inputs_by_node.items() if node not in visited]
 
 
@@ -388,9 +474,13 @@ def _depend_on(unused: Sequence[Tensor], output: Tensor, *, is_summed: bool) -> 
     may_require_grad = output.requires_grad or is_summed  # Another rank's summand may require it.
     if not unused or not output.is_floating_point() or not may_require_grad:
         return output
-    # An empty sum is zero even if the input is not finite.
-    zeros = [x.flatten()[:0].sum().real for x in unused]
-    return output + sum(zero.to(output.dtype) for zero in zeros)
+    zeros = []
+    for x in unused:
+        # An empty sum is zero even if the input is not finite.
+        no_elements = x.flatten()[:0]
+        zeros.append(no_elements.sum().real)
+    total = sum(zero.to(output.dtype) for zero in zeros)
+    return output + total
 
 
 # ---- check=True ----------------------------------------------------------------------------------
@@ -402,7 +492,9 @@ def _compare_with_one_process(
     """Raise unless results and gradients are those that the function gives for whole tensors."""
     unchecked = replace(mapped, check=False)
     actual = _observe(unchecked, args, kwargs)
-    expected = _observe(mapped.function, full_tensor(args), full_tensor(kwargs))
+    whole_args = full_tensor(args)
+    whole_kwargs = full_tensor(kwargs)
+    expected = _observe(mapped.function, whole_args, whole_kwargs)
     for name in expected:
         difference = _describe_difference(actual[name], expected[name])
         if difference is not None:
@@ -420,8 +512,13 @@ def _observe(
     """Call a function on copies of its arguments, and return all of its effects by name."""
     args, kwargs = pytree.tree_map_only(Tensor, _copy_as_leaf, (args, kwargs))
     inputs = _tensors((args, kwargs))
-    outputs = _tensors(full_tensor(function(*args, **kwargs)))
-    effects = {f"result {index}": y for index, y in enumerate(outputs)}
+    result = function(*args, **kwargs)
+    result = full_tensor(result)
+    outputs = _tensors(result)
+
+    effects = {}
+    for index, y in enumerate(outputs):
+        effects[f"result {index}"] = y
     # Custom kernels write to their arguments without changing the version counters.
     for index, x in enumerate(inputs):
         effects[f"tensor {index} after the call"] = full_tensor(x)
@@ -430,14 +527,16 @@ def _observe(
     losses = [y.sin().real.sum() for y in outputs if y.requires_grad]
     leaves = {index: x for index, x in enumerate(inputs) if x.requires_grad}
     if losses and leaves:
-        grads = torch.autograd.grad(losses, list(leaves.values()), materialize_grads=True)
+        leaf_tensors = list(leaves.values())
+        grads = torch.autograd.grad(losses, leaf_tensors, materialize_grads=True)
         for index, grad in zip(leaves, grads, strict=True):
             effects[f"the gradient of tensor {index}"] = full_tensor(grad)
     return effects
 
 
 def _copy_as_leaf(x: Tensor) -> Tensor:
-    return x.detach().clone().requires_grad_(x.requires_grad)
+    copy = x.detach().clone()
+    return copy.requires_grad_(x.requires_grad)
 
 
 def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
@@ -447,9 +546,13 @@ def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
     tolerance = 0.0
     is_rounded = expected.is_floating_point() or expected.is_complex()
     if is_rounded and expected.numel():
-        largest = expected.detach().abs().nan_to_num(posinf=0).max()
-        tolerance = float(largest) * torch.finfo(expected.dtype).eps ** 0.5
+        # Half of the digits of the largest finite element must be correct.
+        magnitudes = expected.detach().abs()
+        largest = magnitudes.nan_to_num(posinf=0).max()
+        eps = torch.finfo(expected.dtype).eps
+        tolerance = float(largest) * eps**0.5
     is_wrong = ~torch.isclose(actual, expected, rtol=0, atol=tolerance, equal_nan=True)
     if not is_wrong.any():
         return None
-    return f"in {int(is_wrong.sum())} of {is_wrong.numel()} elements"
+    wrong_count = int(is_wrong.sum())
+    return f"in {wrong_count} of {is_wrong.numel()} elements"

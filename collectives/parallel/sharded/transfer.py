@@ -129,16 +129,23 @@ def memory_format_of(local: Tensor) -> torch.memory_format:
 
 
 def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> Tensor:
-    """Collect all rows of ``dim``. Starting with the last mesh axis sorts them by owner."""
+    """Collect all rows of ``dim``. Starting with the last mesh axis sorts them by owner.
+
+    On a 2 x 2 mesh with the counts ``[[1, 2], [3, 4]]``, the first two ranks gather the sizes
+    ``[1, 2]``, and the other two ``[3, 4]``. Along the first axis, all then gather ``[3, 7]``.
+    """
     group = split.group
     counts = np.reshape(split.counts, group.shape)
     coordinates = np.unravel_index(group.position, group.shape)
     with communicating():
         for index in reversed(range(len(group.axes))):
+            axis = group.axes[index]
+            peer_count = group.shape[index]
             # The peers share our coordinates on the earlier axes, and have gathered the later ones.
-            counts_of_peers = counts[coordinates[:index]].reshape(group.shape[index], -1)
-            sizes = counts_of_peers.sum(axis=1).tolist()
-            local = exchange.all_gather(local, dim, axis=group.axes[index], sizes=sizes)
+            shared_coordinates = coordinates[:index]
+            counts_by_peer = counts[shared_coordinates].reshape(peer_count, -1)
+            sizes = counts_by_peer.sum(axis=1).tolist()
+            local = exchange.all_gather(local, dim, axis=axis, sizes=sizes)
     return _to_global_order(local, dim, split.owners, split.lengths)
 
 
@@ -148,32 +155,52 @@ def _all_to_all(
     """Collect all rows of ``dim``, and keep only this rank's rows of ``new_dim``."""
     group = old.group
     order = np.argsort(new.owners, kind="stable")
-    by_receiver = _take(local, new_dim, new.starts[order], new.lengths[order])
+    starts = new.starts[order]
+    lengths = new.lengths[order]
+    by_receiver = _take(local, new_dim, starts, lengths)
 
-    has_equal_blocks = len(set(old.counts)) == len(set(new.counts)) == 1
-    if has_equal_blocks and len(group.axes) == 1:
-        # This becomes one native collective where there is one.
+    is_old_even = len(set(old.counts)) == 1
+    is_new_even = len(set(new.counts)) == 1
+    if is_old_even and is_new_even and len(group.axes) == 1:
+        # All blocks have one shape, so this becomes a native collective where there is one.
         (axis,) = group.axes
         with communicating():
             by_sender = exchange.all_to_all(by_receiver, new_dim, dim, axis=axis, shapes="same")
     else:
         blocks = by_receiver.split(new.counts, new_dim)
-        expected = [spec_with_rows(blocks[group.position], dim, count) for count in old.counts]
+        # Each peer sends what this rank keeps of `new_dim`, for the peer's rows of `dim`.
+        own_block = blocks[group.position]
+        expected = [spec_with_rows(own_block, dim, count) for count in old.counts]
         transfers = tuple(Transfer(peer) for peer in group.ranks)
-        plan = Plan("redistribute", transfers, transfers, f"dim={dim}, new_dim={new_dim}")
+        plan = Plan(
+            name="redistribute",
+            sends=transfers,
+            receives=transfers,
+            arguments=f"dim={dim}, new_dim={new_dim}",
+        )
         received = run_plan(exchange, plan, blocks, expected, local.device)
         by_sender = torch.cat(list(received), dim)
     return _to_global_order(by_sender, dim, old.owners, old.lengths)
 
 
 def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Split) -> Tensor:
-    """Send only the rows whose owner changes."""
+    """Send only the rows whose owner changes.
+
+    Going from the counts ``[7, 3]`` to ``[5, 5]`` cuts the rows into three pieces::
+
+        lengths      5 2 3
+        senders      0 0 1
+        receivers    0 1 1
+
+    Rank 0 keeps the first piece and sends the second. Rank 1 puts that before its own piece.
+    """
     ranks = old.group.ranks
     own = old.group.position
     lengths, (senders, receivers) = overlay([old, new])
     is_outgoing = senders == own
     is_incoming = receivers == own
-    local_starts = _starts(lengths * is_outgoing)
+    local_lengths = lengths * is_outgoing
+    local_starts = _starts(local_lengths)
 
     def rows_for(receiver: int) -> Tensor:
         pieces = is_outgoing & (receivers == receiver)
@@ -181,14 +208,18 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
 
     # The keys of these dictionaries are positions in the group.
     sent = {}
-    for receiver in np.unique(receivers[is_outgoing]).tolist():
+    outgoing_receivers = receivers[is_outgoing]
+    for receiver in np.unique(outgoing_receivers).tolist():
         if receiver != own:
             sent[receiver] = rows_for(receiver)
     expected = {}
-    for sender in np.unique(senders[is_incoming]).tolist():
+    incoming_senders = senders[is_incoming]
+    incoming_lengths = lengths[is_incoming]
+    for sender in np.unique(incoming_senders).tolist():
         if sender != own:
-            pieces = is_incoming & (senders == sender)
-            expected[sender] = spec_with_rows(local, dim, int(lengths[pieces].sum()))
+            piece_lengths = incoming_lengths[incoming_senders == sender]
+            row_count = int(piece_lengths.sum())
+            expected[sender] = spec_with_rows(local, dim, row_count)
 
     plan = Plan(
         name="redistribute",
@@ -196,12 +227,15 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
         receives=tuple(Transfer(ranks[sender]) for sender in expected),
         arguments=f"dim={dim}, size={old.size}",
     )
-    received = run_plan(exchange, plan, list(sent.values()), list(expected.values()), local.device)
+    tensors = list(sent.values())
+    specs = list(expected.values())
+    received = run_plan(exchange, plan, tensors, specs, local.device)
 
     blocks = dict(zip(expected, received, strict=True))
     blocks[own] = rows_for(own)
-    by_sender = concatenate_rows([blocks[sender] for sender in sorted(blocks)], dim)
-    return _to_global_order(by_sender, dim, senders[is_incoming], lengths[is_incoming])
+    sorted_blocks = [blocks[sender] for sender in sorted(blocks)]
+    by_sender = concatenate_rows(sorted_blocks, dim)
+    return _to_global_order(by_sender, dim, incoming_senders, incoming_lengths)
 
 
 # ---- selecting runs ------------------------------------------------------------------------------
@@ -217,7 +251,9 @@ def concatenate_rows(parts: list[Tensor], dim: int) -> Tensor:
 def _rows_of(x: Tensor, dim: int, split: Split, position: int) -> Tensor:
     """Select the rows of one owner from a tensor that has all of them."""
     runs = split.owners == position
-    return _take(x, dim, split.starts[runs], split.lengths[runs])
+    starts = split.starts[runs]
+    lengths = split.lengths[runs]
+    return _take(x, dim, starts, lengths)
 
 
 def _to_global_order(by_owner: Tensor, dim: int, owners: Integers, lengths: Integers) -> Tensor:
@@ -226,8 +262,9 @@ def _to_global_order(by_owner: Tensor, dim: int, owners: Integers, lengths: Inte
     With the owners 0, 1, 0 and the lengths 3, 5, 2, the runs start at 0, 5 and 3 in ``by_owner``.
     """
     order = np.argsort(owners, kind="stable")
+    sorted_lengths = lengths[order]
     starts = np.empty_like(lengths)
-    starts[order] = _starts(lengths[order])
+    starts[order] = _starts(sorted_lengths)
     return _take(by_owner, dim, starts, lengths)
 
 
@@ -244,14 +281,18 @@ def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
     ends = starts + lengths
     are_adjacent = np.array_equal(starts[1:], ends[:-1])
     if are_adjacent:
-        return x.narrow(dim, int(starts[0]), total)
+        first_start = int(starts[0])
+        return x.narrow(dim, first_start, total)
 
     if len(starts) <= _MAX_CONCATENATED_RUNS:
         runs = zip(starts.tolist(), lengths.tolist(), strict=True)
-        return torch.cat([x.narrow(dim, start, length) for start, length in runs], dim)
+        parts = [x.narrow(dim, start, length) for start, length in runs]
+        return torch.cat(parts, dim)
 
-    # All rows of a run move by the same distance.
-    distances = starts - _starts(lengths)
-    rows = np.arange(total) + np.repeat(distances, lengths)
+    # All rows of a run move by the same distance. Runs of 2 and 3 rows from 5 and from 0 end up at
+    # 0 and 2, so the distances are 5 and -2, and the rows are [0, 1, 2, 3, 4] + [5, 5, -2, -2, -2].
+    run_distances = starts - _starts(lengths)
+    row_distances = np.repeat(run_distances, lengths)
+    rows = np.arange(total) + row_distances
     index = upload(torch.from_numpy(rows), x.device)
     return x.index_select(dim, index)

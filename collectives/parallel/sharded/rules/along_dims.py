@@ -52,16 +52,20 @@ def along_unsharded_dims(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
     """Run an operator on this rank's rows, if its ``dim`` argument names no sharded dimension."""
     x = _first_split(args)
     layout = layout_of(x)
-    require(x.dim() == args[0].dim(), "a sharded operand with as many dimensions as its input")
+    # The dim argument refers to the first operand, which need not be the sharded one.
+    has_same_ndim = x.dim() == args[0].dim()
+    require(has_same_ndim, "a sharded operand with as many dimensions as its input")
     dims = _working_dims(func, x, args, kwargs)
-    require(layout.splits.keys().isdisjoint(dims), "a dim that is not sharded")
+    are_dims_local = layout.splits.keys().isdisjoint(dims)
+    require(are_dims_local, "a dim that is not sharded")
 
     def to_operand(argument: object) -> object:
         if not isinstance(argument, Tensor):
             return argument
         if argument.dim() != x.dim():  # This is a vector of indices, or a scalar.
             return replicate(argument, layout)
-        require(fits(layout, argument.shape), "operands of equal size in the sharded dimensions")
+        has_all_rows = fits(layout, argument.shape)
+        require(has_all_rows, "operands of equal size in the sharded dimensions")
         return localize(argument, layout)
 
     def to_result(y: Tensor) -> Tensor:
@@ -72,9 +76,11 @@ def along_unsharded_dims(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
     operands = [to_operand(argument) for argument in args]
     if internals.written_arguments(func, args, kwargs):
         require(args[0] is x, "the tensor that it modifies to be sharded")
-        func(contents_of(x, write=True).local, *operands[1:], **kwargs)
+        local = contents_of(x, write=True).local
+        func(local, *operands[1:], **kwargs)
         return x
-    return pytree.tree_map_only(Tensor, to_result, func(*operands, **kwargs))
+    results = func(*operands, **kwargs)
+    return pytree.tree_map_only(Tensor, to_result, results)
 
 
 def _first_split(args: Sequence[object]) -> Tensor:
@@ -101,7 +107,8 @@ def _fft(func: Operator, x: Tensor, dim: Sequence[int], *options: object) -> Ten
     """Transform this rank's rows. All transforms of ``torch.fft`` call one of these operators."""
     layout = layout_of(x)
     dims = [negative_dim(x, item) for item in dim]
-    require(layout.splits.keys().isdisjoint(dims), "a dim that is not sharded")
+    are_dims_local = layout.splits.keys().isdisjoint(dims)
+    require(are_dims_local, "a dim that is not sharded")
     return _on_local_rows(func, x, dim, *options)
 
 
@@ -110,8 +117,10 @@ def _pad_unsharded_dims(func: Operator, x: Tensor, pad: Sequence[int], value: fl
     """Serve ATen's own padding, as in ``rfft(x, n)``, which bypasses the rule of ``F.pad``."""
     layout = layout_of(x)
     # `pad` has two widths for each dimension, starting at the last one.
-    dims = [-1 - index // 2 for index, width in enumerate(pad) if width != 0]
-    require(layout.splits.keys().isdisjoint(dims), "no padding of a sharded dimension")
+    for index, width in enumerate(pad):
+        dim = -1 - index // 2
+        if width != 0:
+            require(dim not in layout.splits, "no padding of a sharded dimension")
     return _on_local_rows(func, x, pad, value)
 
 
@@ -121,8 +130,10 @@ def _on_local_rows(func: Operator, x: Tensor, *args: object) -> Tensor:
     # An FFT permutes its result in memory, and all ranks must give it the same strides.
     like = func(geometry_of(x).meta(), *args)
     local = localize(x, layout)
-    if 0 in (split.count for split in layout.splits.values()):
-        result = local.new_empty(layout.local_shape(like.shape), dtype=like.dtype)
+    row_counts = [split.count for split in layout.splits.values()]
+    if 0 in row_counts:
+        local_shape = layout.local_shape(like.shape)
+        result = local.new_empty(local_shape, dtype=like.dtype)
     else:
         result = func(local, *args)
     return assemble(result, layout, like)

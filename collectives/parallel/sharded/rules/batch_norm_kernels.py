@@ -9,6 +9,7 @@ replacement takes the same steps. Ranks therefore communicate alike, whichever e
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import NamedTuple
 
@@ -42,7 +43,8 @@ def per_channel(values: Tensor, x: Tensor) -> Tensor:
     return values.reshape(-1, *spatial_shape)
 
 
-def _other_dims(x: Tensor) -> list[int]:
+def non_channel_dims(x: Tensor) -> list[int]:
+    """Return the dimensions of ``x`` that the statistics of a channel reduce."""
     return [0, *range(2, x.dim())]
 
 
@@ -51,9 +53,11 @@ class PlainNormKernels:
 
     def local_statistics(self, x: Tensor, eps: float) -> ChannelStatistics:
         """Return the statistics of a shard."""
-        wide = x.to(torch.promote_types(x.dtype, torch.float32))
-        var, mean = torch.var_mean(wide, _other_dims(x), correction=0)
-        return ChannelStatistics(mean, (var + eps).rsqrt())
+        wide_dtype = torch.promote_types(x.dtype, torch.float32)
+        wide = x.to(wide_dtype)
+        var, mean = torch.var_mean(wide, non_channel_dims(x), correction=0)
+        invstd = (var + eps).rsqrt()
+        return ChannelStatistics(mean, invstd)
 
     def combine(
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
@@ -69,6 +73,7 @@ class PlainNormKernels:
         count = counts.sum()
         shares = counts[:, None] / count
         mean = (shares * of_ranks.mean).sum(0)
+        # The variance of the whole is that within the shards plus that between their means.
         var_within = of_ranks.invstd.pow(-2) - eps
         var_between = (of_ranks.mean - mean).square()
         var = (shares * (var_within + var_between)).sum(0)
@@ -76,8 +81,10 @@ class PlainNormKernels:
         if running.mean is not None:
             running.mean.data.lerp_(mean, running.momentum)
         if running.var is not None:
-            running.var.data.lerp_(var * count / (count - 1), running.momentum)
-        return ChannelStatistics(mean, (var + eps).rsqrt())
+            unbiased_var = var * count / (count - 1)
+            running.var.data.lerp_(unbiased_var, running.momentum)
+        invstd = (var + eps).rsqrt()
+        return ChannelStatistics(mean, invstd)
 
     def normalize(
         self, x: Tensor, statistics: ChannelStatistics, weight: Tensor | None, bias: Tensor | None
@@ -94,8 +101,9 @@ class PlainNormKernels:
     def gradient_sums(self, grad: Tensor, x: Tensor, statistics: ChannelStatistics) -> Tensor:
         """Return the sums of ``grad`` and of ``grad * (x - mean)`` over a shard, stacked."""
         centered = x - per_channel(statistics.mean, x)
-        plain_sum = grad.sum(_other_dims(x), dtype=centered.dtype)
-        weighted_sum = (grad * centered).sum(_other_dims(x))
+        dims = non_channel_dims(x)
+        plain_sum = grad.sum(dims, dtype=centered.dtype)
+        weighted_sum = (grad * centered).sum(dims)
         return torch.stack([plain_sum, weighted_sum])
 
     def input_gradient(
@@ -111,7 +119,9 @@ class PlainNormKernels:
         plain_mean, weighted_mean = (sums / count).unbind()
         centered = x - per_channel(statistics.mean, x)
         slope = weighted_mean * statistics.invstd.square()
-        result = grad - per_channel(plain_mean, x) - centered * per_channel(slope, x)
+        # The two subtracted terms are the gradients through the mean and through the variance.
+        result = grad - per_channel(plain_mean, x)
+        result = result - centered * per_channel(slope, x)
         result *= per_channel(statistics.invstd, x)
         if weight is not None:
             result *= per_channel(weight, x)
@@ -122,7 +132,8 @@ class FusedNormKernels(PlainNormKernels):
     """Takes each step with one of the kernels of ``nn.SyncBatchNorm``."""
 
     def local_statistics(self, x: Tensor, eps: float) -> ChannelStatistics:
-        return ChannelStatistics(*torch.batch_norm_stats(x, eps))
+        mean, invstd = torch.batch_norm_stats(x, eps)
+        return ChannelStatistics(mean, invstd)
 
     def combine(
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
@@ -184,10 +195,11 @@ def choose_kernels(x: Tensor) -> PlainNormKernels:
 
 def _compare(device: torch.device, dtype: torch.dtype) -> dict[str, tuple[Tensor, Tensor]]:
     """Run both sets of kernels on a small batch. Each memory format has kernels of its own."""
-    shape = (2, 8, 7, 6)
-    angles = torch.arange(2 * 8 * 7 * 6, dtype=torch.float32, device=device).view(shape)
+    height = 7
+    shape = (2, 8, height, 6)
+    angles = torch.arange(math.prod(shape), dtype=torch.float32, device=device).view(shape)
     # The shards differ in their means, and the gradient correlates with the input.
-    trend = torch.arange(7, device=device)[:, None]
+    trend = torch.arange(height, device=device)[:, None]
     x = angles.sin() + trend
     grad = (3 * angles).cos() + x / 2
 
@@ -196,8 +208,10 @@ def _compare(device: torch.device, dtype: torch.dtype) -> dict[str, tuple[Tensor
         for is_affine in (True, False):
             run = partial(_run_two_shards, x.to(dtype), grad.to(dtype), memory_format, is_affine)
             actual = run(_FUSED)
-            for name, expected in run(_PLAIN).items():
-                pairs[f"{name} ({memory_format}, affine={is_affine})"] = (actual[name], expected)
+            expected = run(_PLAIN)
+            for name in expected:
+                label = f"{name} ({memory_format}, affine={is_affine})"
+                pairs[label] = (actual[name], expected[name])
     return pairs
 
 
@@ -210,19 +224,32 @@ def _run_two_shards(
 ) -> dict[str, Tensor]:
     """Take all steps for the first of two uneven shards, and return the results by name."""
     eps = 0.25  # This is large enough to matter.
-    shards = [part.contiguous(memory_format=memory_format) for part in x.tensor_split([3], dim=2)]
+    first_height = 3
+    parts = x.tensor_split([first_height], dim=2)
+    shards = [part.contiguous(memory_format=memory_format) for part in parts]
     shard = shards[0]
-    shard_grad = grad[:, :, :3].contiguous(memory_format=memory_format)
-    local = [kernels.local_statistics(part, eps) for part in shards]
-    of_ranks = ChannelStatistics(
-        mean=torch.stack([statistics.mean for statistics in local]),
-        invstd=torch.stack([statistics.invstd for statistics in local]),
-    )
-    counts = torch.stack([local[0].mean.new_full((), part[:, 0].numel()) for part in shards])
+    shard_grad = grad[:, :, :first_height]
+    shard_grad = shard_grad.contiguous(memory_format=memory_format)
 
-    ramp = torch.linspace(1, 2, x.shape[1], dtype=counts.dtype, device=x.device)
-    weight = ramp if is_affine else None
-    bias = -ramp if is_affine else None
+    means = []
+    invstds = []
+    shard_counts = []
+    for part in shards:
+        mean, invstd = kernels.local_statistics(part, eps)
+        element_count = part[:, 0].numel()
+        means.append(mean)
+        invstds.append(invstd)
+        shard_counts.append(mean.new_full((), element_count))
+    of_ranks = ChannelStatistics(mean=torch.stack(means), invstd=torch.stack(invstds))
+    counts = torch.stack(shard_counts)
+
+    channel_count = x.shape[1]
+    ramp = torch.linspace(1, 2, channel_count, dtype=counts.dtype, device=x.device)
+    weight = None
+    bias = None
+    if is_affine:
+        weight = ramp
+        bias = -ramp
     running_mean = ramp.clone()
     running_var = ramp.clone()
     running = RunningStatistics(running_mean, running_var, momentum=0.75)

@@ -33,9 +33,10 @@ def _call(func: Function, /, *args: object, **kwargs: object) -> object:
     if has_only_sharded or not torch.is_grad_enabled():
         return func(*args, **kwargs)
     aliases = [_with_plain_gradient(arg) for arg in args]
-    options = {name: _with_plain_gradient(x) for name, x in kwargs.items() if name != "out"}
-    if "out" in kwargs:
-        options["out"] = kwargs["out"]
+    options = dict(kwargs)
+    for name, option in kwargs.items():
+        if name != "out":
+            options[name] = _with_plain_gradient(option)
     result = func(*aliases, **options)
     if args and result is aliases[0]:  # An in-place function returns the tensor that it was given.
         return args[0]
@@ -44,8 +45,10 @@ def _call(func: Function, /, *args: object, **kwargs: object) -> object:
 
 def _with_plain_gradient(x: Any) -> object:
     """Return an alias of a plain tensor whose gradient is gathered before it reaches the tensor."""
-    if type(x) in (list, tuple):
-        return type(x)(map(_with_plain_gradient, x))
+    container = type(x)
+    if container in (list, tuple):
+        items = map(_with_plain_gradient, x)
+        return container(items)
     is_plain_tensor = isinstance(x, Tensor) and not isinstance(x, ShardedTensor)
     if not is_plain_tensor or not x.requires_grad:
         return x
@@ -77,7 +80,11 @@ class _Gathered(NamedTuple):
 def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
     """Run an operator on whole tensors, copy its writes back, and shard its results."""
     leaves = pytree.tree_leaves((args, kwargs))
-    sharded = {id(x): x for x in leaves if isinstance(x, ShardedTensor)}
+    # A tensor that is passed twice is gathered once, so that it still aliases itself.
+    sharded = {}
+    for leaf in leaves:
+        if isinstance(leaf, ShardedTensor):
+            sharded[id(leaf)] = leaf
     first = next(iter(sharded.values()))
     _refuse_if_memory_matters(func, first)
     for x in sharded.values():
@@ -91,16 +98,22 @@ def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
     plain_args, plain_kwargs = pytree.tree_map_only(ShardedTensor, to_plain, (args, kwargs))
     result = func(*plain_args, **plain_kwargs)
 
-    written = pytree.tree_leaves(internals.written_arguments(func, args, kwargs))
+    written_arguments = internals.written_arguments(func, args, kwargs)
+    written = pytree.tree_leaves(written_arguments)
+    is_only_write = len(written) == 1
     for x in written:
         if isinstance(x, ShardedTensor):
-            _write_back(func, gathered[id(x)], is_only_write=len(written) == 1)
+            argument = gathered[id(x)]
+            _write_back(func, argument, is_only_write=is_only_write)
 
-    originals = {id(argument.plain): argument.original for argument in gathered.values()}
+    originals = {}
+    for argument in gathered.values():
+        originals[id(argument.plain)] = argument.original
 
     def to_result(y: Tensor) -> Tensor:
         # An operator that modifies an argument returns that argument.
-        if any(y is x for x in written):
+        is_written_argument = any(y is x for x in written)
+        if is_written_argument:
             return y
         if written and id(y) in originals:
             return originals[id(y)]
@@ -135,7 +148,8 @@ def _write_back(func: Operator, argument: _Gathered, *, is_only_write: bool) -> 
     if is_only_write or is_split(x):
         contents = contents_of(x, write=True)
         layout = contents.layout
-        contents.local.copy_(redistribute(argument.base, layout.unsharded(), layout))
+        rows = redistribute(argument.base, layout.unsharded(), layout)
+        contents.local.copy_(rows)
     else:
         x.copy_(argument.plain)  # Its whole base would undo the writes to other views of it.
 
@@ -194,7 +208,8 @@ def _gathered_copy(x: Tensor) -> Tensor:
 
 @function_rule(Tensor.tolist, Tensor.__reduce_ex__)
 def _convert(func: Function, x: Tensor, *args: object) -> object:
-    copy = with_class_of(_gathered_copy(x.detach()), x)
+    copy = _gathered_copy(x.detach())
+    copy = with_class_of(copy, x)
     copy.requires_grad_(x.requires_grad)
     return func(copy, *args)
 
@@ -217,7 +232,8 @@ def _tensor_split(func: Function, x: Tensor, indices: Any, dim: int = 0) -> obje
 def _to_numpy(func: Function, x: Tensor, *args: object, **kwargs: object) -> NDArray[Any]:
     copy = _gathered_copy(x)
     array: NDArray[Any] = func(copy, *args, **kwargs)
-    if array.ctypes.data == copy.data_ptr():
+    shares_memory = array.ctypes.data == copy.data_ptr()
+    if shares_memory:
         # In one process, a write would reach x. Here, it would be lost.
         array.flags.writeable = False
     return array

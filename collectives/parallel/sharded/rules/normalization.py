@@ -29,6 +29,7 @@ from .batch_norm_kernels import (
     PlainNormKernels,
     RunningStatistics,
     choose_kernels,
+    non_channel_dims,
     per_channel,
 )
 from .operands import channel_dim, require_only_spatial_splits, without_empty_shards
@@ -73,7 +74,8 @@ def _batch_norm(
         running = RunningStatistics(running_mean, running_var, momentum)
         y = _FusedBatchNorm.apply(local, weight, bias, layout, running, eps)  # type: ignore[no-untyped-call]
     elif training:
-        y, mean, var = _normalize(local, layout, _NormOptions(weight, bias, eps))
+        parameters = _NormOptions(weight, bias, eps)
+        y, mean, var = _normalize(local, layout, parameters)
         count = x.numel() // x.shape[1]
         unbiased_var = var * count / (count - 1)
         _update_running_statistic(running_mean, mean, momentum)
@@ -82,14 +84,17 @@ def _batch_norm(
         replicated = [replicate(argument, layout) for argument in per_channel_arguments]
         y = func(local, *replicated, training=False, momentum=momentum, eps=eps)
         if y.requires_grad:
-            y.register_hook(partial(_match_input_format, is_contiguous=local.is_contiguous()))
-    return relayout(assemble(y, layout, like=x), layout_of(x))
+            match_format = partial(_match_input_format, is_contiguous=local.is_contiguous())
+            y.register_hook(match_format)
+    result = assemble(y, layout, like=x)
+    return relayout(result, layout_of(x))
 
 
 def _update_running_statistic(running: Tensor | None, value: Tensor, momentum: float) -> None:
     if running is not None:
         # Like the native kernel, update the buffer without incrementing its version.
-        running.data.copy_(running.double().lerp(value, momentum))
+        updated = running.double().lerp(value, momentum)
+        running.data.copy_(updated)
 
 
 @function_rule(F.group_norm)
@@ -104,14 +109,16 @@ def _group_norm(
 ) -> Tensor:
     layout = _layout_for_groups(x)
     local = localize(x, layout)
+    channel_count = x.shape[1]
     # A tiny input validates the arguments, and gives the dtype that follows from autocast.
     with torch.no_grad():
-        tiny = local.new_zeros(1, x.shape[1], 2)
+        tiny = local.new_zeros(1, channel_count, 2)
         dtype = func(tiny, num_groups, weight, bias, eps).dtype
     parameters = _NormOptions(weight, bias, eps)
-    group_size = x.shape[1] // num_groups
+    group_size = channel_count // num_groups
     y = _normalize_each_sample(local.to(dtype), layout, parameters, group_size)
-    return relayout(assemble(y, layout, like=x), layout_of(x))
+    result = assemble(y, layout, like=x)
+    return relayout(result, layout_of(x))
 
 
 @function_rule(F.instance_norm)
@@ -127,12 +134,14 @@ def _instance_norm(
     momentum: float,
     eps: float,
 ) -> Tensor:
-    require(running_mean is None and use_input_stats, "track_running_stats=False")
+    has_running_statistics = running_mean is not None or not use_input_stats
+    require(not has_running_statistics, "track_running_stats=False")
     require(x.dim() > 2, "an input with a spatial dimension")
     layout = _layout_for_groups(x)
     parameters = _NormOptions(weight, bias, eps)
     y = _normalize_each_sample(localize(x, layout), layout, parameters, group_size=1)
-    return relayout(assemble(y, layout), layout_of(x))
+    result = assemble(y, layout)
+    return relayout(result, layout_of(x))
 
 
 def _layout_for_groups(x: Tensor) -> Layout:
@@ -148,12 +157,15 @@ def _normalize_each_sample(
 ) -> Tensor:
     """Normalize an ``(N, C, ...)`` shard as one sample with ``N * C`` channels."""
     sample_count = len(local)
-    folded = local.reshape(1, -1, *local.shape[2:])
-    if parameters.weight is not None:
-        parameters = parameters._replace(weight=parameters.weight.repeat(sample_count))
-    if parameters.bias is not None:
-        parameters = parameters._replace(bias=parameters.bias.repeat(sample_count))
-    y, _, _ = _normalize(folded, layout, parameters, group_size)
+    spatial_shape = local.shape[2:]
+    folded = local.reshape(1, -1, *spatial_shape)
+    weight, bias, eps = parameters
+    if weight is not None:
+        weight = weight.repeat(sample_count)
+    if bias is not None:
+        bias = bias.repeat(sample_count)
+    repeated = _NormOptions(weight, bias, eps)
+    y, _, _ = _normalize(folded, layout, repeated, group_size)
     return y.view(local.shape)
 
 
@@ -161,13 +173,16 @@ def _normalize_each_sample(
 def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any) -> Tensor:
     layout = layout_of(x)
     dims = range(-len(shape), 0)
-    if layout.splits.keys().isdisjoint(dims):
+    are_dims_local = layout.splits.keys().isdisjoint(dims)
+    if are_dims_local:
         options = {name: replicate(option, layout) for name, option in options.items()}
         y = func(localize(x, layout), shape, **options)
         return assemble(y, layout)
 
-    require(x.shape[-len(shape) :] == tuple(shape), "an input that ends in normalized_shape")
-    require(options["eps"] is not None, "an explicit eps")
+    trailing_shape = x.shape[-len(shape) :]
+    require(trailing_shape == tuple(shape), "an input that ends in normalized_shape")
+    eps = options["eps"]
+    require(eps is not None, "an explicit eps")  # Otherwise, the kernel of rms_norm chooses one.
     require(x.is_floating_point(), "a real floating-point tensor")
     # Normalizing one element gives the dtype that follows from autocast.
     element = torch.ones(1, dtype=x.dtype, device=x.device)
@@ -177,12 +192,15 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
     if func is F.layer_norm:
         y = y - sharded_mean(y, dims, keepdim=True)
     mean_square = sharded_mean(y * y, dims, keepdim=True)
-    y = y * (mean_square + options["eps"]).rsqrt()
+    y = y * (mean_square + eps).rsqrt()
+
     local = localize(y, layout)
-    if options["weight"] is not None:
-        local = local * localize(options["weight"], layout)
-    if options.get("bias") is not None:
-        local = local + localize(options["bias"], layout)
+    weight = options["weight"]
+    bias = options.get("bias")  # rms_norm has no such argument.
+    if weight is not None:
+        local = local * localize(weight, layout)
+    if bias is not None:
+        local = local + localize(bias, layout)
     return assemble(local.to(dtype), layout)
 
 
@@ -210,7 +228,9 @@ def _normalize(
     if parameters.bias is not None:
         shift = shift + parameters.bias
     # Stacking them lets one all-reduce sum both gradients.
-    scale, shift = replicate(torch.stack([scale, shift]), layout).to(proxy.dtype)
+    stacked = torch.stack([scale, shift])
+    stacked = replicate(stacked, layout)
+    scale, shift = stacked.to(proxy.dtype)
     y = _Affine.apply(x, proxy, center, scale, shift)  # type: ignore[no-untyped-call]
     return y, mean.detach(), var.detach()
 
@@ -227,11 +247,15 @@ def _combine_moments(
     """
     local_mean_square = local_var + local_mean.double().square()
     by_channel = torch.stack([local_mean.double(), local_mean_square])
-    by_group = by_channel.view(2, -1, group_size).mean(2, keepdim=True)
+    grouped_shape = (2, -1, group_size)  # The two moments, the groups, and the channels of a group.
+    by_group = by_channel.view(grouped_shape).mean(2, keepdim=True)
 
-    share = math.prod(split.count / split.size for split in layout.splits.values())
-    combined = assemble(share * by_group, layout.unsharded(), total=layout.axes)
-    mean, mean_square = combined.expand(2, -1, group_size).flatten(1)
+    share = 1.0
+    for split in layout.splits.values():
+        share *= split.count / split.size
+    contribution = share * by_group
+    combined = assemble(contribution, layout.unsharded(), total=layout.axes)
+    mean, mean_square = combined.expand(grouped_shape).flatten(1)
     var = (mean_square - mean.square()).clamp(min=0)
     return mean, var
 
@@ -263,7 +287,8 @@ class _Moments(torch.autograd.Function):
     def forward(ctx: Any, x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         # The dtype of the running statistics determines the dtype of the results.
         dtype = torch.promote_types(x.dtype, torch.float32)
-        running_mean, running_var = x.new_zeros(2, x.shape[1], dtype=dtype)
+        channel_count = x.shape[1]
+        running_mean, running_var = x.new_zeros(2, channel_count, dtype=dtype)
         mean, var = torch.batch_norm_update_stats(x, running_mean, running_var, momentum=0.0)
         ctx.save_for_backward(x, mean)
         ctx.set_materialize_grads(False)
@@ -280,12 +305,17 @@ class _Moments(torch.autograd.Function):
         count = x.numel() // x.shape[1]
 
         # The moments add (grad_mean + 2 * grad_var * (x - mean)) / count = slope * x + offset.
-        slope = torch.zeros_like(mean) if grad_var is None else 2 * grad_var / count
+        if grad_var is None:
+            slope = torch.zeros_like(mean)
+        else:
+            slope = 2 * grad_var / count
         offset = -slope * mean
         if grad_mean is not None:
             offset = offset + grad_mean / count
 
-        grad = torch.zeros_like(x, dtype=mean.dtype) if grad_proxy is None else grad_proxy
+        grad = grad_proxy
+        if grad is None:
+            grad = torch.zeros_like(x, dtype=mean.dtype)
         grad.addcmul_(x, per_channel(slope, x))
         return grad.add_(per_channel(offset, x))
 
@@ -309,7 +339,7 @@ class _Affine(torch.autograd.Function):
             return (None,) * 5
         x, center, scale = ctx.saved_tensors
         if torch.is_grad_enabled():  # The kernel's double backward assumes local statistics.
-            other_dims = [0, *range(2, x.dim())]
+            other_dims = non_channel_dims(x)
             centered = x - per_channel(center, x)
             grad_scale = (grad * centered).sum(other_dims)
             grad_shift = grad.sum(other_dims, dtype=scale.dtype)
@@ -364,12 +394,15 @@ def _gather_statistics(
 ) -> tuple[ChannelStatistics, Tensor]:
     """Return the statistics and the counts of all shards, with one row for each rank."""
     # Every rank knows all counts, but copying them from the host would cost more than sending them.
-    rows = torch.cat([*local, local.mean.new_full((1,), count)])[None]
+    own_count = local.mean.new_full((1,), count)
+    own_row = torch.cat([local.mean, local.invstd, own_count])
+    rows = own_row[None]
     with communicating():
         for axis in layout.axes:
             rows = layout.exchange.all_gather(rows, axis=axis, shapes="same")
     channel_count = len(local.mean)
-    mean, invstd, counts = rows.split_with_sizes([channel_count, channel_count, 1], dim=1)
+    widths = [channel_count, channel_count, 1]
+    mean, invstd, counts = rows.split_with_sizes(widths, dim=1)
     return ChannelStatistics(mean, invstd), counts.squeeze(1)
 
 
@@ -393,15 +426,19 @@ class _FusedBatchNorm(torch.autograd.Function):
         kernels = choose_kernels(x)
         dense = x.contiguous(memory_format=memory_format_of(x))
         local = kernels.local_statistics(dense, eps)
-        of_ranks, counts = _gather_statistics(local, x.numel() // x.shape[1], layout)
+        count = x.numel() // x.shape[1]
+        of_ranks, counts = _gather_statistics(local, count, layout)
 
+        # The kernel updates the buffers in place. If it needs a converted copy, that is copied back.
         dtype = local.mean.dtype
         mean = _as_vector(running.mean, dtype)
         var = _as_vector(running.var, dtype)
         updated = RunningStatistics(mean, var, running.momentum)
         statistics = kernels.combine(of_ranks, counts, updated, eps)
         for buffer, value in ((running.mean, mean), (running.var, var)):
-            if buffer is not None and value is not None and value is not buffer:
+            if buffer is None or value is None:
+                continue
+            if value is not buffer:
                 buffer.data.copy_(value)
 
         ctx.kernels = kernels
@@ -409,8 +446,9 @@ class _FusedBatchNorm(torch.autograd.Function):
         ctx.eps = eps
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(x, weight, *statistics)
-        parameters = (_as_vector(weight, dtype), _as_vector(bias, dtype))
-        return kernels.normalize(dense, statistics, *parameters)
+        weight = _as_vector(weight, dtype)
+        bias = _as_vector(bias, dtype)
+        return kernels.normalize(dense, statistics, weight, bias)
 
     @staticmethod
     @disable_compile
@@ -450,11 +488,13 @@ def _fused_gradients(
 
     grad_x = None
     if x.requires_grad:
-        count = math.prod(layout.global_shape(x.shape)) // x.shape[1]
+        global_shape = layout.global_shape(x.shape)
+        count = math.prod(global_shape) // x.shape[1]
         weight = _as_vector(weight, sums.dtype)
         grad_x = kernels.input_gradient(grad, dense, statistics, weight, sums, count)
     grad_bias, weighted_sum = sums.unbind()
-    return grad_x, weighted_sum * statistics.invstd, grad_bias
+    grad_weight = weighted_sum * statistics.invstd
+    return grad_x, grad_weight, grad_bias
 
 
 def _recorded_gradients(
@@ -469,5 +509,6 @@ def _recorded_gradients(
     x = x.view_as(x).requires_grad_()
     weight = weight.view_as(weight).requires_grad_()
     bias.requires_grad_()
-    y, _, _ = _normalize(x, layout, _NormOptions(weight, bias, eps))
+    parameters = _NormOptions(weight, bias, eps)
+    y, _, _ = _normalize(x, layout, parameters)
     return torch.autograd.grad(y, (x, weight, bias), grad, create_graph=True)

@@ -54,7 +54,8 @@ def _reduce_locally(func: Operator, x: Tensor, /, *args: object, **kwargs: objec
     """Use torch's kernel if no reduced dimension is sharded. This precedes the rules below."""
     if func.overloadpacket in _STATISTICS and x.is_floating_point():
         # For an empty shard, the kernel would warn that it has too few degrees of freedom.
-        require(not layout_of(x).has_empty_shards(), "rows on every rank")
+        has_empty_shards = layout_of(x).has_empty_shards()
+        require(not has_empty_shards, "rows on every rank")
     return along_unsharded_dims(func, x, *args, **kwargs)
 
 
@@ -114,15 +115,20 @@ def _wide_sum(
     layout = layout_of(x)
     local = localize(x, layout)
     # Reducing one element gives the dtype that follows from dtype= and from autocast.
-    result_dtype = func(local.new_zeros(1), dtype=dtype).dtype
+    element = local.new_zeros(1)
+    result_dtype = func(element, dtype=dtype).dtype
     require(result_dtype != torch.bool, "a dtype other than bool")
     wide_dtype = result_dtype
     if result_dtype.is_floating_point:
         wide_dtype = torch.promote_types(result_dtype, torch.float32)
 
     partial_sum = local.sum(dims, keepdim, dtype=wide_dtype)
-    result_layout = layout.without(dims) if keepdim else layout.squeezed(dims)
-    total = assemble(partial_sum, result_layout, total=layout.only(dims).axes)
+    if keepdim:
+        result_layout = layout.without(dims)
+    else:
+        result_layout = layout.squeezed(dims)
+    summed_axes = layout.only(dims).axes
+    total = assemble(partial_sum, result_layout, total=summed_axes)
     return total, result_dtype
 
 
@@ -215,7 +221,8 @@ def _reduce_twice(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: bool) -> Te
 
     local_result = _reduce_shard(reduce, localize(x, layout), dims)
     splits = {dim: _one_row_per_owner(split) for dim, split in reduced_splits.items()}
-    sharded_results = assemble(local_result, layout.replaced(splits))
+    results_layout = layout.replaced(splits)
+    sharded_results = assemble(local_result, results_layout)
     results = relayout(sharded_results, layout.without(dims))
     return reduce(results, dims, keepdim)
 
@@ -227,13 +234,15 @@ def _reduce_shard(reduce: _Reduction, local: Tensor, dims: list[int]) -> Tensor:
     shape = list(local.shape)
     for dim in dims:
         shape[dim] = min(shape[dim], 1)
-    element = local.new_zeros([1] * local.dim())
-    return reduce(element, dims, True).new_empty(shape)  # The reduction may change the dtype.
+    element_shape = [1] * local.dim()
+    element = local.new_zeros(element_shape)
+    reduced = reduce(element, dims, True)  # The reduction may change the dtype.
+    return reduced.new_empty(shape)
 
 
 def _one_row_per_owner(split: Split) -> Split:
-    lengths = [min(count, 1) for count in split.counts]
-    return Split(split.group, range(len(lengths)), lengths)
+    counts = [min(count, 1) for count in split.counts]
+    return Split.consecutive(split.group, counts)
 
 
 _EXTREMA: dict[OperatorPacket, _Reduction] = {
@@ -248,21 +257,24 @@ _EXTREMA: dict[OperatorPacket, _Reduction] = {
 
 @operator_rule(aten.amax, aten.amin)
 def _extremum(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False) -> Tensor:
-    return _reduce_twice(_EXTREMA[func.overloadpacket], x, dim or None, keepdim)
+    reduce = _EXTREMA[func.overloadpacket]
+    return _reduce_twice(reduce, x, dim or None, keepdim)
 
 
 @operator_rule(aten.max, aten.min)
 def _overall_extremum(func: Operator, x: Tensor, *args: object) -> Tensor:
     """Reduce all elements. Along one sharded dimension, ``indexing`` has a function rule."""
     require(not args, "a dim that is not sharded")
-    return _reduce_twice(_EXTREMA[func.overloadpacket], x, dim=None, keepdim=False)
+    reduce = _EXTREMA[func.overloadpacket]
+    return _reduce_twice(reduce, x, dim=None, keepdim=False)
 
 
 @operator_rule(aten.any, aten.all)
 def _any_or_all(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False) -> Tensor:
     # Unlike in other reductions, an empty list of dimensions reduces nothing here.
-    reduce = torch.any if func.overloadpacket is aten.any else torch.all
-    return _reduce_twice(reduce, x, dim, keepdim)
+    if func.overloadpacket is aten.any:
+        return _reduce_twice(torch.any, x, dim, keepdim)
+    return _reduce_twice(torch.all, x, dim, keepdim)
 
 
 @operator_rule(aten.logsumexp)
@@ -312,14 +324,17 @@ def _position_of_extremum(
     require(x.dtype != torch.bool, "a dtype other than bool")
     if dim is None:
         position: Tensor = func(x.flatten(), 0)
-        shape = [1] * x.dim() if keepdim else []
+        shape = []
+        if keepdim:
+            shape = [1] * x.dim()
         return position.reshape(shape).clone()
 
     dim = negative_dim(x, dim)
     require(dim in layout.splits, "a sharded dim")
     split = layout.splits[dim]
     local = localize(x, layout)
-    extremum = _EXTREMA[func.overloadpacket](x, [dim], True)
+    reduce = _EXTREMA[func.overloadpacket]
+    extremum = reduce(x, [dim], True)
     extremum = localize(extremum, layout.without([dim]))
 
     proposal = torch.full_like(extremum, split.size, dtype=torch.int64)
@@ -327,9 +342,12 @@ def _position_of_extremum(
         local_position = func(local, dim, True)
         value = local.gather(dim, local_position)
         has_extremum = (value == extremum) | value.isnan()  # In torch, NaN beats all numbers.
-        proposal = _global_rows(local_position, split).where(has_extremum, proposal)
-    one_row_each = Split.even(split.group, len(split.counts))
-    proposals = assemble(proposal, layout.replaced({dim: one_row_each}))
+        global_position = _global_rows(local_position, split)
+        proposal = global_position.where(has_extremum, proposal)
+    rank_count = len(split.counts)
+    one_row_each = Split.even(split.group, rank_count)
+    proposals_layout = layout.replaced({dim: one_row_each})
+    proposals = assemble(proposal, proposals_layout)
     return proposals.amin(dim, keepdim)
 
 
@@ -339,10 +357,12 @@ def _global_rows(local_rows: Tensor, split: Split) -> Tensor:
     If a rank has rows 2, 3, 8 and 9, its runs end at 2 and 4 in the shard, and at 4 and 10 in the
     tensor. Their offsets are 2 and 6. Local row 3 is in the second run, so it is row 9.
     """
-    local_ends = split.lengths[split.is_local].cumsum()
-    global_ends = split.bounds[1:][split.is_local]
-    table = torch.from_numpy(np.stack([local_ends, global_ends - local_ends]))
-    ends, offsets = upload(table, local_rows.device)
+    is_local = split.is_local
+    local_ends = split.lengths[is_local].cumsum()
+    all_ends = split.bounds[1:]
+    run_offsets = all_ends[is_local] - local_ends
+    table = np.stack([local_ends, run_offsets])
+    ends, offsets = upload(torch.from_numpy(table), local_rows.device)
     runs = torch.bucketize(local_rows.contiguous(), ends, right=True)
     return local_rows.add(offsets[runs])
 
@@ -352,7 +372,10 @@ def _global_rows(local_rows: Tensor, split: Split) -> Tensor:
 
 @operator_rule(aten.equal)
 def _equal(_: Operator, x: Tensor, other: Tensor) -> bool:
-    return x.shape == other.shape and bool((x == other).all())
+    if x.shape != other.shape:
+        return False
+    is_equal = x == other
+    return bool(is_equal.all())
 
 
 @operator_rule(aten.bincount)
@@ -362,7 +385,8 @@ def _bincount(
     layout = layout_of(x)
     require(weights is None, "a call without weights")
     require(x.dim() == 1 and x.numel() > 0, "a vector that is not empty")
-    bin_count = max(minlength, int(x.max()) + 1)
+    largest = int(x.max())  # All ranks need the same number of bins.
+    bin_count = max(minlength, largest + 1)
     counts = func(localize(x, layout), None, bin_count)
     return assemble(counts, layout.unsharded(), total=layout.axes)
 

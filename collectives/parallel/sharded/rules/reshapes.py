@@ -51,12 +51,15 @@ def reshape_splits(
     # A dimension survives if the new shape has one with the same size and period.
     new_dims = {}
     for dim in range(-len(new_shape), 0):
-        new_dims[new_shape[dim], _period(new_shape, dim)] = dim
+        size = new_shape[dim]
+        period = _period(new_shape, dim)
+        new_dims[size, period] = dim
 
     found: dict[int, list[Split]] = defaultdict(list)
     for dim, split in splits.items():
+        size = old_shape[dim]
         period = _period(old_shape, dim)
-        same_dim = new_dims.get((old_shape[dim], period))
+        same_dim = new_dims.get((size, period))
         if same_dim is not None:
             found[same_dim].append(split)
             continue
@@ -100,11 +103,14 @@ def _find_dimension(split: Split, period: int, shape: Sequence[int]) -> tuple[in
 
         # These splits assign single elements, up to where both periods end together.
         length = math.lcm(period, new_period)
-        elements = split.tiled(length // period, old_row_size)
+        old_repeats = length // period
+        new_repeats = length // new_period
+        elements = split.tiled(old_repeats, row_size=old_row_size)
         first_period = elements.sliced(range(new_period))
-        if (first_period.bounds % new_row_size).any():
+        offsets_in_rows = first_period.bounds % new_row_size
+        if offsets_in_rows.any():
             continue  # The owner changes within a row.
-        if first_period.tiled(length // new_period) == elements:
+        if first_period.tiled(new_repeats) == elements:
             lengths = first_period.lengths // new_row_size
             return dim, Split(split.group, first_period.owners, lengths)
     raise NoRuleError("a shape in which one dimension determines the owner of an element")

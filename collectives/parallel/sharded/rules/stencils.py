@@ -48,8 +48,9 @@ def _convolution(
     ndim = len(kernel_size)
     strides = _per_dim(stride, ndim)
     dilations = _per_dim(dilation, ndim)
-    paddings = padding if isinstance(padding, str) else _per_dim(padding, ndim)
-    windows = _convolution_windows(kernel_size, strides, paddings, dilations)
+    if not isinstance(padding, str):
+        padding = _per_dim(padding, ndim)
+    windows = _convolution_windows(kernel_size, strides, padding, dilations)
 
     # Along a sharded dimension, the tile includes the padding.
     sharded_dims = layout_of(x).splits
@@ -61,7 +62,8 @@ def _convolution(
             extra_widths = [0, 0, *extra_widths]
         else:
             widths.append(window.before)
-            extra_widths = [0, window.after - window.before, *extra_widths]
+            extra_after = window.after - window.before
+            extra_widths = [0, extra_after, *extra_widths]
 
     def convolve(tile: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         if any(extra_widths):
@@ -74,7 +76,10 @@ def _convolution(
 
 def _per_dim(option: _Sizes, ndim: int) -> tuple[int, ...]:
     """Return one integer for each spatial dimension."""
-    values = option if isinstance(option, (tuple, list)) else [option]
+    if isinstance(option, (tuple, list)):
+        values = option
+    else:
+        values = [option]
     if len(values) == 1:
         values = [values[0]] * ndim
     return tuple(map(operator.index, values))
@@ -91,12 +96,15 @@ def _convolution_windows(
     ndim = len(kernel_size)
     if padding == "valid":
         padding = (0,) * ndim
-    require(len(stride) == len(dilation) == ndim > 0, "a stride and a dilation for each dimension")
-    require(min(stride + dilation) > 0, "a positive stride and dilation")
+    has_all_dims = len(stride) == len(dilation) == ndim
+    require(ndim > 0 and has_all_dims, "a stride and a dilation for each dimension")
+    are_positive = min(stride + dilation) > 0
+    require(are_positive, "a positive stride and dilation")
     if isinstance(padding, str):
-        require(padding == "same" and max(stride) == 1, "a valid padding")
+        is_padding_valid = padding == "same" and max(stride) == 1
     else:
-        require(len(padding) == ndim and min(padding) >= 0, "a valid padding")
+        is_padding_valid = len(padding) == ndim and min(padding) >= 0
+    require(is_padding_valid, "a valid padding")
 
     windows = {}
     for dim in range(-ndim, 0):
@@ -169,8 +177,12 @@ _ADAPTIVE_POOLINGS = {pooling.adaptive: pooling for pooling in _POOLINGS}
 @function_rule(*_FIXED_POOLINGS)
 def _pool(func: Function, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     pooling = _FIXED_POOLINGS[func]
-    window_at = _max_pool_window if pooling.is_max else _avg_pool_window
-    windows = {dim: window_at(dim, *args, **kwargs) for dim in range(-pooling.ndim, 0)}
+    windows = {}
+    for dim in range(-pooling.ndim, 0):
+        if pooling.is_max:
+            windows[dim] = _max_pool_window(dim, *args, **kwargs)
+        else:
+            windows[dim] = _avg_pool_window(dim, *args, **kwargs)
     return slide(lambda tile: func(tile, *args, **kwargs), x, windows)
 
 
@@ -213,21 +225,27 @@ def _adaptive_pool(
 ) -> Tensor:
     pooling = _ADAPTIVE_POOLINGS[func]
     require_split(x)
-    require(x.dim() - pooling.ndim in (1, 2), "channels and at most one batch dimension")
+    leading_count = x.dim() - pooling.ndim
+    require(leading_count in (1, 2), "channels and at most one batch dimension")
     require(not return_indices, "return_indices=False")
     # Pooling one element gives the dtype that follows from autocast.
-    element = torch.zeros([1] * x.dim(), dtype=x.dtype, device=x.device)
-    x = x.to(func(element, 1).dtype)
+    element_shape = [1] * x.dim()
+    element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
+    dtype = func(element, 1).dtype
+    x = x.to(dtype)
 
     dims = range(-pooling.ndim, 0)
     sizes = {dim: option_at(output_size, dim) for dim in dims}
-    if all(size == 1 for size in sizes.values()):
+    is_global = all(size == 1 for size in sizes.values())
+    if is_global:
         return _global_pool(x, dims, is_max=pooling.is_max)
     kernel_size = []
     for dim, size in sizes.items():
         require(size, "a positive output size for every dimension")
-        require(x.shape[dim] % size == 0, "an output size that divides the input size")
-        kernel_size.append(x.shape[dim] // size)
+        # Otherwise, the windows differ in size, which no fixed kernel can express.
+        input_size = x.shape[dim]
+        require(input_size % size == 0, "an output size that divides the input size")
+        kernel_size.append(input_size // size)
     return _pool(pooling.fixed, x, kernel_size)
 
 
@@ -268,24 +286,33 @@ def _pixel_unshuffle(func: Function, x: Tensor, downscale_factor: int) -> Tensor
 @function_rule(F.pad)
 def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Tensor:
     layout = layout_of(x)
-    widths = [*pad, *[0, 0] * x.dim()]  # The dimensions that `pad` omits are not padded.
-    paddings = {dim: Padding(*widths[_pair_of(dim)]) for dim in layout.splits}
+    no_widths = [0, 0] * x.dim()  # The dimensions that `pad` omits are not padded.
+    widths = [*pad, *no_widths]
+    paddings = {}
+    for dim in layout.splits:
+        before, after = widths[_pair_of(dim)]
+        paddings[dim] = Padding(before, after)
     if options["mode"] != "circular":
-        return slide(partial(func, pad=pad, **options), x, paddings)
+        pad_tile = partial(func, pad=pad, **options)
+        return slide(pad_tile, x, paddings)
 
     # Tiles wrap around, so fetching them pads the sharded dimensions. torch pads the others.
+    output_sizes = {}
     for dim, padding in paddings.items():
+        size = x.shape[dim]
         require(min(padding) >= 0, "circular padding that is not negative")
-        require(max(padding) <= x.shape[dim], "circular padding that wraps around at most once")
+        require(max(padding) <= size, "circular padding that wraps around at most once")
+        output_sizes[dim] = padding.output_size(size)
         widths[_pair_of(dim)] = [0, 0]
-    sizes = {dim: padding.output_size(x.shape[dim]) for dim, padding in paddings.items()}
-    output = output_layout(layout, sizes)
+    output = output_layout(layout, output_sizes)
     tiles = {}
     for dim, padding in paddings.items():
         output_rows = rows_by_rank(output.splits[dim])
         tiles[dim] = [shifted(rows, -padding.before) for rows in output_rows]
-    pad_other_dims = partial(func, pad=widths[: len(pad)], **options)
-    return assemble(apply_to_tile(pad_other_dims, x, tiles, wraps=True), output)
+    other_widths = widths[: len(pad)]
+    pad_other_dims = partial(func, pad=other_widths, **options)
+    padded = apply_to_tile(pad_other_dims, x, tiles, wraps=True)
+    return assemble(padded, output)
 
 
 def _pair_of(dim: int) -> slice:

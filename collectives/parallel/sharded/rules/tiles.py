@@ -61,7 +61,8 @@ def slide(
         parameters: The weight and the bias, if the function has them.
     """
     layout = layout_of(x)
-    require(layout.splits.keys() <= stencils.keys(), "unsharded batch and channel dimensions")
+    has_only_spatial_splits = layout.splits.keys() <= stencils.keys()
+    require(has_only_spatial_splits, "unsharded batch and channel dimensions")
     source = layout
     output = layout
     halos = []
@@ -71,7 +72,8 @@ def slide(
         if stencil in _IDENTITIES and not layout.has_empty_shards():
             continue  # Independent rows can keep their owners.
         # torch accepts a tensor in place of an integer, which a cache must not keep.
-        stencil = type(stencil)(*map(operator.index, stencil))
+        integers = map(operator.index, stencil)
+        stencil = type(stencil)(*integers)
         tiling = _plan_tiling(stencil, dim, split.group, split.size)
         source = source.replaced({dim: tiling.source})
         output = output.replaced({dim: tiling.output})
@@ -81,25 +83,40 @@ def slide(
 
     local_parameters = [replicate(parameter, layout) for parameter in parameters]
     local = localize(x, source)
-    y = apply_with_halos(
-        lambda tile: function(tile, *local_parameters), local, layout.exchange, halos
-    )
+
+    def apply(tile: Tensor) -> Tensor:
+        result: Tensor = function(tile, *local_parameters)
+        return result
+
+    y = apply_with_halos(apply, local, layout.exchange, halos)
     for dim, rows in kept_rows.items():
         if len(rows) < y.shape[dim]:
             y = y.narrow(dim, rows.start, len(rows))
-    return assemble(y, output, like=first_channels_last(x, *parameters[:1]))
+    weights = parameters[:1]  # A channels-last weight also gives a channels-last result.
+    like = first_channels_last(x, *weights)
+    return assemble(y, output, like)
 
 
 # Stencils are tuples, so those of different classes can be equal.
 @lru_cache(maxsize=1024, typed=True)
 def _plan_tiling(stencil: Stencil, dim: int, group: Group, size: int) -> _Tiling:
+    """Divide the output evenly, and find the input rows that each rank needs for its part.
+
+    In the example of ``Window``, the second of two ranks has the output rows 3 to 5. Its tile gives
+    the output from row 2 on, so it keeps the rows 1 to 3 of that.
+    """
     source = Split.even(group, size)
-    output = _output_split(group, stencil.output_size(size))
+    output_size = stencil.output_size(size)
+    output = _output_split(group, output_size)
     output_rows = rows_by_rank(output)
     tiles = tuple(stencil.tile(rows, size) for rows in output_rows)
-    first_output = stencil.first_output(tiles[group.position])
-    kept_rows = shifted(output_rows[group.position], -first_output)
-    return _Tiling(source, plan_halo(dim, source, tiles), kept_rows, output)
+
+    own_tile = tiles[group.position]
+    own_rows = output_rows[group.position]
+    first_output = stencil.first_output(own_tile)
+    kept_rows = shifted(own_rows, -first_output)
+    halo = plan_halo(dim, source, needed=tiles)
+    return _Tiling(source=source, halo=halo, kept_rows=kept_rows, output=output)
 
 
 def apply_to_tile(
@@ -116,24 +133,31 @@ def apply_to_tile(
     source = layout_of(x)
     halos = []
     for dim in sorted(tiles):
-        split = Split.even(source.splits[dim].group, x.shape[dim])
+        group = source.splits[dim].group
+        split = Split.even(group, x.shape[dim])
         source = source.replaced({dim: split})
-        halo = plan_halo(dim, split, tuple(tiles[dim]), wraps=wraps)
+        needed = tuple(tiles[dim])
+        halo = plan_halo(dim, split, needed, wraps=wraps)
         if halo is not None:
             halos.append(halo)
-    return apply_with_halos(function, localize(x, source), source.exchange, halos)
+    local = localize(x, source)
+    return apply_with_halos(function, local, source.exchange, halos)
 
 
 def output_layout(layout: Layout, sizes: Mapping[int, int]) -> Layout:
     """Return the layout of a result that has ``sizes`` in some of the sharded dimensions."""
-    splits = {dim: _output_split(layout.splits[dim].group, size) for dim, size in sizes.items()}
+    splits = {}
+    for dim, size in sizes.items():
+        group = layout.splits[dim].group
+        splits[dim] = _output_split(group, size)
     return layout.replaced(splits)
 
 
 def _output_split(group: Group, size: int) -> Split:
     """Give each rank one run. Tensors of equal size are then aligned, as skip connections need."""
     # An output with fewer rows than ranks is tiny, so every rank computes all of it.
-    require(size >= len(group.ranks), "an output with at least as many rows as ranks")
+    rank_count = len(group.ranks)
+    require(size >= rank_count, "an output with at least as many rows as ranks")
     return Split.even(group, size)
 
 
