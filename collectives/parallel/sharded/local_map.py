@@ -246,10 +246,9 @@ class _MappedFunction:
         rank_count = len(group.ranks)
 
         # 8 query heads and 2 key heads make 2 units, or up to 8 if the keys may be repeated.
+        max_units = math.gcd(*sizes)
         if self.repeats_groups:
             max_units = max(sizes)
-        else:
-            max_units = math.gcd(*sizes)
         if max_units < rank_count or 0 in sizes:
             return None
 
@@ -298,11 +297,16 @@ def _fewest_balanced_units(sizes: Sequence[int], rank_count: int) -> int:
     for units in range(rank_count, largest, rank_count):
         if largest % units != 0:
             continue
-        # Each input is either divided into the units, or repeated to fill them.
-        fits_inputs = all(size % units == 0 or units % size == 0 for size in sizes)
-        if fits_inputs:
+        if all(_fits_units(size, units) for size in sizes):
             return units
     return largest
+
+
+def _fits_units(size: int, unit_count: int) -> bool:
+    """Return whether ``size`` rows can be divided into the units, or repeated to fill them."""
+    if size < unit_count:
+        return unit_count % size == 0
+    return size % unit_count == 0
 
 
 # ---- arguments and results -----------------------------------------------------------------------
@@ -374,14 +378,14 @@ def _move_back(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
     ((old_dim, split),) = original.splits.items()
     candidates = []
     for dim in range(-result.dim(), 0):
-        if dim != mapped_dim and result.size(dim) == split.size:
+        has_same_size = result.size(dim) == split.size
+        if has_same_size and dim != mapped_dim:
             candidates.append(dim)
     if not candidates:
         return result
+    new_dim = candidates[0]
     if old_dim in candidates:
         new_dim = old_dim
-    else:
-        new_dim = candidates[0]
     layout = original.moved({old_dim: new_dim})
     return relayout(result, layout)
 
@@ -524,7 +528,8 @@ def _observe(
         effects[f"tensor {index} after the call"] = full_tensor(x)
 
     # The sine gives each element a different weight.
-    losses = [y.sin().real.sum() for y in outputs if y.requires_grad]
+    recorded = [y for y in outputs if y.requires_grad]
+    losses = [y.sin().real.sum() for y in recorded]
     leaves = {index: x for index, x in enumerate(inputs) if x.requires_grad}
     if losses and leaves:
         leaf_tensors = list(leaves.values())
@@ -542,7 +547,9 @@ def _copy_as_leaf(x: Tensor) -> Tensor:
 def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
     """Say how two tensors differ by more than rounding errors, if they do."""
     if actual.shape != expected.shape:
-        return f"in shape, {tuple(actual.shape)} instead of {tuple(expected.shape)}"
+        actual_shape = tuple(actual.shape)
+        expected_shape = tuple(expected.shape)
+        return f"in shape, {actual_shape} instead of {expected_shape}"
     tolerance = 0.0
     is_rounded = expected.is_floating_point() or expected.is_complex()
     if is_rounded and expected.numel():

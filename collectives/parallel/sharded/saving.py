@@ -58,7 +58,10 @@ def _pack(
     is_view = internals.shares_storage(tensor, x) and tensor.dtype == x.dtype
     if not is_view:
         return _save(tensor, hooks)
-    return partial(_load_view, _save(source, hooks), rebuild, geometry_of(x), geometry_of(tensor))
+    load_source = _save(source, hooks)
+    base_geometry = geometry_of(x)
+    view_geometry = geometry_of(tensor)
+    return partial(_load_view, load_source, rebuild, base_geometry, view_geometry)
 
 
 @disable_compile

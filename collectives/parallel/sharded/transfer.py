@@ -279,7 +279,8 @@ def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
         return x.narrow(dim, 0, 0)
     total = int(lengths.sum())
     ends = starts + lengths
-    are_adjacent = np.array_equal(starts[1:], ends[:-1])
+    next_starts = starts[1:]
+    are_adjacent = np.array_equal(ends[:-1], next_starts)
     if are_adjacent:
         first_start = int(starts[0])
         return x.narrow(dim, first_start, total)

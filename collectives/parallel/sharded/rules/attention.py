@@ -159,8 +159,9 @@ def _is_plain_bias_per_head(mask: Tensor) -> bool:
     """Return whether a mask is not sharded, and stores separate values for each head."""
     if isinstance(mask, ShardedTensor) or mask.dim() < 3:
         return False
-    is_shared_by_heads = mask.size(_HEADS) <= 1 or mask.stride(_HEADS) == 0
-    return not is_shared_by_heads
+    has_several_heads = mask.size(_HEADS) > 1
+    is_expanded = mask.stride(_HEADS) == 0
+    return has_several_heads and not is_expanded
 
 
 def _local_mask(mask: Tensor, layout: Layout) -> Tensor:
@@ -223,9 +224,11 @@ def _masks_only_keys(mask: Tensor, key: Tensor) -> bool:
         if not broadcasts:
             return False
     # A mask has a row for each query and a column for each key.
-    has_one_row = mask.size(-2) == 1 or mask.stride(-2) == 0
-    has_all_columns = mask.size(-1) == key.size(_TOKENS)
-    return has_one_row and has_all_columns
+    if mask.size(-1) != key.size(_TOKENS):
+        return False
+    has_one_row = mask.size(-2) == 1
+    repeats_one_row = mask.stride(-2) == 0
+    return has_one_row or repeats_one_row
 
 
 def _on_ring(call: _Attention) -> Tensor:

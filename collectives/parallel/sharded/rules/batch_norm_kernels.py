@@ -197,16 +197,20 @@ def _compare(device: torch.device, dtype: torch.dtype) -> dict[str, tuple[Tensor
     """Run both sets of kernels on a small batch. Each memory format has kernels of its own."""
     height = 7
     shape = (2, 8, height, 6)
-    angles = torch.arange(math.prod(shape), dtype=torch.float32, device=device).view(shape)
+    element_count = math.prod(shape)
+    angles = torch.arange(element_count, dtype=torch.float32, device=device)
+    angles = angles.view(shape)
     # The shards differ in their means, and the gradient correlates with the input.
     trend = torch.arange(height, device=device)[:, None]
     x = angles.sin() + trend
     grad = (3 * angles).cos() + x / 2
+    x = x.to(dtype)
+    grad = grad.to(dtype)
 
     pairs = {}
     for memory_format in (torch.contiguous_format, torch.channels_last):
         for is_affine in (True, False):
-            run = partial(_run_two_shards, x.to(dtype), grad.to(dtype), memory_format, is_affine)
+            run = partial(_run_two_shards, x, grad, memory_format, is_affine)
             actual = run(_FUSED)
             expected = run(_PLAIN)
             for name in expected:

@@ -120,7 +120,8 @@ def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
         else:
             before += _items_of(part)
 
-    missing_count = x.dim() - len(before) - len(after)
+    given_count = len(before) + len(after)
+    missing_count = x.dim() - given_count
     require(missing_count >= 0, "at most one index for each dimension")
     if has_ellipsis:  # Even an empty ellipsis separates tensor indices, which moves their result.
         require(missing_count > 0, "an ellipsis that stands for at least one dimension")
@@ -217,7 +218,8 @@ def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
     if is_split(x):
         layout = layout_of(x)
     else:
-        layout = layout_of(mask).moved({-1: dim})
+        layout = layout_of(mask)  # x is plain, so the mask says which rank takes which rows.
+        layout = layout.moved({-1: dim})
     mask_layout = layout.moved({dim: -1})
     local_mask = localize(mask, mask_layout)
     index = _index_along(x, dim, local_mask)
@@ -313,7 +315,8 @@ def _select_by_integers(x: Tensor, indices: _Indices) -> Tensor:
 
     whole_indices = {}
     for dim, index in indices.items():
-        whole_indices[dim] = replicate(index, layout).to(x.device, non_blocking=True)
+        whole_index = replicate(index, layout)
+        whole_indices[dim] = whole_index.to(x.device, non_blocking=True)
     kept = _dims_after_indexing(x.dim(), indexed=indices, index_ndim=len(index_shape))
     result_layout = layout.moved(kept.new_dims)
     return _look_up(x, whole_indices, select, result_layout, kept.trailing_count)
@@ -351,10 +354,9 @@ def _dims_after_indexing(ndim: int, indexed: Collection[int], index_ndim: int) -
     last_indexed = max(indexed)
     span = last_indexed - first_indexed + 1
     are_adjacent = span == len(indexed)
+    trailing = kept
     if are_adjacent:
         trailing = [dim for dim in kept if dim > last_indexed]
-    else:
-        trailing = kept
 
     new_dims = {}
     for position, dim in enumerate(kept, start=-len(kept)):

@@ -30,7 +30,10 @@ def _linear(func: Function, x: Tensor, weight: Tensor, bias: Tensor | None = Non
     # A bias with more dimensions could differ between the rows.
     is_bias_shared = bias is None or bias.dim() <= 1
     require(is_bias_shared, "a bias with at most one dimension")
-    y = func(localize(x, layout), replicate(weight, layout), replicate(bias, layout))
+    local_x = localize(x, layout)
+    local_weight = replicate(weight, layout)
+    local_bias = replicate(bias, layout)
+    y = func(local_x, local_weight, local_bias)
     if weight.dim() != 2:  # A vector of weights leaves no features.
         layout = layout.squeezed([-1])
     return assemble(y, layout)

@@ -77,12 +77,14 @@ def _classification_loss(
     class_dim = channel_dim(x)
     has_labels = target.shape != x.shape
     if has_labels:
-        require(target.shape == (len(x), *x.shape[2:]), "one label for each row of its input")
+        shape_without_classes = (len(x), *x.shape[2:])
+        require(target.shape == shape_without_classes, "one label for each row of its input")
     layout = _layout_of_scores(x, target, has_labels=has_labels)
     require(class_dim not in layout.splits, "unsharded classes")
 
     loss_layout = layout.squeezed([class_dim])
-    local_target = localize(target, loss_layout if has_labels else layout)
+    target_layout = loss_layout if has_labels else layout
+    local_target = localize(target, target_layout)
     weight = replicate(weight, layout)
     losses = func(localize(x, layout), local_target, weight=weight, reduction="none", **options)
     if reduction == "mean" and has_labels:
@@ -116,7 +118,8 @@ def _mean_over_labels(
     local_loss = upcast(losses).sum()
     local_weight = label_weights.sum(dtype=local_loss.dtype)
     local_sums = torch.stack([local_loss, local_weight])
-    total_loss, total_weight = assemble(local_sums, layout.unsharded(), total=layout.axes).unbind()
+    sums = assemble(local_sums, layout.unsharded(), total=layout.axes)
+    total_loss, total_weight = sums.unbind()
     # If all labels are ignored, torch's loss is NaN too, and its gradient is zero.
     return (total_loss / total_weight).to(losses.dtype)
 
@@ -132,13 +135,16 @@ def _linear_cross_entropy(
 ) -> Tensor:
     _require_known_reduction(reduction, options)
     require(x.dim() == 2, "an input of shape (N, features)")
-    require(target.shape[:1] == x.shape[:1], "one target for each row of its input")
+    batches_match = target.shape[:1] == x.shape[:1]
+    require(batches_match, "one target for each row of its input")
     layout = layout_of(x)
     require(-1 not in layout.splits, "unsharded features")
 
     options["linear_bias"] = replicate(options["linear_bias"], layout)
     options["weight"] = replicate(options["weight"], layout)
-    local_target = localize(target, layout.moved({-2: -target.dim()}))
+    # The batch is the first dimension of both the input and the target.
+    target_layout = layout.moved({-2: -target.dim()})
+    local_target = localize(target, target_layout)
     has_labels = not target.is_floating_point()
     is_chunked = options["options"] is not None
     # The chunked sum saves a matrix product, but would round each rank's part in half precision.

@@ -305,10 +305,7 @@ class _Moments(torch.autograd.Function):
         count = x.numel() // x.shape[1]
 
         # The moments add (grad_mean + 2 * grad_var * (x - mean)) / count = slope * x + offset.
-        if grad_var is None:
-            slope = torch.zeros_like(mean)
-        else:
-            slope = 2 * grad_var / count
+        slope = torch.zeros_like(mean) if grad_var is None else 2 * grad_var / count
         offset = -slope * mean
         if grad_mean is not None:
             offset = offset + grad_mean / count
@@ -429,7 +426,7 @@ class _FusedBatchNorm(torch.autograd.Function):
         count = x.numel() // x.shape[1]
         of_ranks, counts = _gather_statistics(local, count, layout)
 
-        # The kernel updates the buffers in place. If it needs a converted copy, that is copied back.
+        # The kernel updates the buffers in place. A converted copy has to be written back.
         dtype = local.mean.dtype
         mean = _as_vector(running.mean, dtype)
         var = _as_vector(running.var, dtype)

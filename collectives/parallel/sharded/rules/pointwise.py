@@ -28,7 +28,8 @@ _SCALAR_KEYWORDS = frozenset({"alpha", "approximate", "rounding_mode", "value"})
 @function_rule(F.logsigmoid)
 def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Apply an elementwise function, whose tensor arguments broadcast, to this rank's rows."""
-    tensors = [x for x in (*args, *kwargs.values()) if isinstance(x, Tensor)]
+    arguments = (*args, *kwargs.values())
+    tensors = [x for x in arguments if isinstance(x, Tensor)]
     shape = broadcast_shape(tensors)
     layout = common_layout(tensors, shape)
     local_args = [localize_if_tensor(x, layout) for x in args]
@@ -39,7 +40,8 @@ def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
     if memory_format in (None, torch.preserve_format):
         like = _first_unbroadcast(tensors, shape)
     else:
-        like = torch.empty_like(geometry_of(args[0]).meta(), memory_format=memory_format)
+        meta = geometry_of(args[0]).meta()
+        like = torch.empty_like(meta, memory_format=memory_format)
     if isinstance(result, Tensor):
         return assemble(result, layout, like)
     return tuple(assemble(y, layout, like) for y in result)
@@ -56,7 +58,8 @@ def _first_unbroadcast(tensors: Sequence[Tensor], shape: torch.Size) -> Tensor |
 @operator_rule(PrivateAten.to_copy, aten.empty_like)
 def _to_meta(func: Operator, x: Tensor, **options: object) -> Tensor:
     """Return a plain meta tensor. Some derivatives, such as that of ``sgn``, compute with these."""
-    require(options.get("device") == torch.device("meta"), "the meta device")
+    device = options.get("device")
+    require(device == torch.device("meta"), "the meta device")
     result: Tensor = func(geometry_of(x).meta(), **options)
     return result
 
@@ -123,7 +126,8 @@ def _pointwise(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
     is_in_place = internals.is_mutable(func)
     local_args = _aligned_shards(args, kwargs)
     if local_args is None:
-        require(kwargs.get("layout") in (None, torch.strided), "a result that is not sparse")
+        is_strided = kwargs.get("layout") in (None, torch.strided)
+        require(is_strided, "a result that is not sparse")
         if is_in_place:
             return _pointwise_in_place(func, *args, **kwargs)
         return elementwise(func, *args, **kwargs)
@@ -176,7 +180,9 @@ def _pointwise_in_place(func: Operator, x: Tensor, /, *args: object, **kwargs: o
     has_tensor_keyword = any(isinstance(option, Tensor) for option in kwargs.values())
     require(not has_tensor_keyword, "its tensors as positional arguments")
     others = [y for y in args if isinstance(y, Tensor)]
-    require(broadcast_shape([x, *others]) == x.shape, "operands that broadcast to its first one")
+    result_shape = broadcast_shape([x, *others])
+    require(result_shape == x.shape, "operands that broadcast to its first one")
     local_args = [localize_if_tensor(y, layout) for y in args]
-    func(contents_of(x, write=True).local, *local_args, **kwargs)
+    local = contents_of(x, write=True).local
+    func(local, *local_args, **kwargs)
     return x

@@ -38,8 +38,10 @@ def _draw_mask(x: Tensor, layout: Layout, probability: float) -> Tensor:
         whole_mask = torch.empty(x.shape, dtype=torch.bool, device=x.device)
         whole_mask.bernoulli_(probability)
         return relayout(whole_mask, layout).clone()  # The copy lets the other rows be freed.
-    generator = torch.Generator(x.device).manual_seed(draw_local_seed(layout))
-    local_mask = torch.empty(layout.local_shape(x.shape), dtype=torch.bool, device=x.device)
+    generator = torch.Generator(x.device)
+    generator.manual_seed(draw_local_seed(layout))
+    local_shape = layout.local_shape(x.shape)
+    local_mask = torch.empty(local_shape, dtype=torch.bool, device=x.device)
     local_mask.bernoulli_(probability, generator=generator)
     return wrap(local_mask, layout)
 

@@ -123,10 +123,7 @@ def _wide_sum(
         wide_dtype = torch.promote_types(result_dtype, torch.float32)
 
     partial_sum = local.sum(dims, keepdim, dtype=wide_dtype)
-    if keepdim:
-        result_layout = layout.without(dims)
-    else:
-        result_layout = layout.squeezed(dims)
+    result_layout = layout.without(dims) if keepdim else layout.squeezed(dims)
     summed_axes = layout.only(dims).axes
     total = assemble(partial_sum, result_layout, total=summed_axes)
     return total, result_dtype
@@ -384,7 +381,8 @@ def _bincount(
 ) -> Tensor:
     layout = layout_of(x)
     require(weights is None, "a call without weights")
-    require(x.dim() == 1 and x.numel() > 0, "a vector that is not empty")
+    is_vector = x.dim() == 1
+    require(is_vector and x.numel() > 0, "a vector that is not empty")
     largest = int(x.max())  # All ranks need the same number of bins.
     bin_count = max(minlength, largest + 1)
     counts = func(localize(x, layout), None, bin_count)

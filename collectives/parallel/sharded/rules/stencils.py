@@ -76,10 +76,7 @@ def _convolution(
 
 def _per_dim(option: _Sizes, ndim: int) -> tuple[int, ...]:
     """Return one integer for each spatial dimension."""
-    if isinstance(option, (tuple, list)):
-        values = option
-    else:
-        values = [option]
+    values = option if isinstance(option, (tuple, list)) else [option]
     if len(values) == 1:
         values = [values[0]] * ndim
     return tuple(map(operator.index, values))

@@ -253,7 +253,8 @@ def _sliced_rows(
     return dim, rows
 
 
-_LOCAL_VIEWS: dict[Operator | OperatorPacket, Callable[[_ViewCall, Layout], Contents]] = {
+_MakeView = Callable[[_ViewCall, Layout], Contents]
+_LOCAL_VIEWS: dict[Operator | OperatorPacket, _MakeView] = {
     aten.alias: _alias,
     aten.detach: _alias,
     PrivateAten.conj: _alias,

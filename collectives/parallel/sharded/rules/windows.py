@@ -213,8 +213,8 @@ class Padding(NamedTuple):
         start = unpadded_start - cropped_before
         stop = unpadded_stop + cropped_after
         # Reflection requires an input that is larger than the padding.
-        min_rows = abs(self.before) + abs(self.after) + 1
-        return _clip(start, stop, size, min_rows=min_rows)
+        total_width = abs(self.before) + abs(self.after)
+        return _clip(start, stop, size, min_rows=total_width + 1)
 
     def first_output(self, tile: range) -> int:
         return tile.start
