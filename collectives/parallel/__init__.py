@@ -1,11 +1,14 @@
 """Split each sample of an existing model across ranks.
 
-Usage::
+Usage, for a language model with long sequences::
 
     exchange = Exchange(Ring, adapter)
-    model = context_parallel(model, exchange)  # For a long sequence.
-    # For a large image or field: model = domain_parallel(model, exchange, dims={2: "ring"})
+    model = context_parallel(model, exchange)
     sampler = distributed_sampler(dataset, exchange, replicate="ring")
+
+For a CNN with large images or fields, replace the second line::
+
+    model = domain_parallel(model, exchange, dims={2: "ring"})
 
 The ranks that split a sample load the same batch, and each computes a part of it. The model keeps
 its code, its parameters and its ``state_dict``, and :func:`remove_parallelism` undoes the

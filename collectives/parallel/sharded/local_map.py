@@ -262,7 +262,7 @@ class _MappedFunction:
 
 
 def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
-    """Raise unless there are mapped inputs, and each row serves a whole number of rows."""
+    """Raise unless at least one input is mapped, and each size divides the largest one."""
     largest = max(sizes, default=0)
     remainders = [largest % size for size in sizes if size > 0]
     if not sizes or any(remainders):

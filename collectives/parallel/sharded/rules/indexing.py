@@ -144,8 +144,8 @@ def _items_of(part: object) -> list[_Item]:
     """Return one item for each dimension that a part of an index applies to."""
     if isinstance(part, slice):
         return [part]
-    is_python_int = type(part) is int  # This excludes a bool, which would add a dimension.
-    if is_python_int or isinstance(part, np.integer):
+    # The exact type excludes a bool, which would add a dimension.
+    if type(part) is int or isinstance(part, np.integer):
         return [int(part)]
     if not isinstance(part, Tensor):
         raise NoRuleError("an index of integers, slices and tensors, without None")
