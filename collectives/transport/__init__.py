@@ -1,11 +1,18 @@
 """Transports move bytes between ranks.
 
+An exchange sends two kinds of data to each peer. The *envelope* goes first and says which call this
+is. The *payload* is the data of the tensors. It travels inside the envelope if it is small and on
+the CPU, and as messages of its own otherwise. A transport does not interpret either of them.
+
+This module defines the interface, and these modules implement it:
+
 ``host``       envelopes and CPU tensors, over a private gloo backend
 ``same_host``  the same between ranks on one Linux host, over Unix sockets
 ``device``     accelerator tensors, over the user's process group (NCCL)
 ``simulator``  many ranks in one process
 
-``host`` is built from the messages of ``gloo`` and the connections of ``links``.
+``host`` is built from the messages of ``gloo`` and the connections of ``links``. It listens on an
+address that ``address`` chooses among those that ``interfaces`` finds.
 """
 
 from __future__ import annotations
@@ -19,17 +26,23 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 MAX_HEADER_BYTES = 4 << 10  # The part of an envelope that precedes its payload.
-MAX_EAGER_BYTES = 256 << 10
-# A rank keeps receives posted for each peer that it has had, and these share a budget. With two,
-# the buffer for the next envelope is announced to the peer before the current one has arrived.
+MAX_EAGER_BYTES = 256 << 10  # The largest payload that travels inside an envelope.
+# The number of receives for envelopes that a rank keeps posted for each peer. With two, the peer
+# learns of the buffer for the next envelope before the current one has arrived.
 POSTED_ENVELOPES = 2
-_EAGER_BUDGET_BYTES = 64 << 20
+_EAGER_BUDGET_BYTES = 64 << 20  # The buffers of all these receives share this much memory.
+
+# An array type that is longer than any tensor. It only views memory and never allocates any.
 _Memory = ctypes.c_char * (1 << 40)
 
 
 def eager_limit(size: int) -> int:
-    """Return the size of the largest payload inside an envelope, in a group of ``size`` ranks."""
-    return min(MAX_EAGER_BYTES, _EAGER_BUDGET_BYTES // (POSTED_ENVELOPES * size))
+    """Return the size of the largest payload inside an envelope, in a group of ``size`` ranks.
+
+    This is 256 KiB for up to 128 ranks. For 1,024 ranks, it is 64 MiB / (2 * 1,024) = 32 KiB.
+    """
+    buffers = POSTED_ENVELOPES * size
+    return min(MAX_EAGER_BYTES, _EAGER_BUDGET_BYTES // buffers)
 
 
 def memory_of(tensor: Tensor) -> memoryview:
@@ -37,7 +50,9 @@ def memory_of(tensor: Tensor) -> memoryview:
 
     Unlike ``Tensor.numpy()``, this supports every dtype, and costs less than any torch operation.
     """
-    return memoryview(_Memory.from_address(tensor.data_ptr() or 1)).cast("B")[: tensor.nbytes]
+    address = tensor.data_ptr() or 1  # An empty tensor has the address 0, which is not valid here.
+    memory = memoryview(_Memory.from_address(address)).cast("B")
+    return memory[: tensor.nbytes]
 
 
 class Message(NamedTuple):

@@ -112,15 +112,17 @@ def create_device(
     """
     gloo = dist.ProcessGroupGloo
     if sys.platform != "linux":  # The interfaces cannot be listed, so choose as torch does.
-        if names := gloo_interfaces():
+        names = gloo_interfaces()
+        if names:
             return gloo.create_device(interface=names[0], lazy_init=lazy)
         return gloo.create_default_device(lazy_init=lazy)
     if is_one_host:
         return gloo.create_device(hostname=one_host_address(), lazy_init=lazy)
-    has_gloo_group = "cpu:gloo" in dist.get_backend_config(group).split(",")
-    candidates = list_candidates(store, has_gloo_group=has_gloo_group)
+    backends = dist.get_backend_config(group).split(",")
+    candidates = list_candidates(store, has_gloo_group="cpu:gloo" in backends)
     search = AddressSearch(store, rank=group.rank(), size=group.size(), timeout=timeout)
-    return gloo.create_device(hostname=search.run(candidates), lazy_init=lazy)
+    address = search.run(candidates)
+    return gloo.create_device(hostname=address, lazy_init=lazy)
 
 
 # ---- the addresses of this host ------------------------------------------------------------------
@@ -136,8 +138,10 @@ def gloo_interfaces() -> list[str]:
 
 def hostname_address() -> str | None:
     """Return the first address of the hostname that belongs to this host, as torch does."""
-    addresses = interfaces.resolve(socket.gethostname())
-    return next(filter(interfaces.is_local, addresses), None)
+    for address in interfaces.resolve(socket.gethostname()):
+        if interfaces.is_local(address):
+            return address
+    return None
 
 
 def default_address() -> str | None:
@@ -145,8 +149,11 @@ def default_address() -> str | None:
     names = gloo_interfaces()
     if not names:
         return hostname_address()
-    entries = _select_by_names(interfaces.list_addresses(with_link_local=True), names[:1])
-    return entries[0].address if entries else None
+    entries = interfaces.list_addresses(with_link_local=True)
+    addresses = _addresses_of(entries, names[:1])
+    if not addresses:
+        return None
+    return addresses[0]
 
 
 def select_like_nccl(entries: Sequence[InterfaceAddress], value: str) -> list[InterfaceAddress]:
@@ -159,12 +166,18 @@ def select_like_nccl(entries: Sequence[InterfaceAddress], value: str) -> list[In
     value = value.removeprefix("^")
     is_exact = value.startswith("=")
     value = value.removeprefix("=")
-    patterns = tuple(item.partition(":")[0] for item in value.split(",") if item)
+    items = [item for item in value.split(",") if item]
+    patterns = tuple(item.partition(":")[0] for item in items)
 
-    def matches(name: str) -> bool:
-        return name in patterns if is_exact else name.startswith(patterns)
-
-    return [entry for entry in entries if matches(entry.interface) != is_inverted]
+    selected = []
+    for entry in entries:
+        if is_exact:
+            is_listed = entry.interface in patterns
+        else:
+            is_listed = entry.interface.startswith(patterns)
+        if is_listed != is_inverted:
+            selected.append(entry)
+    return selected
 
 
 def external_addresses(store: Store) -> list[InterfaceAddress]:
@@ -177,9 +190,10 @@ def external_addresses(store: Store) -> list[InterfaceAddress]:
 
     def order(entry: InterfaceAddress) -> tuple[int, bool]:
         is_virtual = entry.interface.startswith(_VIRTUAL_INTERFACES)
+        position = len(preferred)
         if entry.address in preferred:
-            return preferred.index(entry.address), is_virtual
-        return len(preferred), is_virtual
+            position = preferred.index(entry.address)
+        return position, is_virtual
 
     return sorted(entries, key=order)
 
@@ -188,26 +202,39 @@ def list_candidates(store: Store, *, has_gloo_group: bool) -> Candidates:
     """Return the external addresses of this host, as the socket variables order and limit them.
 
     A variable that selects none is skipped, because it did not keep the user's group from starting.
+
+    For example, a host has the interfaces eth0, eth1 and docker0. With ``GLOO_SOCKET_IFNAME=eth1``,
+    the address of eth1 is preferred, and the other two are fallbacks. If neither a variable nor
+    a gloo group suggests an address, all three are preferred.
     """
     entries = external_addresses(store)
-    named = [entry.address for entry in _select_by_names(entries, gloo_interfaces())]
+    named = _addresses_of(entries, gloo_interfaces())
     preferred = named
-    if not has_gloo_group:
-        entries = select_like_nccl(entries, os.environ.get("NCCL_SOCKET_IFNAME", "")) or entries
-    elif (default := default_address()) and not is_loopback(default):
-        preferred = [default]
+    if has_gloo_group:
+        default = default_address()
+        if default and not is_loopback(default):
+            preferred = [default]
+    else:
+        nccl_variable = os.environ.get("NCCL_SOCKET_IFNAME", "")
+        entries = select_like_nccl(entries, nccl_variable) or entries
 
     others = [entry.address for entry in entries]
     unique = dict.fromkeys([*preferred, *named, *others])
     addresses = list(unique)[:_MAX_CANDIDATES]
-    count = len(set(preferred)) or len(addresses)
-    return Candidates(addresses[:count], addresses[count:], has_gloo_group=has_gloo_group)
+    if not preferred:
+        return Candidates(preferred=addresses, fallbacks=[], has_gloo_group=has_gloo_group)
+    count = len(set(preferred))
+    return Candidates(
+        preferred=addresses[:count], fallbacks=addresses[count:], has_gloo_group=has_gloo_group
+    )
 
 
-def _select_by_names(
-    entries: Sequence[InterfaceAddress], names: Sequence[str]
-) -> list[InterfaceAddress]:
-    return [entry for name in names for entry in entries if entry.interface == name]
+def _addresses_of(entries: Sequence[InterfaceAddress], names: Sequence[str]) -> list[str]:
+    """Return the addresses of the named interfaces, in the order of the names."""
+    addresses = []
+    for name in names:
+        addresses += [entry.address for entry in entries if entry.interface == name]
+    return addresses
 
 
 def _sources_of_routes_to(store: Store) -> list[str | None]:
@@ -216,12 +243,15 @@ def _sources_of_routes_to(store: Store) -> list[str | None]:
         store = store.underlying_store
     if not isinstance(store, dist.TCPStore):  # type: ignore[attr-defined]  # not in __all__
         return []
-    return [interfaces.source_address(address) for address in interfaces.resolve(store.host)]
+    store_addresses = interfaces.resolve(store.host)
+    return [interfaces.source_address(address) for address in store_addresses]
 
 
 def one_host_address() -> str:
     """Return the address of a group whose ranks are all on this host."""
-    return "127.0.0.1" if interfaces.is_local("127.0.0.1") else "::1"
+    if interfaces.is_local("127.0.0.1"):
+        return "127.0.0.1"
+    return "::1"
 
 
 # ---- the search ----------------------------------------------------------------------------------
@@ -254,7 +284,7 @@ class AddressSearch:
             RuntimeError: There is no suitable address, or a rank did not take part in time.
         """
         host = interfaces.network_identity()
-        self._publish(f"host/{self._rank}", host)
+        records.write_record(self._store, f"host/{self._rank}", host)
         neighbors = self._find_remote_neighbors(host)
 
         decision = self._run_round(host, neighbors, candidates)
@@ -280,11 +310,11 @@ class AddressSearch:
     def _run_round(
         self, host: str, neighbors: Mapping[int, str], candidates: Candidates
     ) -> Decision:
+        """Test the neighbors' candidates, report to rank 0, and return its decision."""
+        # The sockets stay open until the decision, by which time both neighbors have tried them.
         with ExitStack() as sockets:
             if neighbors:
-                has_choice = len(candidates.preferred + candidates.fallbacks) > 1
-                endpoints = interfaces.listen(candidates.preferred, sockets) if has_choice else []
-                self._publish(self._key("endpoints", self._rank), endpoints)
+                self._listen(candidates, sockets)
             offer = Offer(
                 host=host,
                 candidates=candidates.preferred,
@@ -292,56 +322,74 @@ class AddressSearch:
                 has_fallbacks=bool(candidates.fallbacks),
                 has_gloo_group=candidates.has_gloo_group,
             )
-            self._publish(self._key("offer", self._rank), offer)
+            offer_key = self._key("offer", self._rank)
+            records.write_record(self._store, offer_key, offer)
             if self._rank == 0:
                 self._publish_decisions()
-            return self._read(Decision, self._key("decision", self._rank))
+            decision_key = self._key("decision", self._rank)
+            return self._read(Decision, decision_key)
+
+    def _listen(self, candidates: Candidates, sockets: ExitStack) -> None:
+        """Tell the neighbors where to connect. A rank with only one address needs no test."""
+        count = len(candidates.preferred) + len(candidates.fallbacks)
+        endpoints = []
+        if count > 1:
+            endpoints = interfaces.listen(candidates.preferred, sockets)
+        key = self._key("endpoints", self._rank)
+        records.write_record(self._store, key, endpoints)
 
     def _key(self, name: str, rank: int) -> str:
         return f"{name}/{rank}/{self._round}"
-
-    def _publish(self, key: str, record: object) -> None:
-        self._store.set(key, records.encode(record).decode())
 
     def _read(self, kind: type[T], key: str) -> T:
         (record,) = self._read_all(kind, [key])
         return record
 
     def _read_all(self, kind: type[T], keys: list[str]) -> list[T]:
-        seconds = max(0.001, self._deadline - time.monotonic())  # A store treats 0 as no timeout.
+        remaining = self._deadline - time.monotonic()
+        seconds = max(0.001, remaining)  # A store treats 0 as no timeout.
         self._store.wait(keys, timedelta(seconds=seconds))
         values = self._store.multi_get(keys)
-        return [
-            records.parse(kind, value, f"the record address/{key} {self._here}")
-            for key, value in zip(keys, values, strict=True)
-        ]
+        results = []
+        for key, value in zip(keys, values, strict=True):
+            what = f"the record address/{key} {self._here}"
+            results.append(records.parse(kind, value, what))
+        return results
 
     def _find_remote_neighbors(self, own_host: str) -> dict[int, str]:
         """Map the previous and the next rank to their hosts, unless that is this host."""
-        ranks = sorted({(self._rank - 1) % self._size, (self._rank + 1) % self._size})
-        hosts = self._read_all(str, [f"host/{rank}" for rank in ranks])
-        return {rank: host for rank, host in zip(ranks, hosts, strict=True) if host != own_host}
+        left = (self._rank - 1) % self._size
+        right = (self._rank + 1) % self._size
+        ranks = sorted({left, right})
+        keys = [f"host/{rank}" for rank in ranks]
+        hosts = self._read_all(str, keys)
+        neighbors = zip(ranks, hosts, strict=True)
+        return {rank: host for rank, host in neighbors if host != own_host}
 
     def _probe(self, neighbors: Mapping[int, str]) -> dict[str, list[str]]:
-        unreachable = defaultdict[str, list[str]](list)
+        """Return the neighbors' addresses that this rank cannot connect to, by host."""
+        unreachable: dict[str, list[str]] = defaultdict(list)
         for rank, host in neighbors.items():
             key = self._key("endpoints", rank)
-            endpoints = self._read(list[Endpoint], key)[:_MAX_CANDIDATES]
+            endpoints = self._read(list[Endpoint], key)
+            endpoints = endpoints[:_MAX_CANDIDATES]  # Anyone may have written this list.
             failures = interfaces.probe(endpoints, self._probe_seconds, needs_one=True)
             unreachable[host] += [endpoint.address for endpoint in failures]
         return unreachable
 
     def _publish_decisions(self) -> None:
-        ranks = range(self._size)
-        offers = self._read_all(Offer, [self._key("offer", rank) for rank in ranks])
-        keys = [self._key("decision", rank) for rank in ranks]
-        values = [records.encode(decision).decode() for decision in decide(offers)]
-        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # not in the stubs
+        offer_keys = [self._key("offer", rank) for rank in range(self._size)]
+        offers = self._read_all(Offer, offer_keys)
+        decisions = {}
+        for rank, decision in enumerate(decide(offers)):
+            key = self._key("decision", rank)
+            decisions[key] = decision
+        records.write_records(self._store, decisions)
 
     def _warn_if_variable_is_ignored(self, address: str) -> None:
         names = gloo_interfaces()
-        entries = _select_by_names(interfaces.list_addresses(with_link_local=True), names)
-        if names and address not in [entry.address for entry in entries]:
+        entries = interfaces.list_addresses(with_link_local=True)
+        if names and address not in _addresses_of(entries, names):
             _log.warning(
                 "GLOO_SOCKET_IFNAME=%s names no interface that other hosts can reach, so gloo"
                 " listens on %s instead %s. Correct the variable or unset it.",
@@ -352,11 +400,17 @@ class AddressSearch:
 
 
 def decide(offers: Sequence[Offer]) -> list[Decision]:
-    """Return the decision for each rank."""
-    if len({offer.host for offer in offers}) == 1:
+    """Return the decision for each rank.
+
+    For example, a rank offers the addresses A and B, and one neighbor could not connect to A. The
+    rank gets B. Had B failed too, the rank would be asked for its fallbacks.
+    """
+    hosts = {offer.host for offer in offers}
+    if len(hosts) == 1:
         return [Decision()] * len(offers)
 
-    failures = defaultdict[str, Counter[str]](Counter)
+    # For each host, how many ranks have failed to connect to each of its addresses.
+    failures: dict[str, Counter[str]] = defaultdict(Counter)
     for offer in offers:
         for host, addresses in offer.unreachable.items():
             failures[host].update(addresses)
@@ -364,23 +418,36 @@ def decide(offers: Sequence[Offer]) -> list[Decision]:
     usable = []
     needs_fallbacks = []
     for offer in offers:
-        counts = failures[offer.host]
+        best, failure_count = _least_failed(offer.candidates, failures[offer.host])
         # If all have failed and none is left to try, gloo may still connect in the other direction.
-        own_counts = [counts[address] for address in offer.candidates]
-        fewest = min(own_counts, default=0)
-        best = [address for address in offer.candidates if counts[address] == fewest]
-        if fewest > 0 and offer.has_gloo_group:
+        all_have_failed = failure_count > 0
+        if all_have_failed and offer.has_gloo_group:
             best = offer.candidates  # No address is certain, so the default stays first.
         usable.append(best)
-        needs_fallbacks.append(fewest > 0 and offer.has_fallbacks)
+        needs_fallbacks.append(all_have_failed and offer.has_fallbacks)
+    if any(needs_fallbacks):
+        return _another_round(needs_fallbacks)
 
-    if not any(needs_fallbacks):
-        try:
-            return [Decision(address=address) for address in _pick_in_one_family(usable)]
-        except LookupError as error:
-            needs_fallbacks = [offer.has_fallbacks for offer in offers]
-            if not any(needs_fallbacks):
-                return [Decision(problem=str(error))] * len(offers)
+    try:
+        chosen = _pick_in_one_family(usable)
+    except LookupError as error:
+        has_fallbacks = [offer.has_fallbacks for offer in offers]
+        if any(has_fallbacks):
+            return _another_round(has_fallbacks)
+        failure = Decision(problem=str(error))
+        return [failure] * len(offers)
+    return [Decision(address=address) for address in chosen]
+
+
+def _least_failed(addresses: Sequence[str], failures: Counter[str]) -> tuple[list[str], int]:
+    """Return the addresses with the fewest failures, and that number."""
+    counts = [failures[address] for address in addresses]
+    fewest = min(counts, default=0)
+    best = [address for address in addresses if failures[address] == fewest]
+    return best, fewest
+
+
+def _another_round(needs_fallbacks: Sequence[bool]) -> list[Decision]:
     return [Decision(is_final=False, needs_fallbacks=needs) for needs in needs_fallbacks]
 
 
@@ -400,11 +467,15 @@ def _pick_in_one_family(usable: Sequence[list[str]]) -> list[str]:
         choices = [_first_in_family(addresses, family) for addresses in usable]
         if all(choices):
             return choices
+
+    # The error names the first rank that lacks the family that rank 0 prefers.
     choices = [_first_in_family(addresses, families[0]) for addresses in usable]
     rank = choices.index("")
+    ours = ", ".join(usable[0])
+    theirs = ", ".join(usable[rank])
     raise LookupError(
-        f"the ranks have no address family in common: rank 0 has {', '.join(usable[0])}, but rank"
-        f" {rank} has {', '.join(usable[rank])}"
+        f"the ranks have no address family in common: rank 0 has {ours}, but rank {rank} has"
+        f" {theirs}"
     )
 
 

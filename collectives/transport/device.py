@@ -2,6 +2,10 @@
 
 NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares
 envelopes on the host before it posts anything here. Nothing in this module aborts a process group.
+
+:class:`DeviceTransport` hands the tensors to the group's backend. Waiting for them blocks the
+current stream, but not the host. If the group has no backend for the device, as with gloo,
+:class:`StagedTransport` copies the tensors through the host instead.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import weakref
 from collections import Counter, defaultdict
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -28,8 +32,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches.
-_GROUP_DESCRIPTION = "torch-collectives"
+_MESSAGES_PER_ROUND = 64  # See split_into_batches.
+_GROUP_DESCRIPTION = "torch-collectives"  # This marks the groups that this module has created.
 _EXIT_TIMEOUT = 1.0  # Seconds that an exiting process waits for the payload of a failed exchange.
+_EXIT_POLL_INTERVAL = 0.005  # In seconds.
 
 # torch 2.13 renamed these two functions and deprecated the old names.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -48,9 +54,12 @@ class DeviceTransport:
     """
 
     def __init__(self, group: ProcessGroup, device: torch.device, timeout: float) -> None:
-        self._rank, self._size, self._device = group.rank(), group.size(), device
+        self._rank = group.rank()
+        self._size = group.size()
+        self._device = device
         if group is dist.group.WORLD:
             group = _duplicate_default_group(timeout)
+        # A strong reference would keep a destroyed group alive.
         self._group = weakref.ref(group)
         self._last_works: Sequence[_StreamWork] = ()
         # The first operation on an NCCL group must involve all of its ranks.
@@ -59,25 +68,26 @@ class DeviceTransport:
     def post(self, messages: Sequence[Message], label: object) -> Sequence[_StreamWork]:
         """Post the messages with ``batch_isend_irecv``."""
         del label
+        group = self._group()
         works: list[_StreamWork] = []
         nonempty = [message for message in messages if message.tensor.numel()]
         for batch in split_into_batches(nonempty, self._rank, self._size):
-            operations = [
-                dist.P2POp(
-                    dist.irecv if message.receive else dist.isend,
-                    _as_bytes(message.tensor),
-                    group=self._group(),
-                    group_peer=message.peer,
-                )
-                for message in batch
-            ]
+            operations = []
+            for tensor, peer, receive in batch:
+                function = dist.irecv if receive else dist.isend
+                operation = dist.P2POp(function, _as_bytes(tensor), group=group, group_peer=peer)
+                operations.append(operation)
             # batch_isend_irecv may hang unless the tensors are on the current device.
             with torch.accelerator.device_index(self._device.index):
-                works += map(_StreamWork, dist.batch_isend_irecv(operations))
+                batch_works = dist.batch_isend_irecv(operations)
+            works += map(_StreamWork, batch_works)
         return works
 
     def post_last(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
-        """Post the messages of a failed exchange, for which no stream of this rank will wait."""
+        """Post the messages of a failed exchange, for which no stream of this rank will wait.
+
+        A peer whose envelope has matched posts its side, and its stream would wait forever.
+        """
         self._last_works = self.post(messages, label)
         return self._last_works
 
@@ -90,7 +100,7 @@ class DeviceTransport:
         with suppress(RuntimeError):  # The device itself may have failed.
             for work in self._last_works:
                 while not work.is_completed() and time.monotonic() < deadline:
-                    time.sleep(0.005)
+                    time.sleep(_EXIT_POLL_INTERVAL)
 
     def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
         """Post a native collective on contiguous tensors, without modifying ``source``.
@@ -103,15 +113,20 @@ class DeviceTransport:
         """
         if not output.numel():
             return []
-        options: dict[str, Any] = {"group": self._group(), "async_op": True}
+        group = self._group()
+        if name not in ("all_gather", "all_to_all", "broadcast"):
+            return _post_sum(name, source, output, root, group)
+
+        # These collectives only move data, so they can treat every dtype as bytes.
+        output_bytes = _as_bytes(output)
         if name == "all_gather":
-            work = _all_gather(_as_bytes(output), _as_bytes(source), **options)
+            work = _all_gather(output_bytes, _as_bytes(source), group=group, async_op=True)
         elif name == "all_to_all":
-            work = dist.all_to_all_single(_as_bytes(output), _as_bytes(source), **options)
-        elif name == "broadcast":
-            work = dist.broadcast(_as_bytes(output.copy_(source)), group_src=root, **options)
+            source_bytes = _as_bytes(source)
+            work = dist.all_to_all_single(output_bytes, source_bytes, group=group, async_op=True)
         else:
-            return _post_sum(name, source, output, root, options)
+            output.copy_(source)
+            work = dist.broadcast(output_bytes, group_src=root, group=group, async_op=True)
         return [_StreamWork(work)]
 
 
@@ -129,21 +144,35 @@ def _duplicate_default_group(timeout: float) -> ProcessGroup:
 
 
 def _post_sum(
-    name: str, source: Tensor, output: Tensor, root: int, options: dict[str, Any]
+    name: str, source: Tensor, output: Tensor, root: int, group: ProcessGroup | None
 ) -> list[Work]:
+    """Post ``reduce_scatter``, ``all_reduce`` or ``reduce``, adding in at least 32 bits."""
     if source.is_complex():
-        source, output = torch.view_as_real(source), torch.view_as_real(output)
+        source = torch.view_as_real(source)
+        output = torch.view_as_real(output)
+
+    # NCCL rounds float16 and bfloat16 after each addition, and has no int16. Such a sum is computed
+    # in a wider tensor, and copied to the output once it is complete.
     total = output
-    if output.dtype.itemsize < 4:  # NCCL rounds fp16/bf16 after each addition, and has no int16.
+    needs_wider_dtype = output.dtype.itemsize < 4
+    if needs_wider_dtype:
         dtype = torch.float32 if output.is_floating_point() else torch.int32
         total = torch.empty_like(output, dtype=dtype)
+
     if name == "reduce_scatter":
-        work = _reduce_scatter(total.view(-1), source.to(total.dtype).view(-1), **options)
+        summands = source.to(total.dtype).view(-1)
+        work = _reduce_scatter(total.view(-1), summands, group=group, async_op=True)
     elif name == "all_reduce":
-        work = dist.all_reduce(total.copy_(source), **options)
+        total.copy_(source)
+        work = dist.all_reduce(total, group=group, async_op=True)
     else:
-        work = dist.reduce(total.copy_(source), group_dst=root, **options)
-    return [_StreamWork(work)] if total is output else [_StreamWork(work), _Copy(output, total)]
+        total.copy_(source)
+        work = dist.reduce(total, group_dst=root, group=group, async_op=True)
+
+    works: list[Work] = [_StreamWork(work)]
+    if needs_wider_dtype:
+        works.append(_Copy(destination=output, source=total))
+    return works
 
 
 class StagedTransport:
@@ -154,20 +183,24 @@ class StagedTransport:
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[Work]:
         """Copy the send buffers to the host, which synchronizes the device, and post them."""
-        staged, copies = [], []
+        host_messages = []
+        copies_to_device = []
         for message in messages:
             buffer = torch.empty_like(message.tensor, device="cpu", pin_memory=True)
             if message.receive:
-                copies.append(_Copy(message.tensor, buffer))
+                copies_to_device.append(_Copy(destination=message.tensor, source=buffer))
             else:
                 buffer.copy_(message.tensor)
-            staged.append(message._replace(tensor=buffer))
-        return [*self._host.post(staged, label), *copies]
+            host_messages.append(message._replace(tensor=buffer))
+        host_works = self._host.post(host_messages, label)
+        return [*host_works, *copies_to_device]
 
 
 def current_stream(device: torch.device) -> torch.Stream | None:
     """Return the current stream of an accelerator, or ``None`` for the CPU."""
-    return None if device.type == "cpu" else torch.accelerator.current_stream(device)
+    if device.type == "cpu":
+        return None
+    return torch.accelerator.current_stream(device)
 
 
 def take_over_from(stream: torch.Stream, tensors: Iterable[Tensor]) -> None:
@@ -199,9 +232,10 @@ def bind_to_current_stream(function: Callable[[], T], device: torch.device) -> C
 class _StreamWork:
     """Makes the current stream wait for an operation without blocking the host."""
 
-    peer, in_background = None, True
+    peer = None
+    in_background = True
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: dist.Work) -> None:
         self._work = work
 
     def wait(self, deadline: float) -> None:
@@ -209,16 +243,18 @@ class _StreamWork:
         self._work.wait()
 
     def is_completed(self) -> bool:
-        return bool(self._work.is_completed())
+        return self._work.is_completed()
 
 
 class _Copy:
     """A copy that runs after the preceding handles have been waited on."""
 
-    peer, in_background = None, True
+    peer = None
+    in_background = True
 
-    def __init__(self, destination: Tensor, source: Tensor) -> None:
-        self._destination, self._source = destination, source
+    def __init__(self, *, destination: Tensor, source: Tensor) -> None:
+        self._destination = destination
+        self._source = source
 
     def wait(self, deadline: float) -> None:
         del deadline
@@ -227,28 +263,49 @@ class _Copy:
 
 def _as_bytes(tensor: Tensor) -> Tensor:
     """View a contiguous tensor as uint8, since NCCL does not support every dtype."""
-    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    # A contiguous tensor with one element may have any stride, but view(dtype) requires 1.
+    flat = tensor.detach().as_strided(size=(tensor.numel(),), stride=(1,))
+    return flat.view(torch.uint8)
 
 
 def split_into_batches(messages: Sequence[Message], rank: int, size: int) -> list[list[Message]]:
     """Split the messages of one exchange into batches of at most ``MAX_BATCH_SIZE``.
 
     A batch must complete before the next one starts, so inconsistent splits would deadlock. All
-    ranks therefore fill their batches in one global order: by the index of a message within its
-    pair of ranks, then by the ring distance from sender to receiver.
+    ranks therefore divide their messages into the same *rounds*, and fill their batches with whole
+    rounds in the same order.
+
+    For example, a rank sends 200 messages to its right neighbor and receives 200 from its left one.
+    Sends 0 to 63 and receives 0 to 63 form the first round, so the four rounds have 128, 128, 128
+    and 16 messages. They become two batches, of 256 and of 144 messages.
     """
+    if not messages:
+        return []
     if len(messages) <= MAX_BATCH_SIZE:
-        return [list(messages)] if messages else []
+        return [list(messages)]
+
+    batches: list[list[Message]] = [[]]
+    for round_messages in _split_into_rounds(messages, rank, size):
+        if len(batches[-1]) + len(round_messages) > MAX_BATCH_SIZE:
+            batches.append([])
+        batches[-1] += round_messages
+    return batches
+
+
+def _split_into_rounds(messages: Sequence[Message], rank: int, size: int) -> list[list[Message]]:
+    """Group and order messages by two numbers that are the same for the sender and the receiver.
+
+    These are the position among the messages from that sender to that receiver, in blocks of
+    ``_MESSAGES_PER_ROUND``, and the distance from the sender to the receiver around the ring.
+    """
     counts: Counter[tuple[int, bool]] = Counter()
     rounds: defaultdict[tuple[int, int], list[Message]] = defaultdict(list)
     for message in messages:
-        index = counts[message.peer, message.receive]
-        counts[message.peer, message.receive] += 1
-        distance = rank - message.peer if message.receive else message.peer - rank
-        rounds[index // 64, distance % size].append(message)
-    batches: list[list[Message]] = [[]]
-    for key in sorted(rounds):
-        if len(batches[-1]) + len(rounds[key]) > MAX_BATCH_SIZE:
-            batches.append([])
-        batches[-1] += rounds[key]
-    return batches
+        direction = (message.peer, message.receive)
+        block = counts[direction] // _MESSAGES_PER_ROUND
+        counts[direction] += 1
+        sender = message.peer if message.receive else rank
+        receiver = rank if message.receive else message.peer
+        distance = (receiver - sender) % size
+        rounds[block, distance].append(message)
+    return [rounds[key] for key in sorted(rounds)]

@@ -15,7 +15,7 @@ from collections import deque
 from contextlib import suppress
 from datetime import timedelta
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 
@@ -25,6 +25,9 @@ from . import Message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+    import torch.distributed as dist
+    from torch import Tensor
 
 # Messages with the same tag are matched by order. No message is ever sent with the last one.
 ENVELOPE_TAG = 0x7FFFFFF0
@@ -42,6 +45,18 @@ _TRAILER = struct.Struct("<Q")
 _FIRST_TRAILER = 0x9E3779B97F4A7C15  # Any number will do that a tensor is unlikely to contain.
 
 
+class Backend(Protocol):
+    """The part of a ``ProcessGroupGloo`` that this module uses. A process group has it too."""
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> dist.Work:
+        """Post a send."""
+        ...
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> dist.Work:
+        """Post a receive."""
+        ...
+
+
 class Handle:
     """Messages between this rank and one peer. It must be kept alive until they have completed.
 
@@ -51,8 +66,8 @@ class Handle:
 
     __slots__ = ("_finished", "_is_finished", "_works", "is_lost")
 
-    def __init__(self, backend: Any, messages: Iterable[Message], tag: int) -> None:
-        self._works: list[Any] = []
+    def __init__(self, backend: Backend, messages: Iterable[Message], tag: int) -> None:
+        self._works: list[dist.Work] = []
         self._finished: threading.Lock | None = None  # It is held while a Waiter has this handle.
         self._is_finished = False
         self.is_lost = False
@@ -61,8 +76,8 @@ class Handle:
             try:
                 self._works.append(post([tensor], peer, tag))
             except RuntimeError:
-                if not is_closed(backend, peer):  # A signal handler has raised it.
-                    raise
+                if not is_closed(backend, peer):
+                    raise  # The error comes from a signal handler, and not from gloo.
                 self.is_lost = True
                 return
 
@@ -80,8 +95,10 @@ class Handle:
 
     def _wait(self, deadline: float) -> None:
         while self._works:
-            seconds = max(0.0, deadline - time.monotonic()) + _BACKSTOP
-            self._works.pop().wait(timedelta(0, seconds))  # A second wait for one would block.
+            remaining = max(0.0, deadline - time.monotonic())
+            timeout = timedelta(seconds=remaining + _BACKSTOP)
+            # Each work is removed, because a second wait for it would block.
+            self._works.pop().wait(timeout)
 
 
 class Waiter:
@@ -113,6 +130,13 @@ class Waiter:
             finished.release()
 
 
+class _Buffer(NamedTuple):
+    """The memory for one incoming message, and the receive that writes to it."""
+
+    data: bytearray
+    message: Message
+
+
 class Channel:
     """Byte strings of varying length, in both directions between this rank and one peer.
 
@@ -131,7 +155,9 @@ class Channel:
         depth: The number of receives that are posted in advance.
     """
 
-    def __init__(self, backend: Any, peer: int, tag: int, capacity: int, depth: int = 1) -> None:
+    def __init__(
+        self, backend: Backend, peer: int, tag: int, capacity: int, depth: int = 1
+    ) -> None:
         self._backend = backend
         self._peer = peer
         self._tag = tag
@@ -140,45 +166,51 @@ class Channel:
         self._next_received = _FIRST_TRAILER
         # Each message waits for a reply, so only the last two can still be on their way.
         self._sends: deque[Handle] = deque(maxlen=2)
-        self._receives: deque[tuple[Handle, bytearray, Message]] = deque()
-        self._free_buffers: list[tuple[bytearray, Message]] = []
+        self._receives: deque[tuple[Handle, _Buffer]] = deque()
+        self._free_buffers: list[_Buffer] = []
         for _ in range(depth):
-            buffer = bytearray(_LENGTH.size + capacity + _TRAILER.size)
-            tensor = torch.frombuffer(buffer, dtype=torch.uint8)
-            self._free_buffers.append((buffer, Message(tensor, peer, receive=True)))
+            data = bytearray(_LENGTH.size + capacity + _TRAILER.size)
+            tensor = torch.frombuffer(data, dtype=torch.uint8)
+            message = Message(tensor, peer, receive=True)
+            self._free_buffers.append(_Buffer(data, message))
         self.post_receives()
 
     def post_receives(self) -> None:
         """Post a receive for each buffer that :meth:`take` has freed."""
         while self._free_buffers:
-            buffer, message = self._free_buffers.pop()
-            self._receives.append((Handle(self._backend, [message], self._tag), buffer, message))
+            buffer = self._free_buffers.pop()
+            handle = Handle(self._backend, [buffer.message], self._tag)
+            self._receives.append((handle, buffer))
 
     def send(self, parts: Sequence[bytes | memoryview]) -> Handle:
         """Post the concatenation of ``parts``. This does not block."""
         length = sum(map(len, parts))
         assert length <= self._capacity  # A longer message would kill the peer.
-        data = bytearray().join([_LENGTH.pack(length), *parts, _TRAILER.pack(self._next_sent)])
+        trailer = _TRAILER.pack(self._next_sent)
+        data = bytearray().join([_LENGTH.pack(length), *parts, trailer])
         self._next_sent += 1
         tensor = torch.frombuffer(data, dtype=torch.uint8)
-        handle = Handle(self._backend, [Message(tensor, self._peer, receive=False)], self._tag)
+        message = Message(tensor, self._peer, receive=False)
+        handle = Handle(self._backend, [message], self._tag)
         self._sends.append(handle)
         return handle
 
     @property
     def receiving(self) -> Handle:
         """The receive for the next message."""
-        return self._receives[0][0]
+        handle, _ = self._receives[0]
+        return handle
 
     def has_arrived(self) -> bool:
         """Return whether the next message is there. This only reads memory."""
         if not self._receives:
             return False
-        buffer = self._receives[0][1]
-        (length,) = _LENGTH.unpack_from(buffer)
+        _, buffer = self._receives[0]
+        (length,) = _LENGTH.unpack_from(buffer.data)
         if length > self._capacity:
             return False
-        trailer: int = _TRAILER.unpack_from(buffer, _LENGTH.size + length)[0]
+        content_end = _LENGTH.size + length
+        trailer: int = _TRAILER.unpack_from(buffer.data, content_end)[0]
         return trailer == self._next_received
 
     def take(self) -> bytes:
@@ -187,38 +219,41 @@ class Channel:
         Raises:
             MalformedRecord: gloo has delivered less than the message claims to contain.
         """
-        handle, buffer, message = self._receives[0]
+        handle, buffer = self._receives[0]
         if not self.has_arrived():
             what = f"a message from rank {self._peer}"
-            raise malformed(what, bytes(buffer), "it is shorter than its header says")
+            raise malformed(what, bytes(buffer.data), "it is shorter than its header says")
         handle.complete()
-        (length,) = _LENGTH.unpack_from(buffer)
-        content = bytes(memoryview(buffer)[_LENGTH.size : _LENGTH.size + length])
+        (length,) = _LENGTH.unpack_from(buffer.data)
+        content_end = _LENGTH.size + length
+        content = bytes(memoryview(buffer.data)[_LENGTH.size : content_end])
         self._receives.popleft()
         self._next_received += 1
-        self._free_buffers.append((buffer, message))
+        self._free_buffers.append(buffer)
         return content
 
 
-def post_probe(backend: Any, peer: int) -> Any:
+def post_probe(backend: Backend, peer: int) -> dist.Work:
     """Post a receive that no send will ever match."""
     return backend.recv([torch.empty(1, device="cpu")], peer, _PROBE_TAG)
 
 
-def is_closed(backend: Any, peer: int) -> bool:
+def is_closed(backend: Backend, peer: int) -> bool:
     """Probe a gloo connection, which rejects all new receives once it is closed."""
     try:
         post_probe(backend, peer)
     except RuntimeError as error:
+        # A closed connection fails every time. An error that does not recur has come from a
+        # signal handler, and belongs to the caller.
         try:
             post_probe(backend, peer)
         except RuntimeError:
             return True
-        raise error from None  # A signal handler has raised it.
+        raise error from None
     return False
 
 
-def disconnect(backend: Any, peers: Iterable[int]) -> None:
+def disconnect(backend: Backend, peers: Iterable[int]) -> None:
     """Close the connections to these peers, which wakes the threads that wait for them."""
     # gloo's abort() does not wake waiting threads, but a timed-out receive closes every pair.
     for peer in peers:

@@ -3,6 +3,16 @@
 The members of a group create the backend among themselves, and it is never registered with
 ``torch.distributed``. Aborting it leaves the user's process groups usable, for example to save a
 checkpoint after a failure.
+
+An exchange uses the transport in this order:
+
+1. ``connect`` makes sure that there is a connection to each peer.
+2. ``send_envelope`` sends an envelope to each peer, without blocking.
+3. ``receive_envelope`` waits for the envelope of each peer.
+4. ``post`` starts the payloads that did not fit into the envelopes, and returns handles to wait on.
+   The engine may post the receives before step 3.
+
+Steps 2 to 4 bypass gloo for a peer on the same Linux host (see ``same_host.py``).
 """
 
 from __future__ import annotations
@@ -14,7 +24,7 @@ import weakref
 from collections import defaultdict
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
@@ -55,7 +65,8 @@ _CHECK_INTERVAL = 0.02  # Seconds between the checks that can end a wait early.
 _PROBE_INTERVAL = 0.5  # Seconds between the checks for a closed connection.
 # gloo hands a message of this size to the kernel at once, so its sender need not wait.
 _MAX_UNWAITED_BYTES = 8 << 10
-# gloo accepts a short message. This is written to the end of each buffer, where it must not stay.
+# gloo does not report a message that is shorter than its buffer. These bytes are therefore written
+# to the end of each receive buffer. If they are still there afterward, the message was too short.
 _SENTINEL = secrets.token_bytes(8)
 
 # The transports that gloo may still write to, because it never finished connecting to a peer.
@@ -77,15 +88,20 @@ class HostTransport:
         self.last_sent: dict[int, float] = {}
         # A strong reference would keep the sockets of a destroyed group open.
         self._group = weakref.ref(group)
-        self._backend: Any = None
+        self._is_aborted = False
+
+        # These are set by open() and cleared by close().
+        self._backend: Any = None  # A gloo.Backend.
         self._same_host: same_host.SameHost | None = None
         self._waiter: gloo.Waiter | None = None
-        self._envelopes: dict[int, gloo.Channel] = {}
+
+        self._envelope_channels: dict[int, gloo.Channel] = {}  # By peer.
         self._sent_envelope_to: set[int] = set()  # The peers whose envelope is due in return.
+
+        # A handle must stay alive for as long as gloo may use its buffers.
         self._large_envelopes: dict[int, gloo.Handle] = {}  # The sends that must be waited for.
         self._unfinished_sends: set[gloo.Handle] = set()
         self._barrier_handles: dict[int, gloo.Handle] = {}  # They must outlive a failed barrier.
-        self._is_aborted = False
 
     @property
     def group(self) -> ProcessGroup:
@@ -109,6 +125,8 @@ class HostTransport:
         sockets = self._same_host
         return sockets is not None and peer in sockets.connections
 
+    # ---- connecting ------------------------------------------------------------------------------
+
     def open(self, store: Store, local_ranks: Sequence[int], timeout: float) -> None:
         """Create the backend. All ranks must call this; it blocks and cannot be interrupted.
 
@@ -123,25 +141,8 @@ class HostTransport:
         # Blocking waits would lock other threads out of a shared client.
         store = store.clone()  # type: ignore[attr-defined]
         lazy = self.size > MAX_FULL_MESH_SIZE
-        try:
-            backend = new_gloo_backend(
-                PrefixStore("gloo", store),
-                self.rank,
-                self.size,
-                address.create_device(
-                    self.group,
-                    store,
-                    is_one_host=len(local_ranks) == self.size,
-                    lazy=lazy,
-                    timeout=timeout,
-                ),
-                # connect() enforces the timeout of each call on lazy connections.
-                timedelta(days=1) if lazy else timedelta(seconds=timeout),
-            )
-        except MalformedRecord:
-            raise  # Advice about firewalls would mislead.
-        except (RuntimeError, ValueError) as error:
-            raise self.connection_error(error) from error
+        is_one_host = len(local_ranks) == self.size
+        backend = self._create_backend(store, timeout, is_one_host=is_one_host, lazy=lazy)
         if len(local_ranks) > 1:
             self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
         self._waiter = gloo.Waiter()
@@ -150,6 +151,25 @@ class HostTransport:
                 if peer != self.rank:
                     self.links.add(backend, peer)
         self._backend = backend
+
+    def _create_backend(
+        self, store: Store, timeout: float, *, is_one_host: bool, lazy: bool
+    ) -> gloo.Backend:
+        """Choose an address and create the backend. Unless it is lazy, it connects to all ranks."""
+        gloo_timeout = timedelta(seconds=timeout)
+        if lazy:  # Each exchange has its own timeout, which connect() enforces.
+            gloo_timeout = timedelta(days=1)
+        try:
+            gloo_store = PrefixStore("gloo", store)
+            device = address.create_device(
+                self.group, store, is_one_host=is_one_host, lazy=lazy, timeout=timeout
+            )
+            backend = new_gloo_backend(gloo_store, self.rank, self.size, device, gloo_timeout)
+        except MalformedRecord:
+            raise  # Advice about firewalls would mislead.
+        except (RuntimeError, ValueError) as error:
+            raise self.connection_error(error) from error
+        return cast("gloo.Backend", backend)
 
     def connection_error(self, error: Exception) -> ContextError:
         """Return the error to raise when gloo cannot connect."""
@@ -164,7 +184,8 @@ class HostTransport:
     def connect(self, peer: int, deadline: float) -> None:
         """Connect to ``peer`` unless that has been done. The peer must do the same.
 
-        gloo would connect inside the first send or receive, where it cannot be interrupted.
+        gloo connects inside the first send or receive, where it cannot be interrupted. A helper
+        thread therefore posts a receive that has no other purpose.
         """
         if peer in self.links:
             return
@@ -172,13 +193,13 @@ class HostTransport:
             with self.links.connecting():
                 call_with_timeout(
                     partial(gloo.post_probe, self._backend, peer),
-                    deadline - time.monotonic(),
-                    partial(self._check_aborted, peer),
+                    seconds=deadline - time.monotonic(),
+                    check=partial(self._check_aborted, peer),
                 )
         except CallTimeoutError as error:
             raise TransportTimeoutError from self.connection_error(error)
         except ConnectionLostError:
-            raise
+            raise  # This rank has aborted, which is no problem of the network.
         except dist.DistNetworkError as error:
             raise PeerLost(
                 f"lost the connection to the rendezvous store while connecting to rank {peer}"
@@ -206,49 +227,62 @@ class HostTransport:
             return
         if self._is_aborted:
             return
-        if peer not in self._envelopes:
-            capacity = MAX_HEADER_BYTES + eager_limit(self.size)
-            self._envelopes[peer] = gloo.Channel(
-                self._backend, peer, gloo.ENVELOPE_TAG, capacity, depth=POSTED_ENVELOPES
-            )
-        channel = self._envelopes[peer]
-        # Any earlier, this news could reach a peer that has exited after its last exchange. Its
-        # kernel would then reset the connection, and drop the part of a payload that it still has.
+
+        if peer not in self._envelope_channels:
+            self._envelope_channels[peer] = self._open_envelope_channel(peer)
+        channel = self._envelope_channels[peer]
+        # Posting a receive sends a notification to the peer, so it waits until the next exchange.
+        # Right after the previous one, the peer may have exited. Its kernel would then reset the
+        # connection, and drop the part of a payload that it has yet to send.
         channel.post_receives()
+
         handle = self.links.send_unless_leaving(peer, channel, parts)
         if handle is None or handle.is_lost:
             return
         self._sent_envelope_to.add(peer)
         self.last_sent[peer] = time.monotonic()
-        if sum(map(len, parts)) > _MAX_UNWAITED_BYTES:
+        nbytes = sum(map(len, parts))
+        if nbytes > _MAX_UNWAITED_BYTES:
             self._large_envelopes[peer] = handle
 
+    def _open_envelope_channel(self, peer: int) -> gloo.Channel:
+        capacity = MAX_HEADER_BYTES + eager_limit(self.size)
+        return gloo.Channel(
+            self._backend, peer, tag=gloo.ENVELOPE_TAG, capacity=capacity, depth=POSTED_ENVELOPES
+        )
+
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
-        """Return the next envelope from ``peer``."""
+        """Return the next envelope from ``peer``, once the one to that peer has been sent."""
         del label
         if self._same_host is not None and peer in self._same_host.connections:
             return self._same_host.receive_envelope(peer, deadline)
-        channel = self._envelopes.get(peer)
-        # Both ranks get each other's envelope, or neither does.
+
+        channel = self._envelope_channels.get(peer)
+        # Either both ranks get each other's envelope, or neither does. So a rank that could not
+        # send its own must not take that of its peer.
         if channel is None or peer not in self._sent_envelope_to:
             raise ConnectionLostError(peer)
         if not channel.has_arrived():
             check = partial(self._check_envelope_may_come, peer, channel)
             self.wait(peer, channel.receiving, deadline, check)
         if peer in self._large_envelopes:
-            self.wait(peer, self._large_envelopes.pop(peer), deadline)
+            own_envelope = self._large_envelopes.pop(peer)
+            self.wait(peer, own_envelope, deadline)
         envelope = channel.take()
         self._sent_envelope_to.remove(peer)
         return envelope
 
     def _check_envelope_may_come(self, peer: int, channel: gloo.Channel) -> None:
+        """Raise if the peer has sent its notice, after which it sends no more envelopes."""
         # The notice is read first, because an envelope that precedes it has arrived by then.
-        if self.links.notice_from(peer) is not None and not channel.has_arrived():
+        has_sent_notice = self.links.notice_from(peer) is not None
+        if has_sent_notice and not channel.has_arrived():
             raise ConnectionLostError(peer)
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
         """Put the peers on this host first, because a gloo wait does not serve their sockets."""
-        return sorted(peers, key=self._envelopes.__contains__)
+        uses_gloo = self._envelope_channels.__contains__
+        return sorted(peers, key=uses_gloo)
 
     # ---- payloads --------------------------------------------------------------------------------
 
@@ -257,20 +291,25 @@ class HostTransport:
         del label
         works: list[Work] = []
         if self._same_host is not None:
-            works, messages = self._same_host.post(messages)
-        by_peer = defaultdict(list)
+            works, messages = self._same_host.post(messages)  # It returns those that need gloo.
+
+        messages_by_peer = defaultdict(list)
         for message in messages:
-            by_peer[message.peer].append(message)
-        for peer, own in by_peer.items():
+            messages_by_peer[message.peer].append(message)
+
+        for peer, peer_messages in messages_by_peer.items():
             self._check_aborted(peer)
-            buffers = [message.tensor for message in own if message.receive]
-            for tail in _tails(buffers):
+            receive_buffers = [message.tensor for message in peer_messages if message.receive]
+            for tail in _tails(receive_buffers):
                 tail[:] = _SENTINEL
-            handle = gloo.Handle(self._backend, own, gloo.PAYLOAD_TAG)
-            if len(buffers) < len(own):
+            handle = gloo.Handle(self._backend, peer_messages, gloo.PAYLOAD_TAG)
+            has_sends = len(receive_buffers) < len(peer_messages)
+            if has_sends:
                 self._unfinished_sends.add(handle)
-            works.append(_GlooWork(self, peer, handle, buffers))
+            works.append(_GlooWork(self, peer, handle, receive_buffers))
         return works
+
+    # ---- waiting ---------------------------------------------------------------------------------
 
     def barrier(self, timeout: float) -> None:
         """Block until all ranks have called this, using the dissemination algorithm.
@@ -280,7 +319,8 @@ class HostTransport:
         """
         deadline = time.monotonic() + timeout
         for peers in dissemination(self.rank, self.size):
-            handles = self._barrier_handles = {}
+            handles: dict[int, gloo.Handle] = {}
+            self._barrier_handles = handles
             for peer in peers:
                 self.connect(peer, deadline)
                 incoming = Message(torch.zeros(1, device="cpu"), peer, receive=True)
@@ -297,6 +337,9 @@ class HostTransport:
         check: Callable[[], None] | None = None,
     ) -> None:
         """Wait for messages in a way that lets signal handlers run, and that closes nothing.
+
+        The waiter's thread blocks in gloo. This thread wakes up regularly, to see whether there is
+        a reason to give up.
 
         Args:
             peer: The rank at the other end.
@@ -321,10 +364,12 @@ class HostTransport:
             now = time.monotonic()
             if now > deadline:
                 raise TransportTimeoutError
-            next_probe = next_probe or now + silent_seconds()
+            if next_probe is None:
+                next_probe = now + silent_seconds()
             if now > next_probe:
-                # gloo does not end the wait for a message that a close has cut in two. For a whole
-                # one, the waiter has had the time since the previous probe.
+                # If a connection closes in the middle of a message, gloo keeps waiting for the
+                # rest. A closed connection counts only at the next probe, so that the waiter has
+                # time to finish a message that did arrive in full.
                 if was_closed:
                     raise ConnectionLostError(peer)
                 was_closed = self.links.is_closed(peer)
@@ -334,7 +379,7 @@ class HostTransport:
         self._unfinished_sends.discard(handle)
         self.last_sent[peer] = time.monotonic()
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- shutting down ---------------------------------------------------------------------------
 
     def alive(self) -> bool:
         """Return whether the user's process group has not been destroyed."""
@@ -364,7 +409,7 @@ class HostTransport:
             return
         self.links.close()
         self._backend = None
-        self._envelopes = {}
+        self._envelope_channels = {}
         self._large_envelopes = {}
         self._unfinished_sends = set()
         self._barrier_handles = {}
@@ -373,20 +418,25 @@ class HostTransport:
 class _GlooWork:
     """The :class:`~collectives.transport.Work` of the messages to and from one peer over gloo."""
 
-    __slots__ = ("_buffers", "_handle", "_transport", "peer")
+    __slots__ = ("_handle", "_receive_buffers", "_transport", "peer")
     in_background = True
 
     def __init__(
-        self, transport: HostTransport, peer: int, handle: gloo.Handle, buffers: Sequence[Tensor]
+        self,
+        transport: HostTransport,
+        peer: int,
+        handle: gloo.Handle,
+        receive_buffers: Sequence[Tensor],
     ) -> None:
         self._transport = transport
         self._handle = handle
-        self._buffers = buffers
+        self._receive_buffers = receive_buffers
         self.peer = peer
 
     def wait(self, deadline: float) -> None:
+        """Wait for the messages, and check that each receive has filled its buffer."""
         self._transport.wait(self.peer, self._handle, deadline)
-        if _SENTINEL in _tails(self._buffers):
+        if _SENTINEL in _tails(self._receive_buffers):
             raise MalformedRecord(
                 f"rank {self.peer} has sent a tensor that is shorter than its envelope says"
                 f" {at_rank(self._transport)}. Install the same version of torch-collectives on all"
@@ -402,7 +452,8 @@ def _tails(buffers: Sequence[Tensor]) -> list[memoryview]:
 
 def backend_name(group: ProcessGroup, device_type: str) -> str | None:
     """Return the name of the group's backend for a device type, or ``None`` if it has none."""
-    backends = dict(entry.split(":") for entry in dist.get_backend_config(group).split(","))
+    config = dist.get_backend_config(group)  # For example, "cpu:gloo,cuda:nccl".
+    backends = dict(entry.split(":") for entry in config.split(","))
     return backends.get(device_type)
 
 
@@ -412,6 +463,8 @@ def peer_has_exited(group: ProcessGroup, peer: int) -> bool:
     This is for use before the private backend exists. Only an eagerly connected gloo group can
     tell.
     """
-    if backend_name(group, "cpu") != "gloo" or os.environ.get("TORCH_GLOO_LAZY_INIT"):
+    if backend_name(group, "cpu") != "gloo":
+        return False
+    if os.environ.get("TORCH_GLOO_LAZY_INIT"):
         return False
     return gloo.is_closed(group, peer)

@@ -101,22 +101,28 @@ def list_addresses(*, with_link_local: bool = False) -> list[InterfaceAddress]:
         pointer = first.value
         while pointer:
             entry = _Ifaddrs.from_address(pointer)
-            if address := _read_address(entry):
-                found.append(InterfaceAddress(os.fsdecode(entry.name), address))
+            address = _read_address(entry)
+            if address:
+                name = os.fsdecode(entry.name)
+                found.append(InterfaceAddress(name, address))
             pointer = entry.next
     finally:
         libc.freeifaddrs(first)
-    return [entry for entry in found if with_link_local or "%" not in entry.address]
+    if with_link_local:
+        return found
+    return [entry for entry in found if "%" not in entry.address]
 
 
 def _read_address(entry: _Ifaddrs) -> str | None:
-    if not entry.address or not entry.flags & _IFF_RUNNING:
+    is_running = entry.flags & _IFF_RUNNING
+    if not entry.address or not is_running:
         return None
     family = ctypes.c_ushort.from_address(entry.address).value
     if family not in _ADDRESS_FIELDS:
         return None
     offset, length = _ADDRESS_FIELDS[socket.AddressFamily(family)]
-    address = ipaddress.ip_address(ctypes.string_at(entry.address + offset, length))
+    packed = ctypes.string_at(entry.address + offset, length)
+    address = ipaddress.ip_address(packed)
     if address.version == 6 and address.is_link_local:
         return f"{address}%{os.fsdecode(entry.name)}"
     return str(address)
@@ -145,7 +151,8 @@ def listen(addresses: Iterable[str], sockets: ExitStack) -> list[Endpoint]:
         with suppress(OSError):  # The address may have been removed since it was listed.
             server = socket.create_server((address, 0), family=family_of(address))
             sockets.enter_context(server)
-            endpoints.append(Endpoint(address, port=server.getsockname()[1]))
+            port = server.getsockname()[1]
+            endpoints.append(Endpoint(address, port))
     return endpoints
 
 
@@ -166,7 +173,8 @@ def probe(
     deadline = start + timeout
     with ExitStack() as sockets, selectors.DefaultSelector() as pending:
         for endpoint in endpoints:
-            if failure := _check_remote(endpoint, own_addresses):
+            failure = _check_remote(endpoint, own_addresses)
+            if failure:
                 failures[endpoint] = failure
                 continue
             try:
@@ -180,11 +188,13 @@ def probe(
             for key, _ in pending.select(deadline - time.monotonic()):
                 client, endpoint = key.data
                 pending.unregister(client)
-                if code := client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    failures[endpoint] = os.strerror(code)
+                error_code = client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if error_code:
+                    failures[endpoint] = os.strerror(error_code)
                 elif needs_one:
                     round_trip = time.monotonic() - start
-                    deadline = min(deadline, start + 1.2 * _RETRANSMIT_SECONDS + 4 * round_trip)
+                    grace = 1.2 * _RETRANSMIT_SECONDS + 4 * round_trip
+                    deadline = min(deadline, start + grace)
 
         for key in pending.get_map().values():
             _, endpoint = key.data

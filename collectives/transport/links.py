@@ -34,11 +34,17 @@ _POLL_INTERVAL = 0.005  # In seconds.
 class _PeerChannels:
     """The side channels to one peer."""
 
-    def __init__(self, backend: Any, peer: int) -> None:
+    def __init__(self, backend: gloo.Backend, peer: int) -> None:
         self.notices = gloo.Channel(backend, peer, gloo.NOTICE_TAG, MAX_NOTICE_BYTES)
         self.heartbeats = gloo.Channel(backend, peer, gloo.HEARTBEAT_TAG, MAX_HEARTBEAT_BYTES)
         self.has_sent_notice = False
-        self.notice: bytes | None = None
+        self.notice: bytes | None = None  # The peer's notice, once it has arrived.
+
+    def send_notice_once(self, data: bytes) -> None:
+        """Send a notice, unless this peer has had one."""
+        if not self.has_sent_notice:
+            self.has_sent_notice = True
+            self.notices.send([data])
 
 
 class Links:
@@ -54,7 +60,7 @@ class Links:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.is_connecting = False
-        self._backend: Any = None
+        self._backend: Any = None  # A gloo.Backend while there are links.
         self._links: dict[int, _PeerChannels] = {}
 
     def __contains__(self, peer: int) -> bool:
@@ -65,7 +71,7 @@ class Links:
         """The ranks to which this one has connected."""
         return list(self._links)
 
-    def add(self, backend: Any, peer: int) -> None:
+    def add(self, backend: gloo.Backend, peer: int) -> None:
         """Record that the backend has connected to ``peer``."""
         with self.lock:
             self._backend = backend
@@ -80,7 +86,9 @@ class Links:
         self.is_connecting = False
 
     def _usable(self) -> dict[int, _PeerChannels]:
-        return {} if self.is_connecting else self._links
+        if self.is_connecting:
+            return {}
+        return self._links
 
     def is_closed(self, peer: int) -> bool:
         """Return whether the connection to ``peer`` was open and has been closed."""
@@ -93,7 +101,9 @@ class Links:
         """Send a message on another channel to ``peer``, unless either end has sent its notice."""
         with self.lock:
             link = self._links.get(peer)
-            if link is None or link.has_sent_notice or self.notice_from(peer) is not None:
+            if link is None:
+                return None
+            if link.has_sent_notice or self.notice_from(peer) is not None:
                 return None
             return channel.send(parts)
 
@@ -103,9 +113,10 @@ class Links:
         """Send a question, or the answer to one. Return whether there is a link to ``peer``."""
         with self.lock:
             link = self._usable().get(peer)
-            if link is not None:
-                link.heartbeats.send([data])
-            return link is not None
+            if link is None:
+                return False
+            link.heartbeats.send([data])
+            return True
 
     def receive_heartbeats(self) -> list[tuple[int, bytes]]:
         """Return the heartbeats that have arrived, each with its sender."""
@@ -123,7 +134,7 @@ class Links:
         """Send a notice to each peer that has not had one."""
         with self.lock:
             for link in self._usable().values():
-                self._send_notice(link, data)
+                link.send_notice_once(data)
 
     def confirm_notices(self) -> dict[int, bytes]:
         """Confirm the notices that have arrived, and return all that are not empty, by sender."""
@@ -132,7 +143,7 @@ class Links:
             for peer, link in self._usable().items():
                 notice = self.notice_from(peer)
                 if notice is not None:
-                    self._send_notice(link, b"")
+                    link.send_notice_once(b"")
                 if notice:
                     notices[peer] = notice
         return notices
@@ -159,11 +170,7 @@ class Links:
                 return
             time.sleep(_POLL_INTERVAL)
 
-    @staticmethod
-    def _send_notice(link: _PeerChannels, data: bytes) -> None:
-        if not link.has_sent_notice:
-            link.has_sent_notice = True
-            link.notices.send([data])
+    # ---- shutting down ---------------------------------------------------------------------------
 
     def disconnect(self) -> None:
         """Close all connections, after which gloo no longer reads or writes any buffer."""

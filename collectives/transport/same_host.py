@@ -5,6 +5,13 @@ address is sent; the receiver copies the data with ``process_vm_readv`` and ackn
 the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
 an exchange completes its payloads while it posts them.
 
+A socket carries *frames*, whose first byte says what they are::
+
+    E  an envelope, or its last part
+    F  a fragment, which is an earlier part of a long envelope
+    P  the offer of a payload: its address and its size
+    A  the acknowledgment that the oldest offer has been copied
+
 Other users can write to the store and connect to these sockets. A process ID for that call
 therefore comes only from the kernel, and an address only from the socket of that process.
 """
@@ -26,11 +33,12 @@ import weakref
 from collections import deque
 from contextlib import ExitStack, suppress
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..utils.records import encode, malformed, parse
+from ..utils.records import encode, malformed, parse, write_record
 from ..utils.settings import same_host_enabled
 from . import MAX_EAGER_BYTES, MAX_HEADER_BYTES, ConnectionLostError, TransportTimeoutError
 
@@ -45,7 +53,6 @@ if TYPE_CHECKING:
 
     Frame = Sequence[bytes | memoryview]
 
-# The first byte of a frame says what it is.
 _FRAGMENT = b"F"
 _ENVELOPE = b"E"
 _PAYLOAD = b"P"
@@ -56,23 +63,33 @@ _MAX_FRAGMENTS = (MAX_HEADER_BYTES + MAX_EAGER_BYTES) // _MAX_FRAME_BYTES
 # A peer sends an envelope only once it has the answer to its last, so it is at most one ahead.
 _MAX_UNREAD_ENVELOPES = 2
 _MAX_UNREAD_OFFERS = 1 << 20
-_LOCATION = struct.Struct("<QQ")  # the address and size of a payload in the sender's memory
-_CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
-_GREETING = struct.Struct("<QQ32s")  # the sender's rank, the address of its token, and that token
+_LOCATION = struct.Struct("<QQ")  # The address and size of a payload in the sender's memory.
+_CREDENTIALS = struct.Struct("iII")  # The IDs of a process, of its user and of its group.
+_GREETING = struct.Struct("<QQ32s")  # The sender's rank, the address of its token, and that token.
 _TOKEN = re.compile("[0-9a-f]{32}")
+_SEND_BUFFER_BYTES = 1 << 20
 # The number of socket reads before falling back to poll(), which costs more than a short spin.
 _SPIN_COUNT = 20
+_MAX_POLL_MILLISECONDS = 1e6  # poll() takes a C int.
 
 
 class _IoVec(ctypes.Structure):
+    """A range of memory, as in ``struct iovec``."""
+
     _fields_ = [("address", ctypes.c_void_p), ("size", ctypes.c_size_t)]
 
 
 if sys.platform == "linux":
     _process_vm_readv = ctypes.CDLL(None, use_errno=True).process_vm_readv
     _process_vm_readv.restype = ctypes.c_ssize_t
-    _iovec_array = (ctypes.POINTER(_IoVec), ctypes.c_ulong)
-    _process_vm_readv.argtypes = [ctypes.c_int, *_iovec_array, *_iovec_array, ctypes.c_ulong]
+    _process_vm_readv.argtypes = [
+        ctypes.c_int,  # The process ID.
+        ctypes.POINTER(_IoVec),  # The local ranges.
+        ctypes.c_ulong,  # Their number.
+        ctypes.POINTER(_IoVec),  # The remote ranges.
+        ctypes.c_ulong,  # Their number.
+        ctypes.c_ulong,  # Flags, which must be 0.
+    ]
 
 
 def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
@@ -82,7 +99,9 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
         OSError: Permission was denied, or the process has exited.
     """
     while size > 0:
-        copied = _process_vm_readv(pid, _IoVec(local, size), 1, _IoVec(remote, size), 1, 0)
+        destination = _IoVec(local, size)
+        source = _IoVec(remote, size)
+        copied = _process_vm_readv(pid, destination, 1, source, 1, 0)
         if copied <= 0:
             code = ctypes.get_errno()
             raise OSError(code, f"process_vm_readv: {os.strerror(code)}")
@@ -129,23 +148,28 @@ class _Connection:
         self.envelopes: deque[bytes] = deque()
         # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
-        # The kernel silently cuts off a frame that is too long, so one spare byte reveals it.
+        # This holds the kind, the content, and one spare byte. The kernel silently cuts off a frame
+        # that is too long, and the spare byte reveals that.
         self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES + 1))
         self._fragments: list[bytes] = []  # The beginning of an envelope that needs several frames.
-        self._receives: deque[_SocketWork] = deque()
-        self._locations: deque[tuple[int, int]] = deque()
-        self._unacknowledged: deque[_SocketWork] = deque()
+        self._receives: deque[_SocketWork] = deque()  # Receives that wait for an offer.
+        self._offers: deque[tuple[int, int]] = deque()  # Offers that wait for a receive.
+        self._unacknowledged: deque[_SocketWork] = deque()  # Sends that have been offered.
 
     @property
     def active(self) -> bool:
         """Whether an operation is pending."""
-        pending = self.expects_envelope or self._receives or self._unacknowledged or self.backlog
-        return bool(pending) and not self.closed
+        if self.closed:
+            return False
+        is_receiving = self.expects_envelope or self._receives
+        is_sending = self._unacknowledged or self.backlog
+        return bool(is_receiving or is_sending)
 
     def send(self, work: _SocketWork) -> None:
         """Offer a tensor to the peer."""
         self._unacknowledged.append(work)
-        location = _LOCATION.pack(work.tensor.data_ptr(), work.tensor.nbytes)
+        tensor = work.tensor
+        location = _LOCATION.pack(tensor.data_ptr(), tensor.nbytes)
         self.write((_PAYLOAD, location))
 
     def receive(self, work: _SocketWork) -> None:
@@ -168,57 +192,67 @@ class _Connection:
         if not length:
             self.closed = True
             return False
+
         kind = self._buffer[:1]
         content = self._buffer[1:length]
         size = length - 1
         if kind == _ENVELOPE and size <= _MAX_FRAME_BYTES:
             if len(self.envelopes) >= _MAX_UNREAD_ENVELOPES:
                 raise self._malformed(kind, "the earlier envelopes have not been answered")
-            self.envelopes.append(b"".join([*self._fragments, content]))
+            envelope = b"".join([*self._fragments, content])
+            self.envelopes.append(envelope)
             self._fragments.clear()
         elif kind == _FRAGMENT and size == _MAX_FRAME_BYTES:
             if len(self._fragments) >= _MAX_FRAGMENTS:
                 raise self._malformed(kind, "the envelope is too long")
             self._fragments.append(bytes(content))
         elif kind == _PAYLOAD and size == _LOCATION.size:
-            if len(self._locations) >= _MAX_UNREAD_OFFERS:
+            if len(self._offers) >= _MAX_UNREAD_OFFERS:
                 raise self._malformed(kind, "too many payloads are on offer")
-            self._locations.append(_LOCATION.unpack(content))
+            location = _LOCATION.unpack(content)
+            self._offers.append(location)
             self._deliver()
         elif kind == _ACKNOWLEDGMENT and size == 0:
             if not self._unacknowledged:
                 raise self._malformed(kind, "it acknowledges a payload that was not offered")
-            self._unacknowledged.popleft().done = True
+            send = self._unacknowledged.popleft()
+            send.done = True
         else:
             raise self._malformed(kind, f"no frame of this kind has {size} bytes")
         return True
 
     def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
         """Send a frame now or, if the socket is full, later. That completes ``work``."""
-        if self.backlog or not self._try_write(frame, work):
-            copy = (b"".join(frame),)
-            self.backlog.append((copy, work))
+        if not self.backlog and self._try_write(frame, work):
+            return
+        copy = (b"".join(frame),)  # The caller may reuse the memory of its frame.
+        self.backlog.append((copy, work))
 
     def progress(self) -> None:
         """Send and receive as much as possible without blocking."""
-        while self.backlog and self._try_write(*self.backlog[0]):
+        while self.backlog:
+            frame, work = self.backlog[0]
+            if not self._try_write(frame, work):
+                break
             self.backlog.popleft()
         while self.active and self.read():
             pass
 
     def _deliver(self) -> None:
         """Copy the next payload, if it has been both offered and asked for."""
-        if not (self._receives and self._locations):
+        if not (self._receives and self._offers):
             return
         work = self._receives.popleft()
-        address, size = self._locations.popleft()
-        if size != work.tensor.nbytes:
-            problem = f"expected {work.tensor.nbytes} bytes from rank {self.peer}, got {size}"
+        address, size = self._offers.popleft()
+        tensor = work.tensor
+        if size != tensor.nbytes:
+            problem = f"expected {tensor.nbytes} bytes from rank {self.peer}, got {size}"
             raise self._malformed(_PAYLOAD, problem)
         try:
-            _read_remote(self.pid, address, work.tensor.data_ptr(), size)
+            _read_remote(self.pid, address, tensor.data_ptr(), size)
         except OSError as error:
-            if error.errno not in (errno.ESRCH, errno.EFAULT):  # The sender or its tensor is gone.
+            is_sender_gone = error.errno in (errno.ESRCH, errno.EFAULT)  # Or its tensor is.
+            if not is_sender_gone:
                 raise
             self.closed = True
             return
@@ -233,6 +267,7 @@ class _Connection:
         return malformed(what, bytes(kind), problem)
 
     def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
+        """Return whether the socket has taken the frame, which then completes ``work``."""
         try:
             self.socket.sendmsg(frame, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
@@ -257,7 +292,8 @@ class SameHost:
         self.connections = connections
         self._remote_reads = remote_reads
         # The finalizer must not hold the connections, whose pending works refer to this object.
-        finalizer = weakref.finalize(self, _close, _sockets(connections))
+        sockets = _sockets(connections)
+        finalizer = weakref.finalize(self, _close, sockets)
         finalizer.atexit = False
         _instances.add(self)
 
@@ -266,17 +302,20 @@ class SameHost:
         connection = self.connections[peer]
         data = memoryview(b"".join(parts))
         while len(data) > _MAX_FRAME_BYTES:
-            connection.write((_FRAGMENT, data[:_MAX_FRAME_BYTES]))
+            fragment = data[:_MAX_FRAME_BYTES]
+            connection.write((_FRAGMENT, fragment))
             data = data[_MAX_FRAME_BYTES:]
         connection.write((_ENVELOPE, data))
 
     def receive_envelope(self, peer: int, deadline: float) -> bytes:
         """Return the next envelope from ``peer``, once the one to that peer has been written."""
         connection = self.connections[peer]
+
+        def is_done() -> bool:
+            return bool(connection.envelopes) and not connection.backlog
+
         connection.expects_envelope = True
-        self.wait_until(
-            lambda: bool(connection.envelopes) and not connection.backlog, connection, deadline
-        )
+        self.wait_until(is_done, connection, deadline)
         connection.expects_envelope = False
         return connection.envelopes.popleft()
 
@@ -326,8 +365,9 @@ class SameHost:
             descriptor = connection.socket.fileno()
             poll.register(descriptor, events)
             active[descriptor] = connection
-        milliseconds = math.ceil(min(1000 * timeout, 1e6))
-        for descriptor, _ in poll.poll(milliseconds):
+        milliseconds = min(1000 * timeout, _MAX_POLL_MILLISECONDS)
+        ready = poll.poll(math.ceil(milliseconds))
+        for descriptor, _ in ready:
             active[descriptor].progress()
 
     def abort(self) -> None:
@@ -372,10 +412,13 @@ def host_identity() -> str:
         return ""
     try:
         kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
-        spaces = [Path(f"/proc/self/ns/{kind}").stat().st_ino for kind in ("net", "user", "pid")]
+        namespaces = []
+        for kind in ("net", "user", "pid"):
+            link = Path(f"/proc/self/ns/{kind}")
+            namespaces.append(link.stat().st_ino)
     except OSError:
         return ""
-    identity = repr((kernel, spaces, os.geteuid()))
+    identity = repr((kernel, namespaces, os.geteuid()))
     return sha256(identity.encode()).hexdigest()[:16]
 
 
@@ -407,7 +450,8 @@ def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> 
         except ConnectionRefusedError:
             return None
         on_failure.pop_all()
-    return SameHost(connector.connections, remote_reads=all(readable.values()))
+    all_are_readable = all(readable.values())
+    return SameHost(connector.connections, remote_reads=all_are_readable)
 
 
 class _ProcessClaim(NamedTuple):
@@ -441,7 +485,8 @@ class _Connector:
         self._ranks = ranks
         self._timeout = timeout
         self._token = secrets.token_hex(16)
-        self._probe = ctypes.create_string_buffer(self._token.encode())  # Peers try to read this.
+        # Peers try to read this copy of the token, to learn whether the kernel allows that.
+        self._token_buffer = ctypes.create_string_buffer(self._token.encode())
         self._endpoints: dict[int, _ProcessClaim] = {}
         self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
         self._sockets: list[socket.socket] = []
@@ -457,13 +502,15 @@ class _Connector:
             result = step()
         except OSError:
             result = None
+        write_record(self._store, f"{name}/{self._rank}", result)
+
         keys = [f"{name}/{rank}" for rank in self._ranks]
-        self._store.set(f"{name}/{self._rank}", encode(result).decode())
         self._store.wait(keys, timedelta(seconds=self._timeout))
         values = self._store.multi_get(keys)
         results = {}
         for rank, value in zip(self._ranks, values, strict=True):
-            results[rank] = parse(kind | None, value, self._name_record(name, rank))
+            what = self._name_record(name, rank)
+            results[rank] = parse(kind | None, value, what)
         # This rank does not depend on the store to learn of its own failure.
         if result is None or None in results.values():
             raise ConnectionRefusedError
@@ -471,17 +518,18 @@ class _Connector:
 
     def gather_endpoints(self, stack: ExitStack) -> None:
         """Listen until ``stack`` is closed, and learn where the other ranks do."""
-        self._endpoints = self.all_gather("listen", lambda: self.listen(stack), _ProcessClaim)
+        listen = partial(self.listen, stack)
+        self._endpoints = self.all_gather("listen", listen, _ProcessClaim)
         for rank, endpoint in self._endpoints.items():
-            # Any other name could lead to a socket of another program of this user.
-            if not _TOKEN.fullmatch(endpoint.token) or endpoint.pid <= 0:
+            # A name other than a token could lead to a socket of another program of this user.
+            is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
+            if not is_valid:
                 what = self._name_record("listen", rank)
                 raise malformed(what, encode(endpoint), "expected a token and a process ID")
 
     def listen(self, stack: ExitStack) -> _ProcessClaim:
         """Open a listening socket."""
-        self._listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        self._listener.settimeout(0)
+        self._listener = stack.enter_context(_new_socket())
         self._listener.bind(_socket_name(self._token))
         self._listener.listen(socket.SOMAXCONN)
         return _ProcessClaim(self._token, os.getpid())
@@ -491,9 +539,8 @@ class _Connector:
         for rank, endpoint in self._endpoints.items():
             if rank >= self._rank:
                 continue
-            sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            sock = _new_socket()
             self._sockets.append(sock)
-            sock.settimeout(0)
             sock.connect(_socket_name(endpoint.token))
             pid = _pid_of_same_user(sock)
             if pid != endpoint.pid:
@@ -503,9 +550,10 @@ class _Connector:
 
     def accept(self) -> bool:
         """Accept the connections of all higher ranks, which are already queued."""
+        peer_count = len(self._ranks) - 1
         # Any user can connect to an abstract socket, but the queue has only this many places.
         for _ in range(socket.SOMAXCONN + 1):
-            if len(self.connections) == len(self._ranks) - 1:
+            if len(self.connections) == peer_count:
                 return True
             sock, _ = self._listener.accept()
             self._sockets.append(sock)
@@ -522,7 +570,8 @@ class _Connector:
                 self._receive_greeting(connection.socket, connection.pid, candidates=[rank])
         for rank, connection in self.connections.items():
             token = self._endpoints[rank].token
-            if not _is_readable(token, connection.pid, self._addresses[rank]):
+            address = self._addresses[rank]
+            if not _is_readable(token, connection.pid, address):
                 return False
         return True
 
@@ -531,6 +580,7 @@ class _Connector:
         _close(self._sockets)
 
     def _admit(self, sock: socket.socket) -> None:
+        """Keep an accepted socket, or raise an ``OSError`` unless it leads to a higher rank."""
         sock.settimeout(0)
         pid = _pid_of_same_user(sock)
         higher = [rank for rank in self._ranks if rank > self._rank]
@@ -557,8 +607,9 @@ class _Connector:
     def _add(self, rank: int, pid: int, sock: socket.socket) -> None:
         """Greet a peer, and keep the connection to it."""
         # The kernel may cap the requested buffer size.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
-        greeting = _GREETING.pack(self._rank, ctypes.addressof(self._probe), self._token.encode())
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        address = ctypes.addressof(self._token_buffer)
+        greeting = _GREETING.pack(self._rank, address, self._token.encode())
         sock.send(greeting, socket.MSG_NOSIGNAL)
         self.connections[rank] = _Connection(self._rank, rank, pid, sock)
 
@@ -566,7 +617,15 @@ class _Connector:
         return f"the value of '{name}/{rank}' that rank {self._rank} read from the store"
 
 
+def _new_socket() -> socket.socket:
+    """Return a non-blocking Unix socket that preserves the boundaries between frames."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sock.settimeout(0)
+    return sock
+
+
 def _socket_name(token: str) -> str:
+    """Return an abstract name, which begins with a null byte and has no file."""
     return f"\0torch-collectives/{token}"
 
 
@@ -584,7 +643,9 @@ def _pid_of_same_user(sock: socket.socket) -> int:
 
 
 def _is_readable(token: str, pid: int, address: int) -> bool:
-    buffer = ctypes.create_string_buffer(len(token))
+    """Return whether this process can read the token at an address in process ``pid``."""
+    size = len(token)
+    buffer = ctypes.create_string_buffer(size)
     with suppress(OSError):
-        _read_remote(pid, address, ctypes.addressof(buffer), len(token))
+        _read_remote(pid, address, ctypes.addressof(buffer), size)
     return buffer.raw == token.encode()

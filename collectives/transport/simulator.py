@@ -3,6 +3,8 @@
 A rank runs until it blocks on a message, and then the next rank runs. A deadlock is therefore
 detected exactly, without a timeout. An envelope is buffered. As on gloo and NCCL, any other send
 reads its tensor and completes only when the matching receive has been posted.
+
+Only one thread runs at a time, so nothing here needs a lock.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from ..utils.reporting import RankAndSize, rank_error
 from . import memory_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from torch import Tensor
 
@@ -63,15 +65,34 @@ class _PostedMessage:
     tensor: Tensor | None
     exchange: object
     done: bool = False
-    data: bytes = b""  # the contents of an envelope or of a buffered send
+    data: bytes = b""  # The contents of an envelope or of a buffered send.
 
     def __str__(self) -> str:
-        if (tensor := self.tensor) is None:
-            verb = "waits for" if self.receive else "addresses"
-            return f"rank {self.rank} {verb} rank {self.peer} in {self.exchange}"
-        what = f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
-        direction = f"receives {what} from" if self.receive else f"sends {what} to"
-        return f"rank {self.rank} {direction} rank {self.peer} in {self.exchange}"
+        return f"rank {self.rank} {self._action()} rank {self.peer} in {self.exchange}"
+
+    def _action(self) -> str:
+        if self.tensor is None:
+            return "waits for" if self.receive else "addresses"
+        dtype = str(self.tensor.dtype).removeprefix("torch.")
+        what = f"{dtype}{list(self.tensor.shape)}"
+        if self.receive:
+            return f"receives {what} from"
+        return f"sends {what} to"
+
+
+@dataclass(slots=True)
+class _RankProgress:
+    """The number of exchanges that a rank has posted, and the label of the latest one."""
+
+    count: int = 0
+    latest: object = "none"
+
+
+class _SharedError(NamedTuple):
+    """An error that every rank raises."""
+
+    kind: type[Exception]
+    text: str
 
 
 class World:
@@ -90,18 +111,20 @@ class World:
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
+        # The messages that have no counterpart yet, by (source, destination, is_envelope). Each
+        # queue holds either sends or receives, since a send and a receive would have met.
         self._posted: dict[tuple[int, int, bool], deque[_PostedMessage]] = {}
-        # The number of exchanges that each rank has posted, and the latest one.
-        self._progress: list[tuple[int, object]] = [(0, "none")] * size
+        self._progress = [_RankProgress() for _ in range(size)]
+
         # A rank blocks on its queue in `_turns`, and the scheduler blocks on `_paused`.
         self._turns: list[SimpleQueue[None]] = [SimpleQueue() for _ in range(size)]
         self._paused: SimpleQueue[None] = SimpleQueue()
-        self._ready = deque(range(size))
-        self._waiting: dict[int, Sequence[_PostedMessage]] = {}
-        self._running = 0
-        # The error to raise on all ranks, and the first exception that escaped a program.
-        self._error: tuple[type[Exception], str] | None = None
-        self._failure: BaseException | None = None
+        self._ready = deque(range(size))  # The ranks that can run.
+        self._waiting: dict[int, Sequence[_PostedMessage]] = {}  # What each blocked rank waits for.
+        self._running = 0  # The rank that has the turn.
+
+        self._error: _SharedError | None = None
+        self._failure: BaseException | None = None  # The first exception that escaped a program.
 
     def run(self, program: Callable[[SimulatedTransport], T]) -> list[T]:
         """Run ``program`` on every rank, and return the results in rank order.
@@ -111,13 +134,16 @@ class World:
             BaseException: The first exception that ``program`` raised on any rank.
         """
         results: dict[int, T] = {}
-        grad, inference = torch.is_grad_enabled(), torch.is_inference_mode_enabled()
+        # These modes are thread-local, so the ranks would not inherit them.
+        grad_enabled = torch.is_grad_enabled()
+        inference_enabled = torch.is_inference_mode_enabled()
 
         def main(rank: int) -> None:
             try:
                 self._await_turn(rank)
-                with torch.inference_mode(inference), torch.set_grad_enabled(grad):
-                    results[rank] = program(SimulatedTransport(self, rank))
+                with torch.inference_mode(inference_enabled), torch.set_grad_enabled(grad_enabled):
+                    transport = SimulatedTransport(self, rank)
+                    results[rank] = program(transport)
             except RankEnded:
                 pass
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
@@ -128,116 +154,139 @@ class World:
         self._run_threads(main)
         if self._failure is not None:
             raise self._failure
-        unmatched = [end for ends in self._posted.values() for end in ends]
+        unmatched: list[_PostedMessage] = []
+        for queue in self._posted.values():
+            unmatched += queue
         if unmatched and self._error is None:
             raise ExchangeMismatch(_report("unmatched messages", unmatched, _REMEDY))
         return [results[rank] for rank in range(self.size)]
 
-    def post(self, rank: int, ends: Sequence[_PostedMessage], exchange: object) -> None:
+    def post(self, rank: int, messages: Sequence[_PostedMessage], exchange: object) -> None:
         """Post sends and receives of one exchange on ``rank``.
 
         Raises:
             ExchangeError: A send and its receive are incompatible, or the simulation has failed.
         """
         self._check(rank)
-        if self._random is not None:  # lets other ranks run first
+        if self._random is not None:  # A random schedule may let other ranks run first.
             self._ready.append(rank)
             self._pause(rank)
-        count, latest = self._progress[rank]
-        self._progress[rank] = count + (exchange is not latest), exchange
-        for end in ends:
-            self._match(end)
+        progress = self._progress[rank]
+        if exchange is not progress.latest:
+            progress.count += 1
+            progress.latest = exchange
+        for message in messages:
+            self._match(message)
 
     def count(self, source: int, destination: int, nbytes: int) -> None:
         """Add a message to the traffic."""
-        messages, size = self.traffic.get((source, destination), (0, 0))
-        self.traffic[source, destination] = Traffic(messages + 1, size + nbytes)
+        edge = (source, destination)
+        messages, total_bytes = self.traffic.get(edge, (0, 0))
+        self.traffic[edge] = Traffic(messages=messages + 1, bytes=total_bytes + nbytes)
 
-    def wait(self, rank: int, ends: Sequence[_PostedMessage]) -> None:
+    def wait(self, rank: int, messages: Sequence[_PostedMessage]) -> None:
         """Yield to other ranks until the messages have been delivered.
 
         Raises:
             ExchangeError: The simulation deadlocked or failed.
         """
-        if not _done(ends):
+        if not _all_done(messages):
             self._check(rank)
-            self._waiting[rank] = ends
+            self._waiting[rank] = messages
             self._pause(rank)
-        if not _done(ends):
+        if not _all_done(messages):  # Only an error wakes a rank before its messages are done.
             self._check(rank)
 
     def fail_everywhere(self, kind: type[Exception], text: str) -> None:
         """Raise an error on every rank, in its current wait or at its next exchange."""
         if self._error is None:
-            self._error = kind, text
+            self._error = _SharedError(kind, text)
         self._ready.extend(sorted(self._waiting))
         self._waiting.clear()
 
-    # ---- messages ----
+    # ---- messages --------------------------------------------------------------------------------
 
-    def _match(self, end: _PostedMessage) -> None:
+    def _match(self, message: _PostedMessage) -> None:
         """Deliver the message if its counterpart has been posted, and queue it otherwise."""
-        if self._buffered and not end.receive and end.tensor is not None:
-            end.data, end.done = bytes(memory_of(end.tensor)), True
-        source, destination = (end.peer, end.rank) if end.receive else (end.rank, end.peer)
-        key = source, destination, end.tensor is None
-        ends = self._posted.setdefault(key, deque())
-        if not ends or ends[0].receive == end.receive:
-            ends.append(end)
-            return
-        other = ends.popleft()
-        if not ends:
-            del self._posted[key]
-        self._move(*((other, end) if end.receive else (end, other)))
-        if other.rank in self._waiting and _done(self._waiting[other.rank]):
-            del self._waiting[other.rank]
-            self._ready.append(other.rank)
-
-    def _move(self, send: _PostedMessage, recv: _PostedMessage) -> None:
-        source, target = send.tensor, recv.tensor
-        if source is None or target is None:
-            recv.data = send.data
-        elif (source.dtype, source.numel()) == (target.dtype, target.numel()):
-            # A raw copy bypasses autograd and dispatch modes, as a real transport does.
-            memory_of(target)[:] = send.data or memory_of(source)
-            self.count(send.rank, recv.rank, source.nbytes)
+        is_envelope = message.tensor is None
+        if message.receive:
+            route = (message.peer, message.rank, is_envelope)
         else:
-            text = _report("a send does not match its receive", [send, recv], _REMEDY)
+            route = (message.rank, message.peer, is_envelope)
+            if self._buffered and message.tensor is not None:
+                message.data = bytes(memory_of(message.tensor))
+                message.done = True
+
+        queue = self._posted.setdefault(route, deque())
+        if not queue or queue[0].receive == message.receive:
+            queue.append(message)
+            return
+        counterpart = queue.popleft()
+        if not queue:
+            del self._posted[route]
+
+        if message.receive:
+            self._deliver(send=counterpart, receive=message)
+        else:
+            self._deliver(send=message, receive=counterpart)
+        self._wake_if_done(counterpart.rank)
+
+    def _deliver(self, *, send: _PostedMessage, receive: _PostedMessage) -> None:
+        source = send.tensor
+        target = receive.tensor
+        if source is None or target is None:  # This is an envelope.
+            receive.data = send.data
+        elif source.dtype == target.dtype and source.numel() == target.numel():
+            # A raw copy bypasses autograd and dispatch modes, as a real transport does.
+            data = send.data or memory_of(source)
+            memory_of(target)[:] = data
+            self.count(send.rank, receive.rank, source.nbytes)
+        else:
+            text = _report("a send does not match its receive", [send, receive], _REMEDY)
             self.fail_everywhere(ExchangeMismatch, text)
             raise ExchangeMismatch(text)
-        send.done = recv.done = True
+        send.done = True
+        receive.done = True
+
+    def _wake_if_done(self, rank: int) -> None:
+        awaited = self._waiting.get(rank)
+        if awaited is not None and _all_done(awaited):
+            del self._waiting[rank]
+            self._ready.append(rank)
 
     def _explain_deadlock(self) -> str:
-        # The ranks with the least progress are closest to the root cause.
-        ranks = sorted(self._waiting, key=lambda rank: (self._progress[rank][0], rank))
-        waiting = [next(end for end in self._waiting[rank] if not end.done) for rank in ranks]
-        ended = [
-            f"rank {rank} has finished; last exchange: {self._progress[rank][1]}"
-            for rank in sorted({end.peer for end in waiting} - self._waiting.keys())
-        ]
-        what = f"deadlock: {len(waiting)} of {self.size} ranks wait for a message"
-        at = {end.rank: end.exchange for end in waiting}
-        pairs = [(end.rank, end.peer) for end in waiting if end.peer in at]
-        diagnoses = [
-            diagnosis
-            for a, b in pairs
-            if a < b or (b, a) not in pairs
-            if (diagnosis := _diagnose(a, at[a], b, at[b]))
-        ]
-        problems = [problem for problem, _ in diagnoses]
-        remedy = diagnoses[0][1] if diagnoses else _remedy_for_absence(waiting[0].exchange)
-        return _report(what, [*problems, *ended, *waiting], remedy)
+        # The ranks with the least progress are closest to the root cause, so they come first.
+        ranks = sorted(self._waiting)
+        ranks.sort(key=lambda rank: self._progress[rank].count)
+        awaited = [_first_pending(self._waiting[rank]) for rank in ranks]
 
-    # ---- scheduling ----
+        diagnoses = _diagnose_waits(awaited)
+        lines: list[object] = [problem for problem, _ in diagnoses]
+        peers = {message.peer for message in awaited}
+        for peer in sorted(peers):
+            if peer not in self._waiting:
+                latest = self._progress[peer].latest
+                lines.append(f"rank {peer} has finished; last exchange: {latest}")
+        lines += awaited
+
+        if diagnoses:
+            _, remedy = diagnoses[0]
+        else:
+            remedy = _remedy_for_absence(awaited[0].exchange)
+        what = f"deadlock: {len(awaited)} of {self.size} ranks wait for a message"
+        return _report(what, lines, remedy)
+
+    # ---- scheduling ------------------------------------------------------------------------------
 
     def _run_threads(self, main: Callable[[int], None]) -> None:
         """Run ``main(rank)`` on one thread per rank, and join all threads."""
         threads: list[threading.Thread] = []
         # Each thread gets its own intra-op pool, so divide the cores among the ranks.
         cores = torch.get_num_threads()
-        torch.set_num_threads(max(1, cores // self.size))
+        cores_per_rank = max(1, cores // self.size)
+        torch.set_num_threads(cores_per_rank)
         try:
-            stack = threading.stack_size(_STACK_BYTES)
+            previous_stack_size = threading.stack_size(_STACK_BYTES)
             try:
                 for rank in range(self.size):
                     name = f"simulated rank {rank}"
@@ -245,27 +294,31 @@ class World:
                     thread.start()
                     threads.append(thread)
             finally:
-                threading.stack_size(stack)
+                threading.stack_size(previous_stack_size)
             self._schedule()
-        except BaseException:  # on Ctrl-C, also interrupt the running rank
+        except BaseException:  # Ctrl-C reaches only this thread, so pass it on to the running rank.
             if self._running < len(threads):
-                ident = ctypes.c_ulong(threads[self._running].ident or 0)
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(RankEnded))
+                _end_thread(threads[self._running])
             raise
         finally:
             self.stopping = True
-            for rank in sorted(range(len(threads)), key=lambda rank: rank != self._running):
+            # The running rank ends first, so that two ranks never run at once.
+            ranks = list(range(len(threads)))
+            ranks.sort(key=lambda rank: rank != self._running)
+            for rank in ranks:
                 self._turns[rank].put(None)
                 threads[rank].join()
             self.finished = True
             torch.set_num_threads(cores)
 
     def _schedule(self) -> None:
+        """Give the turn to one ready rank after the other, until all have ended."""
         while (self._ready or self._waiting) and not self.stopping:
             if not self._ready:
                 self.fail_everywhere(ExchangeMismatch, self._explain_deadlock())
             if self._random is not None:
-                self._ready.rotate(self._random.randrange(len(self._ready)))
+                steps = self._random.randrange(len(self._ready))
+                self._ready.rotate(steps)
             self._running = self._ready.popleft()
             self._turns[self._running].put(None)
             self._await_pause()
@@ -294,6 +347,7 @@ class World:
             self.stopping = True
 
     def _check(self, rank: int) -> None:
+        """Raise if the simulation has ended or failed."""
         if self.finished:
             raise rank_error(
                 RankAndSize(rank=rank, size=self.size),
@@ -305,8 +359,7 @@ class World:
         if self.stopping:
             raise RankEnded
         if self._error is not None:
-            kind, text = self._error
-            raise kind(text)
+            raise self._error.kind(self._error.text)
 
 
 class SimulatedTransport:
@@ -314,7 +367,8 @@ class SimulatedTransport:
 
     def __init__(self, world: World, rank: int) -> None:
         self._world = world
-        self.rank, self.size = rank, world.size
+        self.rank = rank
+        self.size = world.size
 
     def __deepcopy__(self, memo: dict[int, object]) -> SimulatedTransport:
         """Return ``self``, so that a copied module stays in the same simulation."""
@@ -328,20 +382,21 @@ class SimulatedTransport:
     ) -> None:
         """Send an envelope; see :meth:`World.post` for the errors."""
         data = b"".join([header, *map(memory_of, payload)])
-        end = _PostedMessage(
+        envelope = _PostedMessage(
             self.rank, peer, receive=False, tensor=None, exchange=label, done=True, data=data
         )
-        self._world.post(self.rank, [end], label)
+        self._world.post(self.rank, [envelope], label)
         if payload:
-            self._world.count(self.rank, peer, len(data) - len(header))
+            payload_bytes = len(data) - len(header)
+            self._world.count(self.rank, peer, payload_bytes)
 
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:
         """Return the next envelope from ``peer``; see :meth:`World.wait` for the errors."""
         del deadline  # Deadlocks are detected immediately.
-        end = _PostedMessage(self.rank, peer, receive=True, tensor=None, exchange=label)
-        self._world.post(self.rank, [end], label)
-        self._world.wait(self.rank, [end])
-        return end.data
+        envelope = _PostedMessage(self.rank, peer, receive=True, tensor=None, exchange=label)
+        self._world.post(self.rank, [envelope], label)
+        self._world.wait(self.rank, [envelope])
+        return envelope.data
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
         """Return the peers in the given order."""
@@ -349,9 +404,12 @@ class SimulatedTransport:
 
     def post(self, messages: Sequence[Message], label: object) -> list[SimulatedWork]:
         """Start all messages of one exchange; see :meth:`World.post` for the errors."""
-        ends = [_PostedMessage(self.rank, m.peer, m.receive, m.tensor, label) for m in messages]
-        self._world.post(self.rank, ends, label)
-        return [SimulatedWork(self._world, self.rank, ends)]
+        posted = [
+            _PostedMessage(self.rank, peer, receive=receive, tensor=tensor, exchange=label)
+            for tensor, peer, receive in messages
+        ]
+        self._world.post(self.rank, posted, label)
+        return [SimulatedWork(self._world, self.rank, posted)]
 
     def alive(self) -> bool:
         """Return whether the simulation is still running."""
@@ -368,23 +426,56 @@ class SimulatedWork:
     peer = None  # No watchdog needs to know.
     in_background = True
 
-    def __init__(self, world: World, rank: int, ends: Sequence[_PostedMessage]) -> None:
-        self._world, self._rank, self._ends = world, rank, ends
+    def __init__(self, world: World, rank: int, messages: Sequence[_PostedMessage]) -> None:
+        self._world = world
+        self._rank = rank
+        self._messages = messages
 
     def wait(self, deadline: float) -> None:
         """Wait for delivery; see :meth:`World.wait` for the errors."""
         del deadline  # Deadlocks are detected immediately.
-        self._world.wait(self._rank, self._ends)
+        self._world.wait(self._rank, self._messages)
 
 
-def _done(ends: Sequence[_PostedMessage]) -> bool:
-    return all(end.done for end in ends)
+def _all_done(messages: Sequence[_PostedMessage]) -> bool:
+    return all(message.done for message in messages)
 
 
-def _diagnose(rank: int, label: object, other_rank: int, other: object) -> tuple[str, str] | None:
-    """Return a problem and its remedy. Labels belong to the engine, which is a higher layer."""
-    diagnose = getattr(label, "diagnose", None)
-    return None if diagnose is None else diagnose(rank, other, other_rank)
+def _first_pending(messages: Sequence[_PostedMessage]) -> _PostedMessage:
+    return next(message for message in messages if not message.done)
+
+
+def _end_thread(thread: threading.Thread) -> None:
+    """Raise :class:`RankEnded` in another thread, at its next Python instruction."""
+    thread_id = ctypes.c_ulong(thread.ident or 0)
+    exception = ctypes.py_object(RankEnded)
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, exception)
+
+
+# ---- reports -------------------------------------------------------------------------------------
+# The label of an exchange belongs to the engine, which is a higher layer. These functions therefore
+# look up its methods by name.
+
+
+def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[tuple[str, str]]:
+    """Compare the exchange of each waiting rank with its peer's. Return problems and remedies."""
+    awaited_by_rank = {message.rank: message for message in awaited}
+    diagnoses = []
+    for ours in awaited:
+        theirs = awaited_by_rank.get(ours.peer)
+        if theirs is None:
+            continue
+        # If two ranks wait for each other, only the lower one compares.
+        is_mutual = theirs.peer == ours.rank
+        if is_mutual and ours.rank >= theirs.rank:
+            continue
+        diagnose = getattr(ours.exchange, "diagnose", None)
+        if diagnose is None:
+            continue
+        diagnosis = diagnose(ours.rank, theirs.exchange, theirs.rank)
+        if diagnosis:
+            diagnoses.append(diagnosis)
+    return diagnoses
 
 
 def _remedy_for_absence(label: object) -> str:
@@ -392,7 +483,12 @@ def _remedy_for_absence(label: object) -> str:
     return _REMEDY if remedy is None else remedy()
 
 
-def _report(what: str, items: Iterable[object], remedy: str) -> str:
-    lines = [str(item) for item in items]
-    more = [f"... and {len(lines) - _LINES_SHOWN} more"] if len(lines) > _LINES_SHOWN else []
-    return "\n  ".join([f"simulate: {what}", *lines[:_LINES_SHOWN], *more, remedy])
+def _report(what: str, items: Sequence[object], remedy: str) -> str:
+    """Return an error message with one line for each of the first items."""
+    lines = [f"simulate: {what}"]
+    lines += map(str, items[:_LINES_SHOWN])
+    omitted = len(items) - _LINES_SHOWN
+    if omitted > 0:
+        lines.append(f"... and {omitted} more")
+    lines.append(remedy)
+    return "\n  ".join(lines)

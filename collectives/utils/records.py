@@ -104,6 +104,22 @@ def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_B
         raise malformed(what, data, f"expected {error}") from None
 
 
+def write_record(store: Store, key: str, record: object) -> None:
+    """Set a key of the store to an encoded record."""
+    store.set(key, encode(record).decode())
+
+
+def write_records(store: Store, records: Mapping[str, object]) -> None:
+    """Set several keys of the store to encoded records, in one request."""
+    values = [encode(record) for record in records.values()]
+    store.multi_set(list(records), values)  # type: ignore[attr-defined]  # not in the stubs
+
+
+def write_record_if_unset(store: Store, key: str, record: object) -> bytes:
+    """Set a key unless another process has done so, and return the value that it has now."""
+    return store.compare_set(key, "", encode(record).decode())
+
+
 def read_counter(store: Store, key: str, what: str) -> int:
     """Return the value of a counter, which starts at 0, in one request.
 
