@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 _DISCOVER = "shapes='discover'"
 _WITH_LIKE = ("shift", "exchange", "permute", "neighbor_allgather", "neighbor_alltoall")
-_SPEC = re.compile(r"(\w+)\[[\d, ]*\]")
+_WITH_ONLY_DISCOVER = ("ring_pass", "broadcast", "scatter")
+_GATHERS = ("all_gather", "gather")
+_SPEC = re.compile(r"(\w+)\[[\d, ]*\]")  # The dtype and the shape of a tensor, as in float32[2, 3].
+_PYTHON_VALUE = re.compile(r"\bvalue\b")  # A leaf of a pytree that is not a tensor.
 _DTYPE_OPTION = re.compile(r"dtype=[\w./]+")
 
 _ON_ALL_RANKS = (
@@ -72,7 +75,8 @@ def diagnose(one: Side, other: Side) -> Diagnosis | None:
     """
     first, second = sorted([one, other])  # Both ranks then use the same words.
     for compare in (_compare_passes, _compare_calls, _compare_arguments, _compare_modes):
-        if diagnosis := compare(first, second):
+        diagnosis = compare(first, second)
+        if diagnosis is not None:
             return diagnosis
     return None
 
@@ -109,22 +113,26 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
 
     sent = ours.sent
     expected = theirs.expected
-    if sent == expected:  # Descriptions are abbreviated.
+    if sent == expected:  # The difference is in a part that the descriptions leave out.
         return Diagnosis(
             f"{sender} does not send what {receiver} expects in {sender.description.operation}",
             "Pass the same options on all ranks, and pytrees with the same structure, shapes and"
             " dtypes. The difference is in a part that is too long to show.",
         )
-    if ours.sent == ours.expected and theirs.sent == theirs.expected:
+    if ours.is_symmetric and theirs.is_symmetric:
         contrast = _contrast({sender.rank: sent, receiver.rank: expected})
     else:
         contrast = f"{sender} sends {sent}, but {receiver} expects {expected}"
 
-    if sender.description.phase == "metadata" or _structures(sent) != _structures(expected):
-        return Diagnosis(f"the pytrees differ in structure: {contrast}", _same_structure(name))
+    is_metadata = sender.description.phase == "metadata"
+    if is_metadata or _structures(sent) != _structures(expected):
+        problem = f"the pytrees differ in structure: {contrast}"
+        return Diagnosis(problem, _same_structure(name))
     if _dtypes_differ(sent, expected):
-        return Diagnosis(f"the dtypes differ: {contrast}", _same_dtypes(name))
-    return Diagnosis(f"the shapes differ: {contrast}", _same_shapes(name))
+        problem = f"the dtypes differ: {contrast}"
+        return Diagnosis(problem, _same_dtypes(name))
+    problem = f"the shapes differ: {contrast}"
+    return Diagnosis(problem, _same_shapes(name))
 
 
 def remedy_for_absence(waiting: Description) -> str:
@@ -145,23 +153,23 @@ def _compare_passes(first: Side, second: Side) -> Diagnosis | None:
         if ours.phase == theirs.phase and ours.operation == theirs.operation:
             return None
         return diagnose_skipped_backward(first, second)
-    if second.description.is_backward:
-        return _diagnose_forward_and_backward(first, second)
-    if first.description.is_backward:
-        return _diagnose_forward_and_backward(second, first)
+    if theirs.is_backward:
+        return _diagnose_forward_and_backward(forward=first, backward=second)
+    if ours.is_backward:
+        return _diagnose_forward_and_backward(forward=second, backward=first)
     return None
 
 
-def _diagnose_forward_and_backward(forward: Side, backward: Side) -> Diagnosis:
+def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosis:
     call = forward.description
     gradient = backward.description
     contrast = f"{forward.activity}, but {backward.activity}"
-    # A rank that has yet to reach the join that its peer has passed cannot have skipped anything,
-    # unless it has abandoned the step. Without step numbers, a repeated call suggests that.
+    # If the peer has called join and the forward rank has not, that rank is behind and makes an
+    # extra call. The exception is a rank that has abandoned the step and begun the next one.
     is_before_join = bool(call.unjoined) and not gradient.unjoined
     is_next_step = call.step != gradient.step
-    if not call.step:
-        is_next_step = is_next_step or call.operation == gradient.operation
+    if not call.step and call.operation == gradient.operation:
+        is_next_step = True  # Without step numbers, a repeated call suggests a new step.
     if is_before_join and not is_next_step and not gradient.retained:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
     remedy = _run_backward(gradient)
@@ -174,8 +182,9 @@ def _run_backward(*gradients: Description) -> str:
     """Return the remedies for a backward exchange that one rank does not run."""
     if any(gradient.retained for gradient in gradients):
         return _JOIN_FIRST
-    remedies = ["Call backward() on every rank, after loss = exchange.join(loss).", _USE_GRAD]
-    if not any(gradient.unjoined for gradient in gradients):  # The program already calls join.
+    if any(gradient.unjoined for gradient in gradients):
+        remedies = ["Call backward() on every rank, after loss = exchange.join(loss).", _USE_GRAD]
+    else:  # The program already calls join.
         remedies = [_USE_GRAD, "Every rank must call exchange.join(loss).backward()."]
     if any(gradient.grad for gradient in gradients):  # Only neighbor operations have a grad mode.
         remedies.append(_USE_NO_GRAD)
@@ -194,7 +203,8 @@ def _compare_calls(first: Side, second: Side) -> Diagnosis | None:
             " Otherwise, make the calls in the same order on all ranks.",
         )
     if ours.name != theirs.name:
-        contrast = _contrast({first.rank: repr(ours.name), second.rank: repr(theirs.name)})
+        names = {first.rank: repr(ours.name), second.rank: repr(theirs.name)}
+        contrast = _contrast(names)
         return Diagnosis(
             f"the names of the Exchanges differ: {contrast}",
             "Use the Exchanges in the same order on all ranks, and give each the same name= on all"
@@ -215,8 +225,8 @@ def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
     earlier = behind.description
     later = ahead.description
     if _name(earlier) == _name(later):
-        contrast = _contrast({side.rank: _format_step(side) for side in (first, second)})
-        problem = f"the steps differ: {contrast}"
+        steps = {first.rank: _format_step(first), second.rank: _format_step(second)}
+        problem = f"the steps differ: {_contrast(steps)}"
         remedy = (
             f"Make this call equally often in each step on all ranks: {ahead} has skipped one, or"
             f" {behind} makes an extra one. If you call mark_step, pass the same numbers on all"
@@ -234,7 +244,8 @@ def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
 
 
 def _step_numbers(side: Side) -> list[int]:
-    return [int(number) for number in re.findall(r"-?\d{1,20}", side.description.step)]
+    numbers = re.findall(r"-?\d{1,20}", side.description.step)
+    return [int(number) for number in numbers]
 
 
 def _format_step(side: Side) -> str:
@@ -248,26 +259,25 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     ours = first.description
     theirs = second.description
     name = _name(ours)
-    only_one_discovers = (_DISCOVER in ours.operation) != (_DISCOVER in theirs.operation)
-    # These discover only the sizes of tensors, so a rank that has only values skips that.
-    values = _compare_values(first, second)
-    if values and only_one_discovers and name in ("all_gather", "gather"):
-        return values
-    if only_one_discovers:
-        discovers, other = (first, second) if _DISCOVER in ours.operation else (second, first)
-        remedy = f"Pass the same shapes= to {name} on all ranks."
-        if name in ("all_gather", "gather"):
-            remedy += " Pass sizes=, which replaces discovery, on all ranks or on none."
-        problem = f"shapes= differs: {discovers} uses {_DISCOVER} in {name}, but {other} does not"
-        return Diagnosis(problem, remedy)
+    first_discovers = _DISCOVER in ours.operation
+    second_discovers = _DISCOVER in theirs.operation
+    value_mismatch = _compare_values(first, second)
+    if first_discovers != second_discovers:
+        # A gather discovers only the sizes of tensors, so a rank that has only values skips that.
+        if value_mismatch and name in _GATHERS:
+            return value_mismatch
+        if first_discovers:
+            return _diagnose_discovery(name, discovering=first, other=second)
+        return _diagnose_discovery(name, discovering=second, other=first)
     if ours.operation == theirs.operation:
-        return values
+        return value_mismatch
 
-    contrast = f"{first.activity}, but {second.activity}"
     if _options_except_dtype(ours) == _options_except_dtype(theirs):
-        return values or Diagnosis(
-            f"the dtypes differ: {_contrast_dtypes(first, second)}", _same_dtypes(name)
-        )
+        if value_mismatch:
+            return value_mismatch
+        problem = f"the dtypes differ: {_contrast_dtypes(first, second)}"
+        return Diagnosis(problem, _same_dtypes(name))
+    contrast = f"{first.activity}, but {second.activity}"
     if "names_and_shapes=" in ours.operation:
         remedy = "Pass parameters with the same names, order, shapes and dtypes on all ranks."
         return Diagnosis(f"the parameters or the steps differ: {contrast}", remedy)
@@ -278,15 +288,28 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     )
 
 
+def _diagnose_discovery(name: str, *, discovering: Side, other: Side) -> Diagnosis:
+    problem = f"shapes= differs: {discovering} uses {_DISCOVER} in {name}, but {other} does not"
+    remedy = f"Pass the same shapes= to {name} on all ranks."
+    if name in _GATHERS:
+        remedy += " Pass sizes=, which replaces discovery, on all ranks or on none."
+    return Diagnosis(problem, remedy)
+
+
 def _compare_values(first: Side, second: Side) -> Diagnosis | None:
     """Recognize a rank that sends its Python values, which go first, to one that has none."""
-    with_values = [side for side in (first, second) if _sends_values(side.description)]
-    if len(with_values) != 1:
+    first_sends_values = _sends_values(first.description)
+    second_sends_values = _sends_values(second.description)
+    if first_sends_values == second_sends_values:
         return None
-    (has_value,) = with_values
-    other = second if has_value is first else first
-    pytrees = {side.rank: _Tensors.parse(side.description.tensors).sent for side in (first, second)}
-    if re.search(r"\bvalue\b", pytrees[other.rank]):
+    if first_sends_values:
+        has_value = first
+        other = second
+    else:
+        has_value = second
+        other = first
+    pytrees = {first.rank: _sent(first.description), second.rank: _sent(second.description)}
+    if _PYTHON_VALUE.search(pytrees[other.rank]):
         return None
     return Diagnosis(
         f"{has_value} has a Python value where {other} has a tensor: {_contrast(pytrees)}",
@@ -295,22 +318,31 @@ def _compare_values(first: Side, second: Side) -> Diagnosis | None:
 
 
 def _sends_values(description: Description) -> bool:
-    return description.phase == "metadata" and bool(re.search(r"\bvalue\b", description.tensors))
+    if description.phase != "metadata":
+        return False
+    return _PYTHON_VALUE.search(description.tensors) is not None
 
 
 def _options_except_dtype(description: Description) -> list[str]:
-    """Reductions name half-precision dtypes among their options, since they send float32."""
-    return re.findall(r"[^(), ]+", _DTYPE_OPTION.sub("", description.operation))
+    """Return the words of the operation and its options, without the option ``dtype=``.
+
+    A reduction sends half-precision tensors as float32, so it names their dtype in that option.
+    """
+    operation = _DTYPE_OPTION.sub("", description.operation)
+    return re.findall(r"[^(), ]+", operation)
 
 
 def _contrast_dtypes(first: Side, second: Side) -> str:
+    """Contrast what the ranks send or, where that hides the user's dtypes, those dtypes."""
     texts = {}
     for rank, description in (first, second):
-        texts[rank] = _Tensors.parse(description.tensors).sent
-        if option := _DTYPE_OPTION.search(description.operation):
+        text = _sent(description)
+        option = _DTYPE_OPTION.search(description.operation)
+        if option:
             dtypes = option[0].removeprefix("dtype=").replace("torch.", "")
-            if dtypes not in texts[rank]:
-                texts[rank] = dtypes
+            if dtypes not in text:
+                text = dtypes
+        texts[rank] = text
     return _contrast(texts)
 
 
@@ -324,7 +356,8 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
             remedy = "Use forward-mode AD, such as torch.func.jvp, on all ranks or on none."
         return Diagnosis(f"the phases of {ours.operation} differ: {contrast}", remedy)
     # Grad mode is irrelevant to a rank without differentiable tensors.
-    if ours.grad and theirs.grad and ours.grad != theirs.grad:
+    both_are_differentiable = ours.grad and theirs.grad
+    if both_are_differentiable and ours.grad != theirs.grad:
         contrast = _contrast({first.rank: ours.grad, second.rank: theirs.grad})
         return Diagnosis(
             f"the grad modes differ: {contrast}",
@@ -348,27 +381,44 @@ class _Tensors(NamedTuple):
     expected: str
     device: str
 
+    @property
+    def is_symmetric(self) -> bool:
+        """Whether the rank expects the same as it sends."""
+        return self.sent == self.expected
+
     @classmethod
     def parse(cls, text: str) -> _Tensors:
         """Split the text, and remove what depends only on the number of peers."""
         device = "cpu"
-        if suffix := re.search(r" on (\w+)$", text):
+        suffix = re.search(r" on (\w+)$", text)
+        if suffix:
             device = suffix[1]
             text = text[: suffix.start()]
         sent, _, expected = text.partition(" -> ")
-        return cls(_simplify(sent), _simplify(expected or sent), device)
+        expected = expected or sent
+        return cls(sent=_simplify(sent), expected=_simplify(expected), device=device)
+
+
+def _sent(description: Description) -> str:
+    return _Tensors.parse(description.tensors).sent
 
 
 def _simplify(text: str) -> str:
     text = re.sub(r" \d+ times$", "", text)
     text = re.sub(rf"(?<!\w)\(({_SPEC.pattern})\)", r"\1", text)  # One tensor needs no parentheses.
-    return text or "a single tensor"  # Its signature, which is all that metadata has, is empty.
+    # Metadata is described only by the signature of its pytree, which is empty for a tensor.
+    return text or "a single tensor"
 
 
 def _structures(text: str) -> set[str]:
     """Return the signatures of the pytrees. That of a single tensor is empty."""
-    channels = [channel for channel in text.split(" | ") if not channel.startswith("...")]
-    return {channel.partition(" as ")[2].rstrip(")") for channel in channels}
+    signatures = set()
+    for channel in text.split(" | "):
+        if channel.startswith("..."):  # This stands for the channels that were left out.
+            continue
+        _, _, signature = channel.partition(" as ")
+        signatures.add(signature.rstrip(")"))
+    return signatures
 
 
 def _dtypes_differ(sent: str, expected: str) -> bool:
@@ -392,7 +442,7 @@ def _same_dtypes(name: str) -> str:
 def _or_describe(name: str) -> str:
     if name in _WITH_LIKE:
         return f" If they are meant to differ, pass {_DISCOVER} or like=."
-    if name in ("ring_pass", "broadcast", "scatter"):
+    if name in _WITH_ONLY_DISCOVER:
         return f" If they are meant to differ, pass {_DISCOVER}."
     return ""
 
@@ -403,7 +453,7 @@ def _same_shapes(name: str) -> str:
             f"Pass {_DISCOVER} to {name} on all ranks, or give the incoming shapes with like=. If"
             " only the last batch is shorter, you can also drop it."
         )
-    if name in ("ring_pass", "broadcast", "scatter"):
+    if name in _WITH_ONLY_DISCOVER:
         return f"Pass {_DISCOVER} to {name} on all ranks, or use the same shapes on all of them."
     if name == "ring_attention":
         return f"Only the sequence length may differ between ranks, and only with {_DISCOVER}."
@@ -422,9 +472,12 @@ def _same_shapes(name: str) -> str:
 
 
 def _name(description: Description) -> str:
-    return description.operation.partition("(")[0]
+    """Return the name of the operation without its options, such as ``shift``."""
+    name, _, _ = description.operation.partition("(")
+    return name
 
 
 def _contrast(by_rank: dict[int, str]) -> str:
     """Format the values of two ranks, as in ``float32[2] on rank 0, but float32[3] on rank 1``."""
-    return ", but ".join(f"{by_rank[rank]} on rank {rank}" for rank in sorted(by_rank))
+    parts = [f"{by_rank[rank]} on rank {rank}" for rank in sorted(by_rank)]
+    return ", but ".join(parts)

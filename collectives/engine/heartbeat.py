@@ -28,7 +28,7 @@ from ..utils.records import encode, parse
 from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .diagnosis import remedy_for_absence
-from .progress import USUAL_TIMEOUT, Cause, Status
+from .progress import USUAL_TIMEOUT, Cause, RankStatus, Status
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
@@ -76,22 +76,27 @@ class Straggler(NamedTuple):
     @property
     def broken_link(self) -> tuple[int, int] | None:
         """The asker and the rank, if it is unreachable."""
-        return None if self.asker is None else (self.asker, self.rank)
+        if self.asker is None:
+            return None
+        return self.asker, self.rank
 
     @classmethod
-    def from_chain(cls, chain: Sequence[tuple[int, Status]]) -> Straggler:
+    def from_chain(cls, chain: Sequence[RankStatus]) -> Straggler:
         """Describe the end of a chain of ranks, each of which waits for the next."""
         for _, status in chain:
             if status.broken_link is not None:
                 asker, rank = status.broken_link
-                return cls("unreachable", rank, f"rank {asker} cannot reach rank {rank}", asker)
-        return cls.from_status(*chain[-1])
+                text = f"rank {asker} cannot reach rank {rank}"
+                return cls("unreachable", rank, text, asker=asker)
+        last = chain[-1]
+        return cls.from_status(last.rank, last.status)
 
     @classmethod
     def from_status(cls, rank: int, status: Status) -> Straggler:
         """Describe a rank by its own status."""
         if status.exit_reason:
-            return cls("left", rank, f"rank {rank} {status.exit_reason}")
+            text = f"rank {rank} {status.exit_reason}"
+            return cls("left", rank, text)
         if status.signal:
             text = f"rank {rank} has received {status.signal}, and its handler may be blocked"
             return cls("signaled", rank, text)
@@ -99,7 +104,8 @@ class Straggler(NamedTuple):
             text = f"rank {rank} is waiting too, for rank {status.peer} in {status.exchange}"
             return cls("waiting", rank, text)
         if not status.exchange:
-            return cls("unknown", rank, f"rank {rank} has not published its status")
+            text = f"rank {rank} has not published its status"
+            return cls("unknown", rank, text)
         text = f"rank {rank} is not in an exchange of this group; its last was {status.exchange}"
         return cls("elsewhere", rank, text)
 
@@ -121,6 +127,13 @@ class _Answer(NamedTuple):
 
     straggler: Straggler
     asked: float
+
+
+class _Warnings(NamedTuple):
+    """When a wait has begun, and how many entries of ``_WARN_AFTER`` it has been logged for."""
+
+    since: float
+    logged: int
 
 
 class Heartbeat:
@@ -151,7 +164,7 @@ class Heartbeat:
         self._round_trips: dict[int, list[float]] = {}  # The two shortest, by peer.
         self._notices: dict[int, Notice] = {}
         self._notified_at: float | None = None
-        self._warned: tuple[float, int] = (0.0, 0)  # The start of a wait, and its warnings so far.
+        self._warnings = _Warnings(since=0.0, logged=0)
         self._straggler: Straggler | None = None  # Of this rank's wait, at the last poll.
         self._stopped = threading.Event()
 
@@ -159,7 +172,10 @@ class Heartbeat:
         """Poll on a thread."""
 
         def beat() -> None:
-            while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
+            while True:
+                interval = min(_POLL_INTERVAL, stall_seconds() / 4)
+                if self._stopped.wait(interval):
+                    return
                 self.poll(time.monotonic())
 
         _running.add(self)
@@ -179,7 +195,9 @@ class Heartbeat:
         self._progress.broken_link = None if straggler is None else straggler.broken_link
         if wait is None:
             return
-        if now - wait.since <= stall_seconds():
+
+        has_stalled = now - wait.since > stall_seconds()
+        if not has_stalled:
             cause = None  # This exchange may yet complete, and be the last that this rank needs.
         if cause is None and straggler is not None:
             self._warn(wait, straggler, now)
@@ -198,37 +216,52 @@ class Heartbeat:
             # A short timeout would otherwise expire before anything is known.
             timeout = min(wait.timeout, wait.outage_timeout)
             first_question = min(silent_seconds(), timeout / 4)
-            if now - wait.since > first_question:
+            waited = now - wait.since
+            if waited > first_question:
                 self._ask(wait, now)
             return self._find_straggler(wait, now)
 
     def _ask(self, wait: Wait, now: float) -> None:
+        """Send a question to the peer, unless one is open or the last answer is recent."""
         peer = wait.peer
         if peer is None or peer in self._open_questions:
             return
         answer = self._answer_about(wait)
-        interval = max(_MIN_QUESTION_INTERVAL, poll_interval(now - wait.since))
+        waited = now - wait.since
+        interval = max(_MIN_QUESTION_INTERVAL, poll_interval(waited))
         if answer is not None and now < answer.asked + interval:
             return
-        if self._host.links.send_heartbeat(peer, _QUESTION):
+        was_sent = self._host.links.send_heartbeat(peer, _QUESTION)
+        if was_sent:
             self._open_questions[peer] = now
 
     def _receive_heartbeats(self, wait: Wait | None, now: float) -> None:
         for peer, data in self._host.links.receive_heartbeats():
             if data == _QUESTION:
-                straggler = self._describe_self(wait, now)
-                text = _shorten(straggler.text, MAX_HEARTBEAT_BYTES)
-                answer = straggler._replace(text=text)
-                self._host.links.send_heartbeat(peer, encode(answer))
+                self._send_answer(peer, wait, now)
             elif peer in self._open_questions:
-                asked = self._open_questions.pop(peer)
-                self._answers[peer] = _Answer(_parse_answer(peer, data), asked)
-                samples = [now - asked, *self._round_trips.get(peer, [])]
-                self._round_trips[peer] = sorted(samples)[:2]
+                self._record_answer(peer, data, now)
+
+    def _send_answer(self, peer: int, wait: Wait | None, now: float) -> None:
+        straggler = self._describe_self(wait, now)
+        text = _shorten(straggler.text, MAX_HEARTBEAT_BYTES)
+        answer = straggler._replace(text=text)
+        self._host.links.send_heartbeat(peer, encode(answer))
+
+    def _record_answer(self, peer: int, data: bytes, now: float) -> None:
+        asked = self._open_questions.pop(peer)
+        straggler = _parse_answer(peer, data)
+        self._answers[peer] = _Answer(straggler, asked)
+
+        round_trip = now - asked
+        earlier = self._round_trips.get(peer, [])
+        samples = sorted([round_trip, *earlier])
+        self._round_trips[peer] = samples[:2]
 
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
         """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
-        own = Straggler.from_status(self._rank, self._progress.status(wait))
+        status = self._progress.status(wait)
+        own = Straggler.from_status(self._rank, status)
         if own.state == "left":
             return own
         if wait is None:
@@ -238,7 +271,8 @@ class Heartbeat:
             return own
         if further.rank == self._rank and further.state != "unreachable":
             return own  # An old answer of this rank has come back around a cycle.
-        # A rank whose handler blocks inside a wait that is long over seems to be in a cycle.
+        # If a signal handler blocks during a wait, this rank still seems to wait after the message
+        # has arrived. Its peers then appear to form a cycle, but the handler is the real cause.
         if own.state == "signaled" and further.state == "waiting":
             return own
         return further
@@ -247,7 +281,9 @@ class Heartbeat:
         """Describe this rank if it waits for a lost one in another process group."""
         for other in _running.copy():
             found = other._straggler
-            if found is not None and found.state in ("unreachable", "held up"):
+            if found is None:
+                continue
+            if found.state in ("unreachable", "held up"):
                 text = f"rank {self._rank} is held up in another process group, where {found.text}"
                 return Straggler("held up", self._rank, text, is_lost=found.is_lost)
         return None
@@ -257,7 +293,9 @@ class Heartbeat:
         if wait.peer not in self._answers:
             return None
         answer = self._answers[wait.peer]
-        return answer if answer.asked >= wait.since else None
+        if answer.asked < wait.since:
+            return None
+        return answer
 
     def _patience(self, peer: int) -> float:
         """Return the seconds after which an answer of ``peer`` is overdue."""
@@ -267,6 +305,7 @@ class Heartbeat:
         return patience(samples[0])
 
     def _delay_of_a_failure(self, peer: int) -> float:
+        """Return the seconds for which a failing rank waits for a message from ``peer``."""
         return min(self._patience(peer), _MAX_DELAY_OF_A_FAILURE)
 
     def _find_straggler(self, wait: Wait, now: float) -> Straggler | None:
@@ -274,24 +313,35 @@ class Heartbeat:
         peer = wait.peer
         if peer is None:
             return Straggler("unknown", self._rank, "the ranks are connecting")
-        chain = self._watchdog.chain_of(wait) or [(peer, Status())]
-        _, published = chain[0]
+        chain = self._watchdog.chain_of(wait)
+        if not chain:
+            chain = [RankStatus(peer, Status())]
+        published = chain[0].status
         # gloo sends nothing while it connects, so only the store knows about such a rank.
         if wait.is_connecting or published.is_connecting:
             return Straggler.from_chain(chain)
-        silence = now - self._open_questions.get(peer, now)
+
+        asked = self._open_questions.get(peer, now)
+        silence = now - asked
         # In a long wait, a peer that holds the GIL for a moment does not count as lost.
         waited = now - wait.since
-        if silence > max(self._patience(peer), waited / 10):
+        allowed_silence = max(self._patience(peer), waited / 10)
+        if silence > allowed_silence:
             return self._describe_silence(wait, published, silence)
+
         answer = self._answer_about(wait)
-        return None if answer is None else answer.straggler
+        if answer is None:
+            return None
+        return answer.straggler
 
     def _describe_silence(self, wait: Wait, published: Status, seconds: float) -> Straggler:
+        """Describe a peer that has not answered, with the status that it has published."""
         peer = wait.peer
         assert peer is not None
         text = f"rank {self._rank} cannot reach rank {peer}"
-        if published.broken_link in ((self._rank, peer), (peer, self._rank)):
+        # A peer that has written about this link to the store is still running.
+        this_link = [(self._rank, peer), (peer, self._rank)]
+        if published.broken_link in this_link:
             text += ", although both are running, so the network between them is broken or full"
         else:
             text += f", which has not answered for {seconds:.0f} s"
@@ -304,31 +354,27 @@ class Heartbeat:
     # ---- warnings and timeouts -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
-        seconds = now - wait.since
-        timeout = wait.timeout
-        if straggler.state == "unreachable":
-            timeout = min(timeout, wait.outage_timeout)
-        scale = max(1.0, timeout / USUAL_TIMEOUT)
-        due = sum(seconds > scale * after for after in _WARN_AFTER)
-        if straggler.state == "signaled":  # The job may have only seconds left.
-            due = max(due, 1)
-        since, count = self._warned
-        if since != wait.since:
-            count = 0
-        if due > count:
-            self._warned = (wait.since, due)
-            remedy = _remedy(wait, straggler)
-            _log.warning(
-                "%s has waited %.0f s: %s. %s", wait.label, seconds, straggler.text, remedy
-            )
+        """Log the wait if it has passed another one of the times in ``_WARN_AFTER``."""
+        waited = now - wait.since
+        due = _count_due_warnings(wait, straggler, waited)
+        logged = 0
+        if self._warnings.since == wait.since:
+            logged = self._warnings.logged
+        if due <= logged:
+            return
+        self._warnings = _Warnings(since=wait.since, logged=due)
+        remedy = _remedy(wait, straggler)
+        _log.warning("%s has waited %.0f s: %s. %s", wait.label, waited, straggler.text, remedy)
 
     def _check_outage(self, wait: Wait, straggler: Straggler, now: float) -> Cause | None:
         """Return the cause if this rank's own peer has been unreachable for too long."""
-        if not straggler.is_lost or straggler.broken_link != (self._rank, wait.peer):
+        is_own_link = straggler.broken_link == (self._rank, wait.peer)
+        if not (straggler.is_lost and is_own_link):
             return None
         answer = self._answer_about(wait)
         last_heard = wait.since if answer is None else answer.asked
-        if now - last_heard < wait.outage_timeout:
+        outage = now - last_heard
+        if outage < wait.outage_timeout:
             return None
         return self._describe_timeout(wait, wait.outage_timeout, straggler)
 
@@ -336,13 +382,15 @@ class Heartbeat:
         """Return the cause for a wait that has timed out."""
         straggler = self._wait_for_straggler(wait)
         if isinstance(error.__cause__, CollectivesError):
-            straggler = straggler._replace(text=f"{straggler.text}. It also {error.__cause__}")
+            text = f"{straggler.text}. It also {error.__cause__}"
+            straggler = straggler._replace(text=text)
         return self._describe_timeout(wait, wait.timeout, straggler)
 
     def _describe_timeout(self, wait: Wait, seconds: float, straggler: Straggler) -> Cause:
+        remedy = _remedy(wait, straggler)
         text = (
             f"rank {self._rank} got no response from rank {wait.peer} within {seconds:g} s;"
-            f" {straggler.text}.\n{_remedy(wait, straggler)}"
+            f" {straggler.text}.\n{remedy}"
         )
         return Cause(
             "ExchangeTimeout",
@@ -367,8 +415,9 @@ class Heartbeat:
                 return straggler
             if asked is None:  # Another thread has closed the transport.
                 return Straggler("unknown", self._rank, "this rank has closed its connections")
-            if now - asked > _MAX_DELAY_OF_A_FAILURE:
-                return self._describe_silence(wait, Status(), now - asked)
+            silence = now - asked
+            if silence > _MAX_DELAY_OF_A_FAILURE:
+                return self._describe_silence(wait, published=Status(), seconds=silence)
             time.sleep(_POLL_INTERVAL / 5)
 
     # ---- notices ---------------------------------------------------------------------------------
@@ -379,11 +428,13 @@ class Heartbeat:
         Only the first call has an effect.
         """
         if cause is None:
-            notice = Notice(None, self._progress.exit_reason)
+            notice = Notice(cause=None, exit_reason=self._progress.exit_reason)
         else:
-            notice = Notice(cause._replace(text=_shorten(cause.text, MAX_NOTICE_BYTES)))
+            text = _shorten(cause.text, MAX_NOTICE_BYTES)
+            notice = Notice(cause._replace(text=text))
         self._host.links.send_notices(encode(notice))
-        self._notified_at = self._notified_at or time.monotonic()
+        if self._notified_at is None:
+            self._notified_at = time.monotonic()
 
     def wait_for_confirmations(self, peers: Iterable[int], cause: Cause) -> None:
         """Wait until these peers have confirmed the notice of a failure, or that is overdue."""
@@ -395,10 +446,13 @@ class Heartbeat:
 
     def wait_for_delivery(self) -> None:
         """Wait until the peers that have recently been sent data have confirmed the notice."""
-        for peer, sent in list(self._host.last_sent.items()):
-            self._host.links.wait_for_notice(peer, sent + _DELIVERY_TIMEOUT)
+        last_sent = list(self._host.last_sent.items())
+        for peer, sent_at in last_sent:
+            deadline = sent_at + _DELIVERY_TIMEOUT
+            self._host.links.wait_for_notice(peer, deadline)
 
     def _is_unreachable(self, peer: int, cause: Cause) -> bool:
+        """Return whether the broken link of a cause keeps ``peer`` from answering this rank."""
         if cause.broken_link is None:
             return False
         asker, silent = cause.broken_link
@@ -408,52 +462,82 @@ class Heartbeat:
 
     def received_cause(self) -> Cause | None:
         """Return the first cause of a failure that a peer has sent."""
-        causes = (notice.cause for notice in self._receive_notices().values())
-        return next(filter(None, causes), None)
+        for notice in self._receive_notices().values():
+            if notice.cause is not None:
+                return notice.cause
+        return None
 
     def exit_reason(self, peer: int) -> str:
         """Return why a peer has left in an orderly way, or "" if it has not said so."""
-        return self._receive_notices().get(peer, Notice(None)).exit_reason
+        notice = self._receive_notices().get(peer)
+        if notice is None:
+            return ""
+        return notice.exit_reason
 
     def wait_for_notice(self, peer: int) -> None:
         """Wait for the last word of a peer that has closed a socket, or for its death.
 
         Over gloo, the notice precedes the close. A Unix socket can overtake it.
         """
-        self._host.links.wait_for_notice(peer, time.monotonic() + self._delay_of_a_failure(peer))
+        deadline = time.monotonic() + self._delay_of_a_failure(peer)
+        self._host.links.wait_for_notice(peer, deadline)
 
     def _receive_notices(self) -> dict[int, Notice]:
         with self._lock:
-            for peer, data in self._host.links.confirm_notices().items():
+            arrived = self._host.links.confirm_notices()
+            for peer, data in arrived.items():
                 if peer not in self._notices:
                     self._notices[peer] = self._parse_notice(peer, data)
             return dict(self._notices)
 
     def _parse_notice(self, peer: int, data: bytes) -> Notice:
+        what = f"the notice from rank {peer} to rank {self._rank}"
         try:
-            return parse(Notice, data, f"the notice from rank {peer} to rank {self._rank}")
+            return parse(Notice, data, what)
         except MalformedRecord as error:
-            return Notice(Cause.from_error(error, self._rank))
+            cause = Cause.from_error(error, self._rank)
+            return Notice(cause)
 
 
-_running: set[Heartbeat] = set()
+_running: set[Heartbeat] = set()  # The heartbeats of all groups of this process.
 
 
 def _parse_answer(peer: int, data: bytes) -> Straggler:
     try:
         return parse(Straggler, data, f"the answer of rank {peer}")
     except MalformedRecord as error:
-        return Straggler("unknown", peer, str(error).removesuffix("."))
+        text = str(error).removesuffix(".")
+        return Straggler("unknown", peer, text)
 
 
 def _shorten(text: str, capacity: int) -> str:
     """Cut a text so that a record that holds it fits into ``capacity`` bytes."""
-    while len(encode(text)) > capacity - _RECORD_OVERHEAD_BYTES:
-        text = text[: len(text) * 7 // 8] + "..."
+    max_bytes = capacity - _RECORD_OVERHEAD_BYTES
+    # A character takes up to six bytes in JSON, so the length that fits is found by trying.
+    while len(encode(text)) > max_bytes:
+        length = len(text) * 7 // 8
+        text = text[:length] + "..."
     return text
 
 
+def _count_due_warnings(wait: Wait, straggler: Straggler, waited: float) -> int:
+    """Return how many warnings a wait deserves after ``waited`` seconds.
+
+    With a timeout of up to 300 s, they are due after 10 s and 60 s. With a timeout of 1,800 s, they
+    are due after 60 s and 360 s.
+    """
+    timeout = wait.timeout
+    if straggler.state == "unreachable":
+        timeout = min(timeout, wait.outage_timeout)
+    scale = max(1.0, timeout / USUAL_TIMEOUT)
+    due = sum(waited > scale * after for after in _WARN_AFTER)
+    if straggler.state == "signaled":  # The job may have only seconds left.
+        return max(due, 1)
+    return due
+
+
 def _remedy(wait: Wait, straggler: Straggler) -> str:
+    """Return the advice for a warning or a timeout."""
     if straggler.state == "unreachable":
         return (
             f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
@@ -474,6 +558,7 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
     if description.is_backward:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
+        # The more likely cause comes first, which is a missing join if there is one.
         remedy = f"{remedy} {stuck}" if description.unjoined else f"{stuck} {remedy}"
     if wait.is_connecting:  # Without a connection, a dead rank looks like a late one.
         remedy = f"Check whether rank {wait.peer} is still running. {remedy}"

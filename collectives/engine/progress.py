@@ -19,7 +19,7 @@ USUAL_TIMEOUT = 300.0  # In seconds.
 
 _MAX_TEXT_LENGTH = 300
 _MAX_CLOSED = 64
-# The reasons to leave that are causes in themselves, so that advice about the calls would mislead.
+# An exit reason that begins like this explains the error. Advice about the calls would mislead.
 _FAILURES = ("raised", "aborted", "was interrupted", "exited after a failure")
 
 
@@ -30,7 +30,7 @@ class Cause(NamedTuple):
         error_type: The name of the exception class to raise.
         rank: The rank that found the cause.
         text: The message that all ranks report.
-        broken_link: A rank that has asked another in vain, and that other.
+        broken_link: The rank that has sent a heartbeat, and the rank that has not answered it.
         is_rank_lost: See :class:`~collectives.errors.ExchangeError`.
     """
 
@@ -51,7 +51,8 @@ class Cause(NamedTuple):
     @property
     def summary(self) -> str:
         """The first line of the message, without its period."""
-        return self.text.partition("\n")[0].removesuffix(".")
+        first_line, _, _ = self.text.partition("\n")
+        return first_line.removesuffix(".")
 
     def to_error(self, message: str) -> CollectivesError:
         """Return the exception to raise, with this message."""
@@ -128,6 +129,13 @@ class Status(NamedTuple):
         return f"{text}.\n{remedy_for_absence(self.description)}"
 
 
+class RankStatus(NamedTuple):
+    """A rank, and the status that it has published."""
+
+    rank: int
+    status: Status
+
+
 class Progress:
     """How far a rank has come. The exchanging thread writes this, and other threads read it.
 
@@ -139,7 +147,8 @@ class Progress:
         latest: The exchange that was started last.
         wait: What the rank is blocked on.
         envelopes: For each peer, the sequence number of the last envelope sent to it.
-        payloads: For each peer, that of the last exchange that has received all its envelopes.
+        payloads: For each peer, the sequence number of the last exchange that has received all its
+            envelopes, and can therefore post its payloads.
         closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
             counterpart of an Exchange is the one that has the same number.
         signal: The name of the last signal that the process has received, and ``count`` then.
@@ -179,8 +188,8 @@ class Progress:
         if label is not None:
             description = truncate(label.description)
             call_site = str(label.call_site)[-_MAX_TEXT_LENGTH:]
-            text = str(label._replace(description=description, call_site=call_site))
-            status = status._replace(exchange=text, description=description)
+            short_label = label._replace(description=description, call_site=call_site)
+            status = status._replace(exchange=str(short_label), description=description)
         if wait is None:
             return status
         return status._replace(

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
     from ..runtime.context import Context
+    from ..transport import Transport
+    from .progress import Cause
 
 _SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after Ctrl-C.
 _EXIT_GRACE = 20  # Whole seconds for the rest of the exit, if a thread is blocked in NCCL.
@@ -40,9 +42,11 @@ class Registry:
     def __init__(self) -> None:
         # Keyed by id(), so that the registry does not keep a destroyed group alive.
         self._communicators: dict[tuple[int, torch.device], Communicator] = {}
+        # A forked process keeps these objects of its parent alive, but must not use them.
         self._inherited: list[Communicator] = []
         self._inherited_groups: list[ProcessGroup] = []
-        self._destroyed_groups: list[ProcessGroup] = []
+        self._destroyed_groups: list[ProcessGroup] = []  # See destroy_default_group.
+        # Without a group, each thread has its own communicators, with devices as attribute names.
         self._single_process = threading.local()
         self._signals = SignalListener(self._on_signal)
         if hasattr(os, "register_at_fork"):
@@ -57,32 +61,53 @@ class Registry:
                 f"cannot exchange in a forked process {at_rank(context)}: the process group belongs"
                 " to the parent. Exchange in the parent, or fork before init_process_group()"
             )
-        if context.group is not None or context.rank == 0:  # Once per simulation is enough.
+        is_simulated = context.group is None
+        if not is_simulated or context.rank == 0:  # Once per simulation is enough.
             self.release_destroyed()
-        key = id(context.transport or context.group), context.device
+
+        owner = context.transport or context.group
+        key = (id(owner), context.device)
         known = self._communicators.get(key)
         if known is None or _can_start_afresh(known):
-            transport = context.transport
-            if transport is None:
-                assert context.group is not None
-                transport = HostTransport(context.group)
-                if context.size > 1:
-                    self._install_hooks()
+            transport = self._create_transport(context)
             self._communicators[key] = Communicator(transport, context.device)
         return self._communicators[key]
 
+    def _create_transport(self, context: Context) -> Transport:
+        if context.transport is not None:
+            return context.transport
+        assert context.group is not None
+        transport = HostTransport(context.group)
+        if context.size > 1:
+            self._signals.start()
+            self._register_exit_handler()
+        return transport
+
     def _get_single_process(self, device: torch.device) -> Communicator:
         by_device: dict[str, Communicator] = vars(self._single_process)
-        known = by_device.get(str(device))
+        key = str(device)
+        known = by_device.get(key)
         if known is None or not known.usable() or _can_start_afresh(known):
-            by_device[str(device)] = Communicator(None, device)
-        return by_device[str(device)]
+            by_device[key] = Communicator(None, device)
+        return by_device[key]
+
+    def _visible_to_this_thread(self) -> list[Communicator]:
+        """Return the communicators of all groups, and this thread's ones without a group."""
+        single_process = vars(self._single_process)
+        return [*self._communicators.values(), *single_process.values()]
 
     def used_by_this_thread(self) -> list[Communicator]:
         """Return the open communicators over which the calling thread has exchanged."""
         thread = threading.current_thread()
-        known = [*self._communicators.values(), *vars(self._single_process).values()]
-        return [c for c in known if c.thread is thread and c.state is State.OPEN and c.usable()]
+        used = []
+        for communicator in self._visible_to_this_thread():
+            if communicator.thread is not thread:
+                continue
+            if communicator.state is State.OPEN and communicator.usable():
+                used.append(communicator)
+        return used
+
+    # ---- leaving groups --------------------------------------------------------------------------
 
     def release_destroyed(self) -> None:
         """Release the communicators of groups that no longer exist."""
@@ -105,21 +130,27 @@ class Registry:
         for group in groups:
             for communicator in self._of_group(group):
                 communicator.leave(reason, failed=failed)
-        announce_exit([group for group in groups if not self._of_group(group)], reason)
+        announce_exit(self._unused(groups), reason)
         self._register_exit_handler()
 
     def _announce_exit(self, reason: str, *, failed: bool) -> None:
         """Inform the ranks that wait, or will wait, for this one at a rendezvous."""
         groups = self._shared_groups()
-        announce_exit([group for group in groups if not self._of_group(group)], reason)
+        announce_exit(self._unused(groups), reason)
         if failed:
             # A connected group meets in a barrier instead, which the notice of the failure ends.
             unconnected = [group for group in groups if not self._is_connected(group)]
-            announce_exit(unconnected, reason, "exit")
+            announce_exit(unconnected, reason, stage="exit")
+
+    def _unused(self, groups: Sequence[ProcessGroup]) -> list[ProcessGroup]:
+        """Return the groups that have no communicator."""
+        return [group for group in groups if not self._of_group(group)]
 
     def _is_connected(self, group: ProcessGroup) -> bool:
         communicators = self._of_group(group)
-        return bool(communicators) and all(c.is_connected for c in communicators)
+        if not communicators:
+            return False
+        return all(communicator.is_connected for communicator in communicators)
 
     def _shared_groups(self) -> list[ProcessGroup]:
         """Return the groups in which this process, and not its parent, has peers."""
@@ -138,9 +169,15 @@ class Registry:
         communicators = self._of_group(group)
         failed = any(communicator.failure for communicator in communicators)
         self.leave_all(reason, failed=failed)
-        if not failed:
-            unused = Communicator(HostTransport(group), torch.device("cpu"))
-            next((c for c in communicators if c.progress.count), unused).exit_barrier(timeout)
+        if failed:
+            return
+        # Use the first communicator that has exchanged, or a new one if there is none.
+        chosen = Communicator(HostTransport(group), torch.device("cpu"))
+        for communicator in communicators:
+            if communicator.progress.count:
+                chosen = communicator
+                break
+        chosen.exit_barrier(timeout)
 
     def destroy_default_group(self) -> None:
         """Destroy the default process group, and keep its object alive while others refer to it.
@@ -154,16 +191,21 @@ class Registry:
         dist.destroy_process_group()
         self.release_destroyed()
         while groups:
+            # This drops the list's reference. The group survives only if something else has one.
             reference = weakref.ref(groups.pop())
-            if (group := reference()) is not None:
+            group = reference()
+            if group is not None:
                 self._destroyed_groups.append(group)
 
     def _of_group(self, group: ProcessGroup) -> list[Communicator]:
-        return [value for (key, _), value in self._communicators.items() if key == id(group)]
+        """Return the communicators of a group, one for each device."""
+        communicators = []
+        for (group_id, _), communicator in self._communicators.items():
+            if group_id == id(group):
+                communicators.append(communicator)
+        return communicators
 
-    def _install_hooks(self) -> None:
-        self._signals.start()
-        self._register_exit_handler()
+    # ---- signals, exit and fork ------------------------------------------------------------------
 
     def _register_exit_handler(self) -> None:
         # Handlers run in reverse order, and this one must precede those that destroy the group.
@@ -178,32 +220,42 @@ class Registry:
         signal is only noted, in case that handler then blocks.
         """
         for communicator in list(self._communicators.values()):
-            communicator.progress.signal = number.name, communicator.progress.count
-        if signal.getsignal(number) is not signal.default_int_handler:
+            progress = communicator.progress
+            progress.signal = (number.name, progress.count)
+        raises_keyboard_interrupt = signal.getsignal(number) is signal.default_int_handler
+        if not raises_keyboard_interrupt:
             return
-        main = threading.main_thread()
-        blocked = [
-            (communicator, wait.label)
-            for communicator in list(self._communicators.values())
-            if communicator.thread is main and (wait := communicator.progress.wait)
-        ]
+
+        blocked = []
+        for communicator in list(self._communicators.values()):
+            if communicator.thread is not threading.main_thread():
+                continue
+            wait = communicator.progress.wait
+            if wait is not None:
+                blocked.append((communicator, wait.label))
         time.sleep(_SIGNAL_GRACE)
         for communicator, label in blocked:
-            if (wait := communicator.progress.wait) and wait.label is label:
+            wait = communicator.progress.wait
+            is_in_same_exchange = wait is not None and wait.label is label
+            if is_in_same_exchange:
                 communicator.leave(f"was interrupted by {number.name}", failed=True)
 
     def _at_exit(self) -> None:
+        """Tell the peers why this process ends, and release all communicators."""
         error = getattr(sys, "last_value", None)  # An uncaught exception sets this.
+        failure = ""
         if error is not None:
-            self._announce_exit(f"raised {describe(error)}", failed=True)
+            failure = f"raised {describe(error)}"
+            self._announce_exit(failure, failed=True)
         communicators = list(self._communicators.values())
         for communicator in communicators:
-            if error is not None and communicator.usable():
-                communicator.leave(f"raised {describe(error)}", failed=True)
+            if failure and communicator.usable():
+                communicator.leave(failure, failed=True)
+
         if any(communicator.is_blocked_in_nccl for communicator in communicators):
             _end_process_after(_EXIT_GRACE)
-        failures = filter(None, (communicator.shared_failure for communicator in communicators))
-        cause = next((failure for failure in failures if failure.is_rank_lost), None)
+
+        cause = _find_lost_rank(communicators)
         reason = "exited"
         if cause is not None:
             reason = f"exited after a failure in another process group ({cause.summary})"
@@ -214,12 +266,21 @@ class Registry:
 
     def _after_fork(self) -> None:
         # gloo's destructor would join threads that do not exist in the child, so never run it.
-        self._inherited += [*self._communicators.values(), *vars(self._single_process).values()]
+        self._inherited += self._visible_to_this_thread()
         self._inherited_groups += process_groups()
         self._communicators.clear()
         for communicator in self._inherited:
             communicator.state = State.CLOSED
         self._signals.stop()
+
+
+def _find_lost_rank(communicators: Sequence[Communicator]) -> Cause | None:
+    """Return the first failure of these communicators that is due to a lost rank."""
+    for communicator in communicators:
+        failure = communicator.shared_failure
+        if failure is not None and failure.is_rank_lost:
+            return failure
+    return None
 
 
 def _end_process_after(seconds: int) -> None:

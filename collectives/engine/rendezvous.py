@@ -27,7 +27,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -36,7 +36,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  
 from ..errors import CollectivesError, ContextError, ExchangeTimeout, MalformedRecord, PeerLost
 from ..runtime.launch import job_id
 from ..transport.same_host import host_identity
-from ..utils.records import add_to_counter, encode, error_class, malformed, parse, read_counter
+from ..utils import records
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import patience
 from ..utils.torch_internals import process_groups
@@ -48,11 +48,14 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
+T = TypeVar("T")
+
 PROTOCOL = 7  # The version of the messages between ranks and of the store keys.
 
 _IMPORT_TIME = time.monotonic()
 _NONCE = re.compile("[0-9a-f]{16}")
 _MAX_MESSAGE_LENGTH = 10_000  # A longer error message is cut off before it is shared.
+_POLLS_PER_SECOND = 4000  # The load that all followers together put on the store.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.05  # The longest interval of the leader, and of followers in a small group.
@@ -89,7 +92,15 @@ class RendezvousResult(NamedTuple):
 
 
 class _PeerInfo(NamedTuple):
-    """The record with which a rank joins."""
+    """The record with which a rank joins.
+
+    Args:
+        rank: The rank that the process claims.
+        nonce: A random ID of this attempt by this process.
+        process: The process ID and the host name, for error messages.
+        host: The :func:`~collectives.transport.same_host.host_identity` of the process.
+        settings: The values that all ranks must agree on. An empty value agrees with any other.
+    """
 
     rank: int
     nonce: str
@@ -123,10 +134,12 @@ class _CheckedStore:
         self._store = store
         self._where = at_rank(where)
 
-    def read(self, key: str, kind: object) -> Any:
+    def read(self, key: str, kind: type[T]) -> T | None:
         """Return the record under a key, or ``None`` if there is none."""
         data = self.health.read(self._store, key)
-        return None if data is None else parse(kind, data, self._name(key))
+        if data is None:
+            return None
+        return records.parse(kind, data, self._name(key))
 
     def has_all(self, keys: list[str]) -> bool:
         with self.health.waiting():
@@ -134,25 +147,24 @@ class _CheckedStore:
 
     def write(self, key: str, record: object) -> None:
         with self.health.waiting():
-            self._store.set(key, encode(record).decode())
+            records.write_record(self._store, key, record)
 
-    def write_all(self, records: Mapping[str, object]) -> None:
-        keys = list(records)
-        values = [encode(record) for record in records.values()]
+    def write_all(self, records_by_key: Mapping[str, object]) -> None:
         with self.health.waiting():
-            self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # not in the stubs
+            records.write_records(self._store, records_by_key)
 
     def count(self, key: str) -> int:
         with self.health.waiting():
-            return read_counter(self._store, key, self._name(key))
+            return records.read_counter(self._store, key, self._name(key))
 
     def increment(self, key: str) -> int:
         with self.health.waiting(requests=2):
-            return add_to_counter(self._store, key, 1, self._name(key))
+            return records.add_to_counter(self._store, key, amount=1, what=self._name(key))
 
     def reject(self, key: str, record: object, problem: str) -> MalformedRecord:
         """Return the error for a record that has the right type, but makes no sense."""
-        return malformed(self._name(key), encode(record), problem)
+        data = records.encode(record)
+        return records.malformed(self._name(key), data, problem)
 
     def _name(self, key: str) -> str:
         return f"the value of {key!r} in the rendezvous store {self._where}"
@@ -170,7 +182,8 @@ class _FailureSlot:
         self._group_name = group_name
         self._boot_id = _boot_id()
         # The import time makes the count start from zero after a restart.
-        self._attempt_key = f"attempt/{digest((job, group_name, rank, _IMPORT_TIME)):x}"
+        process = digest((job, group_name, rank, _IMPORT_TIME))
+        self._attempt_key = f"attempt/{process:x}"
         self._attempt = store.count(self._attempt_key)
         self._key = f"failure/{job}/{self._attempt}"
         # An error that is already there may have been left by an earlier job or process group.
@@ -194,15 +207,17 @@ class _FailureSlot:
         """Raise the error that a rank has published, unless it is stale."""
         failure = self._read()
         if failure is not None and failure != self.stale:
-            raise error_class(failure.error_type)(failure.message)
+            error_class = records.error_class(failure.error_type)
+            raise error_class(failure.message)
 
     def _is_recent(self, failure: _Failure) -> bool:
-        written_since_import = failure.boot_id == self._boot_id and failure.written > _IMPORT_TIME
-        return written_since_import and failure.group_name == self._group_name
+        """Return whether an error is known to belong to this group in this run of the job."""
+        is_same_clock = failure.boot_id == self._boot_id
+        is_since_import = is_same_clock and failure.written > _IMPORT_TIME
+        return is_since_import and failure.group_name == self._group_name
 
     def _read(self) -> _Failure | None:
-        failure: _Failure | None = self._store.read(self._key, _Failure)
-        return failure
+        return self._store.read(self._key, _Failure)
 
 
 class Rendezvous:
@@ -228,26 +243,20 @@ class Rendezvous:
         has_exited: Callable[[int], bool] = lambda _: False,
         health: StoreHealth | None = None,
     ) -> None:
-        self._store = _CheckedStore(store, RankAndSize(rank, size), health or StoreHealth())
+        where = RankAndSize(rank, size)
+        self._store = _CheckedStore(store, where, health or StoreHealth())
         self._rank = rank
         self._size = size
         self._has_exited = has_exited
         self._group_name = group_name
-        world_size = dist.get_world_size() if dist.is_initialized() else size
         self._info = _PeerInfo(
             rank=rank,
             nonce=secrets.token_hex(8),
             process=f"process {os.getpid()} on {socket.gethostname()}",
             host=host_identity(),
-            settings={
-                "protocol": str(PROTOCOL),
-                "job": job_id(os.environ, world_size),
-                "size": str(size),
-                "torch": torch.__version__.partition("+")[0],
-                **(settings or {}),
-            },
+            settings=_default_settings(size) | dict(settings or {}),
         )
-        self._here = f"{at_rank(RankAndSize(rank, size))} in {self._info.process}"
+        self._here = f"{at_rank(where)} in {self._info.process}"
         self._run = ""  # The ID of the run that this rank has joined.
         self._updates = 0  # The value of the update counter at the last poll.
         self._followers: dict[int, _PeerInfo] = {}  # Only the leader fills this.
@@ -272,13 +281,8 @@ class Rendezvous:
         try:
             result = self._wait(timeout, purpose)
         except CollectivesError as error:
-            # Another rank's error is published again, for the ranks that took it to be stale.
-            with suppress(RuntimeError):
-                self._store.write(f"{self._run}/failed/{self._rank}", record=True)
-                with suppress(MalformedRecord):  # The other ranks then read that value too.
-                    self.fail(error)
-                if self._rank == 0:
-                    self._wait_for_followers_to_fail()
+            with suppress(RuntimeError):  # The store may be gone.
+                self._share_failure(error)
             raise
         if self._rank == 0:
             self._wait_for_readers()
@@ -308,38 +312,66 @@ class Rendezvous:
     # ---- all ranks -------------------------------------------------------------------------------
 
     def _wait(self, timeout: float, purpose: str) -> RendezvousResult:
-        peers = range(1, self._size) if self._rank == 0 else [0]
         start = time.monotonic()
         last_probe = start
         intervals = self._poll_intervals()
         error: CollectivesError | None = None
-        while (result := self.poll()) is None:
-            # This follows another poll, so that a result or a rank's own error takes precedence.
+        while True:
+            result = self.poll()
+            if result is not None:
+                return result
+            # An error is raised only after one more poll, so that a result or the error of another
+            # rank takes precedence.
             if error is not None:
                 raise error
             if time.monotonic() >= start + timeout:
-                missing = self._name_missing_ranks()
-                error = ExchangeTimeout(
-                    f"{purpose} needs all ranks, but {missing} did not join within"
-                    f" {timeout:g} s {self._here}; make the call on every rank, and check the logs"
-                    f" of the missing ones{self._stale_error()}"
-                )
-            elif self._canceled.wait(next(intervals)):
+                error = self._timeout_error(timeout, purpose)
+                continue
+            is_canceled = self._canceled.wait(next(intervals))
+            if is_canceled:
                 raise PeerLost(f"rank {self._rank} was interrupted during {purpose}")
-            elif time.monotonic() > last_probe + _PROBE_INTERVAL:
+            if time.monotonic() > last_probe + _PROBE_INTERVAL:
                 last_probe = time.monotonic()
-                if exited := list(filter(self._has_exited, peers)):
-                    error = PeerLost(
-                        f"{format_ranks(exited)} exited or destroyed the process group before"
-                        f" {purpose} {self._here}; check the logs there{self._stale_error()}"
-                    )
-        return result
+                error = self._find_exited_peers(purpose)
+
+    def _timeout_error(self, timeout: float, purpose: str) -> ExchangeTimeout:
+        missing = self._name_missing_ranks()
+        return ExchangeTimeout(
+            f"{purpose} needs all ranks, but {missing} did not join within {timeout:g} s"
+            f" {self._here}; make the call on every rank, and check the logs of the missing"
+            f" ones{self._stale_error()}"
+        )
+
+    def _find_exited_peers(self, purpose: str) -> PeerLost | None:
+        """Return an error if the leader has lost a follower, or this follower its leader."""
+        peers: Iterable[int] = [0]
+        if self._rank == 0:
+            peers = range(1, self._size)
+        exited = [peer for peer in peers if self._has_exited(peer)]
+        if not exited:
+            return None
+        return PeerLost(
+            f"{format_ranks(exited)} exited or destroyed the process group before {purpose}"
+            f" {self._here}; check the logs there{self._stale_error()}"
+        )
+
+    def _share_failure(self, error: CollectivesError) -> None:
+        """Tell the other ranks that this one has failed. The leader gives them time to read it."""
+        self._store.write(f"{self._run}/failed/{self._rank}", record=True)
+        # Even another rank's error is published again, for the ranks that took it to be stale.
+        with suppress(MalformedRecord):  # The other ranks then read that value too.
+            self.fail(error)
+        if self._rank == 0:
+            self._wait_for_followers_to_fail()
 
     def _poll_intervals(self) -> Iterator[float]:
-        """Back off exponentially, until the followers together poll about 4,000 times a second."""
+        """Yield intervals that grow exponentially, up to a limit that protects the store.
+
+        For example, a follower among 1,000 ranks begins with 10 ms and ends with 250 ms.
+        """
         longest = _POLL_INTERVAL
         if self._rank != 0:
-            longest = max(longest, self._size / 4000)
+            longest = max(longest, self._size / _POLLS_PER_SECOND)
             longest = min(longest, _MAX_POLL_INTERVAL)
         interval = longest / 25
         while True:
@@ -354,9 +386,9 @@ class Rendezvous:
         seconds = patience(self._store.health.round_trip)
         deadline = time.monotonic() + seconds
         while True:  # The leader may have yet to read the latest entries.
-            progress: _Attendance | None = self._store.read(f"{self._run}/progress", _Attendance)
-            if progress is not None and progress.admitted >= queued:
-                return progress.missing
+            attendance = self._store.read(f"{self._run}/progress", _Attendance)
+            if attendance is not None and attendance.admitted >= queued:
+                return attendance.missing
             if not self._run or time.monotonic() >= deadline:
                 return "rank 0"
             time.sleep(seconds / 4)
@@ -390,20 +422,23 @@ class Rendezvous:
             return None
         self._compare(leader, ["protocol", "job"])
         if leader.rank != 0:
-            raise self._store.reject("leader", leader, f"expected rank 0, got {leader.rank}")
+            problem = f"expected rank 0, got {leader.rank}"
+            raise self._store.reject("leader", leader, problem)
         return leader
 
     def _read_info(self, key: str) -> _PeerInfo | None:
-        peer: _PeerInfo | None = self._store.read(key, _PeerInfo)
+        peer = self._store.read(key, _PeerInfo)
         if peer is None:
             return None
-        if not (peer.settings.get("protocol") and peer.settings.get("size")):
+        is_complete = peer.settings.get("protocol") and peer.settings.get("size")
+        if not is_complete:
             raise self._store.reject(key, peer, "it lacks the protocol or the size")
         if not _NONCE.fullmatch(peer.nonce):  # It becomes a part of other keys.
             raise self._store.reject(key, peer, "expected a nonce of 16 hexadecimal digits")
         return peer
 
     def _compare(self, peer: _PeerInfo, names: Iterable[str]) -> None:
+        """Raise if this rank and a peer have different values for one of these settings."""
         for name in names:
             here = self._info.settings.get(name)
             there = peer.settings.get(name)
@@ -427,21 +462,26 @@ class Rendezvous:
         leader = self._read_leader()
         failures.check()
         if leader is not None and leader.nonce != self._run:
-            self._run = leader.nonce
-            position = self._store.increment(f"{self._run}/queue")
-            self._store.write(f"{self._run}/queue/{position}", self._info)
+            self._join(leader)
         return None
+
+    def _join(self, leader: _PeerInfo) -> None:
+        """Add this rank to the queue of a leader's run."""
+        self._run = leader.nonce
+        queue = f"{self._run}/queue"
+        position = self._store.increment(queue)
+        self._store.write(f"{queue}/{position}", self._info)
 
     def _read_local_ranks(self) -> tuple[int, ...] | None:
         """Return the leader's result for this rank, if there is one."""
         key = f"result/{self._info.nonce}"
-        ranks: tuple[int, ...] | None = self._store.read(key, tuple[int, ...])
+        ranks = self._store.read(key, tuple[int, ...])
         if ranks is None:
             return None
-        valid = {rank for rank in ranks if 0 <= rank < self._size}
-        if not self._info.host:  # This rank shares its host with no other.
-            valid = {self._rank}
-        if list(ranks) != sorted(valid | {self._rank}):
+        expected = {self._rank}
+        if self._info.host:  # Without a host identity, this rank is on its own.
+            expected.update(rank for rank in ranks if 0 <= rank < self._size)
+        if list(ranks) != sorted(expected):
             raise self._store.reject(key, ranks, "expected the ranks on this host, in order")
         return ranks
 
@@ -463,8 +503,8 @@ class Rendezvous:
             self._admit(key, peer)
         missing = self._missing_followers()
         if missing:
-            progress = _Attendance(admitted=len(self._followers), missing=format_ranks(missing))
-            self._store.write(f"{self._run}/progress", progress)
+            attendance = _Attendance(admitted=len(self._followers), missing=format_ranks(missing))
+            self._store.write(f"{self._run}/progress", attendance)
             return None
         return self._publish_results()
 
@@ -500,19 +540,24 @@ class Rendezvous:
             )
 
     def _publish_results(self) -> RendezvousResult:
+        """Tell each rank which ranks share its host, and return the leader's own result."""
         followers = [self._followers[rank] for rank in range(1, self._size)]
         ranks_by_host: defaultdict[str | int, list[int]] = defaultdict(list)
         results = {}
         for peer in [self._info, *followers]:
             host = peer.host or peer.rank  # A rank without a host identity is on its own.
-            ranks_by_host[host].append(peer.rank)
-            results[f"result/{peer.nonce}"] = ranks_by_host[host]
+            # The ranks of a host share this list, so it is complete for all of them in the end.
+            local_ranks = ranks_by_host[host]
+            local_ranks.append(peer.rank)
+            results[f"result/{peer.nonce}"] = local_ranks
         self._store.write_all(results)
         self._notify()
         own_host = self._info.host or self._rank
-        return RendezvousResult(self._run, tuple(ranks_by_host[own_host]))
+        own_local_ranks = tuple(ranks_by_host[own_host])
+        return RendezvousResult(self._run, own_local_ranks)
 
     def _wait_for_followers_to_fail(self) -> None:
+        """Keep the store alive until the followers have read the error."""
         deadline = time.monotonic() + _MAX_LINGER_AFTER_FAILURE
         keys = [f"{self._run}/failed/{rank}" for rank in self._followers]
         self._canceled.wait(_LINGER)
@@ -521,16 +566,31 @@ class Rendezvous:
                 return
 
     def _wait_for_readers(self) -> None:
+        """Keep the store alive until the followers have read their results."""
         deadline = time.monotonic() + _MAX_LINGER_AFTER_SUCCESS
         key = f"{self._run}/readers"
+        follower_count = self._size - 1
         try:
-            while self._store.count(key) < self._size - 1 and time.monotonic() < deadline:
+            while self._store.count(key) < follower_count and time.monotonic() < deadline:
                 time.sleep(0.005)
         except MalformedRecord:  # The followers have their results, so it is too late to fail.
             self._canceled.wait(_LINGER)
 
 
+def _default_settings(size: int) -> dict[str, str]:
+    """Return the settings that every rendezvous of ``size`` ranks compares."""
+    world_size = dist.get_world_size() if dist.is_initialized() else size
+    torch_version, _, _ = torch.__version__.partition("+")  # Builds such as +cpu may differ.
+    return {
+        "protocol": str(PROTOCOL),
+        "job": job_id(os.environ, world_size),
+        "size": str(size),
+        "torch": torch_version,
+    }
+
+
 def _boot_id() -> str:
+    """Return an ID that is equal for the processes that share a monotonic clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text()
     except OSError:
@@ -546,7 +606,8 @@ def group_store(group: ProcessGroup, stage: str = "start") -> Store:
     ranks = dist.get_process_group_ranks(group)
     groups = list(process_groups())
     same_ranks = [other for other in groups if dist.get_process_group_ranks(other) == ranks]
-    prefix = f"torch-collectives/{digest(ranks):x}/{same_ranks.index(group)}/{stage}"
+    index = same_ranks.index(group)
+    prefix = f"torch-collectives/{digest(ranks):x}/{index}/{stage}"
     assert dist.group.WORLD is not None
     return PrefixStore(prefix, dist.group.WORLD.get_group_store())
 
@@ -562,4 +623,5 @@ def announce_exit(groups: Iterable[ProcessGroup], reason: str, stage: str = "sta
             group_name=group.group_name,
             health=health,
         )
-        health.attempt(partial(rendezvous.fail, PeerLost(f"rank {group.rank()} {reason}")))
+        error = PeerLost(f"rank {group.rank()} {reason}")
+        health.attempt(partial(rendezvous.fail, error))

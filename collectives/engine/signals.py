@@ -41,9 +41,10 @@ class SignalListener:
             reader, self._writer = socket.socketpair()
             self._writer.settimeout(0)
             self._thread = start_daemon(partial(self._run, reader), "collectives-signals")
-        previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
-        if previous != self._writer.fileno():
-            self._previous_fd = previous
+        own_fd = self._writer.fileno()
+        previous_fd = signal.set_wakeup_fd(own_fd, warn_on_full_buffer=False)
+        if previous_fd != own_fd:
+            self._previous_fd = previous_fd
 
     def stop(self) -> None:
         """Restore the previous wakeup descriptor and stop the thread."""
@@ -52,14 +53,17 @@ class SignalListener:
         if writer is None:
             return
         with suppress(ValueError):  # Only the main thread can set the wakeup descriptor.
-            current = signal.set_wakeup_fd(-1)
-            signal.set_wakeup_fd(self._previous_fd if current == writer.fileno() else current)
+            current_fd = signal.set_wakeup_fd(-1)
+            if current_fd == writer.fileno():
+                signal.set_wakeup_fd(self._previous_fd)
+            else:  # Another library has installed its descriptor since, and keeps it.
+                signal.set_wakeup_fd(current_fd)
         writer.close()
         self._thread.join(0.2)
 
     def _run(self, reader: socket.socket) -> None:
         with reader:
-            while numbers := reader.recv(4096):
+            while numbers := reader.recv(4096):  # Python writes one byte for each signal.
                 if self._previous_fd >= 0:
                     with suppress(OSError):
                         os.write(self._previous_fd, numbers)

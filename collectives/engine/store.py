@@ -7,6 +7,7 @@ track of how long the store usually takes, and of whether a request is overdue.
 
 from __future__ import annotations
 
+import math
 import time
 import weakref
 from contextlib import contextmanager
@@ -33,7 +34,9 @@ def read_key(store: Store, key: str) -> bytes | None:
     key that is not set.
     """
     value = store.compare_set(key, _MISSING, _MISSING)
-    return None if value == _MISSING.encode() else value
+    if value == _MISSING.encode():
+        return None
+    return value
 
 
 class StoreHealth:
@@ -52,13 +55,15 @@ class StoreHealth:
     def is_silent(self) -> bool:
         """Whether a request is overdue. Others would only queue behind it."""
         now = time.monotonic()
-        return any(due < now for due in list(self._due.values()))
+        deadlines = list(self._due.values())  # Other threads may change the dictionary.
+        return any(due < now for due in deadlines)
 
     @contextmanager
     def waiting(self, requests: int = 1) -> Iterator[None]:
         """Record that the calling thread makes up to this many requests, one after the other."""
         token = object()
-        self._due[token] = time.monotonic() + patience(requests * self.round_trip)
+        seconds = patience(requests * self.round_trip)
+        self._due[token] = time.monotonic() + seconds
         try:
             yield
         finally:
@@ -86,7 +91,7 @@ class StoreHealth:
 
         try:
             check()
-            return call_with_timeout(function, float("inf"), check)
+            return call_with_timeout(function, seconds=math.inf, check=check)
         except (CallTimeoutError, RuntimeError, ValueError):
             return None
 

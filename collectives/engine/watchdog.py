@@ -11,6 +11,15 @@ asks it, through these keys of the store:
 ``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
 ``cause``          Why the group has failed. The first rank to write it wins.
 
+For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
+
+1. Both stall, and publish a status that names their peer.
+2. One of them, say rank 0, follows the statuses and arrives back at itself. They may be out of
+   date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
+3. Each rank finds the question under its own key, and checks that it has not sent what the other
+   one waits for. It confirms that in the field ``blocks`` of its next status.
+4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
+
 No verdict here depends on how long an answer takes. The watchdog's own thread may block in the
 store indefinitely, so other threads use it only through ``StoreHealth.attempt``.
 """
@@ -22,25 +31,27 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ..errors import MalformedRecord
-from ..utils.records import add_to_counter, encode, malformed, parse
+from ..utils.records import add_to_counter, malformed, parse, write_record, write_record_if_unset
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .description import digest, format_ranks
-from .diagnosis import Side, diagnose, remedy_for_absence
+from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
 from .envelope import truncate
-from .progress import Cause, Status
+from .progress import Cause, RankStatus, Status
 from .store import StoreHealth
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
 
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
     from .progress import Progress, Wait
+
+T = TypeVar("T")
 
 _log = logging.getLogger("collectives")
 
@@ -57,8 +68,26 @@ _READERS_POLL_INTERVAL = 0.02
 
 
 def poll_interval(quiet: float) -> float:
-    """Return the seconds until the next look at a wait that has lasted ``quiet`` seconds."""
-    return min(_MAX_POLL_INTERVAL, (quiet - stall_seconds()) / 8)
+    """Return the seconds until the next look at a wait that has lasted ``quiet`` seconds.
+
+    The longer a stall lasts, the less likely it is to change, so the load on the store falls.
+    """
+    stalled = quiet - stall_seconds()
+    return min(_MAX_POLL_INTERVAL, stalled / 8)
+
+
+class _Holder(NamedTuple):
+    """A rank that has yet to post the payload of the exchange with this sequence number."""
+
+    rank: int
+    sequence_number: int
+
+
+class _Chain(NamedTuple):
+    """A wait of this rank, and the ranks that a poll has found it to depend on."""
+
+    wait: Wait | None
+    ranks: list[RankStatus]
 
 
 class Watchdog:
@@ -93,7 +122,7 @@ class Watchdog:
         self._activity: object = None  # The exchange and the wait that the last poll saw.
         self._quiet_since = 0.0
         self._next_poll = 0.0
-        self._chain: tuple[Wait | None, list[tuple[int, Status]]] = (None, [])
+        self._chain = _Chain(wait=None, ranks=[])
         self._has_warned = False
         self._stopped = threading.Event()
 
@@ -101,7 +130,10 @@ class Watchdog:
         """Poll on a thread, which calls ``on_destroyed`` and ends once ``alive()`` is false."""
 
         def watch() -> None:
-            while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
+            while True:
+                interval = min(_POLL_INTERVAL, stall_seconds() / 4)
+                if self._stopped.wait(interval):
+                    return
                 if not alive():
                     on_destroyed()
                     return
@@ -118,36 +150,42 @@ class Watchdog:
 
     def share(self, cause: Cause) -> Cause:
         """Publish a cause unless another rank already has, and return the published one."""
-        return self.health.attempt(partial(self._set_cause, cause)) or cause
+        published = self.health.attempt(partial(self._set_cause, cause))
+        return published or cause
 
     def announce_exit(self) -> None:
         """Publish that this rank will post no more exchanges. Only ranks that wait for it fail."""
         if not self._published.exit_reason:
-            self.health.attempt(partial(self._publish, self._progress.status(None)))
+            status = self._progress.status(wait=None)
+            self.health.attempt(partial(self._publish, status))
 
     def wait_for_readers(self) -> None:
         """Keep the store alive until all ranks have called this, having learned of the failure.
 
         The store usually ends with rank 0. Ranks that are not connected have no other source.
         """
-        self.health.attempt(partial(self._count_readers, 1))
+        self.health.attempt(partial(self._count_readers, increment=1))
         if self._rank != 0:
             return
         # A waiting rank first has to stall, and then needs a few requests.
-        deadline = time.monotonic() + stall_seconds() + patience(2 * self.health.round_trip)
+        seconds = stall_seconds() + patience(2 * self.health.round_trip)
+        deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            readers = self.health.attempt(partial(self._count_readers, 0))
+            readers = self.health.attempt(partial(self._count_readers, increment=0))
             if readers is None or readers >= self._size:
                 return
             time.sleep(_READERS_POLL_INTERVAL)
 
-    def chain_of(self, wait: Wait) -> list[tuple[int, Status]]:
+    def chain_of(self, wait: Wait) -> list[RankStatus]:
         """Return the peer of this wait with its status at the last poll. This never blocks.
 
-        Where heartbeats cannot pass because a rank is connecting, the ranks beyond it follow.
+        If this rank or its peer is connecting, no heartbeats pass between them. The list then goes
+        on with the rank that the peer waits for, and so on.
         """
-        polled, chain = self._chain
-        return chain if polled is wait else []
+        chain = self._chain
+        if chain.wait is not wait:
+            return []
+        return chain.ranks
 
     # ---- the watchdog thread ---------------------------------------------------------------------
 
@@ -159,69 +197,93 @@ class Watchdog:
             self._activity = activity
             self._quiet_since = now if wait is None else wait.since
             self._next_poll = 0.0
+
         quiet = now - self._quiet_since
         if quiet < stall_seconds():
-            if self._published.peer is not None:  # That wait is over.
-                self._publish(self._progress.status(None))
+            if self._published.peer is not None:  # The store still shows a wait that is over.
+                self._publish(self._progress.status(wait=None))
             return
         if now < self._next_poll:
             return
         self._next_poll = now + poll_interval(quiet)
+
         cause = self._find_cause(wait)
+        # The wait may have ended while this thread was using the store.
         if cause is not None and self._progress.wait is wait:
-            self._on_failure(self._set_cause(cause))
+            first_cause = self._set_cause(cause)
+            self._on_failure(first_cause)
 
     def _find_cause(self, wait: Wait | None) -> Cause | None:
         """Publish the status of this stalled rank, and return why its group fails, if it does."""
         status = self._progress.status(wait)
         if self._progress.has_streams:
             status = self._track_streams(status, wait)
-        if status.peer is not None and (blocked := self._blocked_rank("cycle")):
-            rank, waiter = blocked
-            status = status._replace(blocks=waiter.edge(rank))
+        if status.peer is not None:
+            status = self._confirm_cycle(status)
         self._publish(status)
+
         cause = self._find_abandoned_rank(status)
-        if wait is not None:
-            cause = cause or self._get_cause() or self._check_peer(status, wait)
+        if cause is None and wait is not None:
+            cause = self._read(Cause, "cause") or self._check_peer(status, wait)
         return cause or self._find_cycle(status)
+
+    def _blocked_rank(self, question: str) -> RankStatus | None:
+        """Return the rank that has asked, if it waits for something that this one has not sent.
+
+        Args:
+            question: The kind of key under which it has asked, "left" or "cycle".
+        """
+        rank = self._read(int, f"{question}/{self._rank}")
+        if rank is None:
+            return None
+        waiter = self._get_status(rank)
+        if waiter.peer != self._rank:
+            return None
+        if waiter.payload:
+            last_sent = self._progress.payloads.get(rank, 0)
+        else:
+            last_sent = self._progress.envelopes.get(rank, 0)
+        if last_sent >= waiter.sequence_number:
+            return None
+        return RankStatus(rank, waiter)
+
+    # ---- streams ---------------------------------------------------------------------------------
 
     def _track_streams(self, status: Status, wait: Wait | None) -> Status:
         """Account for the waits of streams, which the host does not see.
 
         A rank that waits for an envelope holds back its payloads, and tells the peers concerned. A
         rank that is told so counts as waiting, because it may be blocked in a device sync.
-
-        A peer may also be told by ranks for which it has posted nothing, and only it knows which
-        those are. Their entries must therefore not replace the others. An entry that is lost to a
-        concurrent update is written again by the next poll.
         """
-        if wait is not None and wait.peer is not None:
-            if wait.payload:
-                return status
-            held_back = list(wait.label.sequence_numbers.items())
-            for peer, number in held_back[:_MAX_HELD_BACK]:
-                earlier = self._get_holders(peer)
-                others = [(rank, held) for rank, held in earlier if rank != self._rank]
-                holders = [(self._rank, number), *others]
-                self._write(f"stream/{peer}", holders[:_MAX_HOLDERS])
-            return status
+        if wait is None or wait.peer is None:
+            return self._add_stream_wait(status)
+        if not wait.payload:
+            self._announce_held_payloads(wait)
+        return status
+
+    def _announce_held_payloads(self, wait: Wait) -> None:
+        """Tell the peers of this exchange that its payloads have not been posted."""
+        sequence_numbers = list(wait.label.sequence_numbers.items())
+        for peer, number in sequence_numbers[:_MAX_HELD_BACK]:
+            # Several stalled ranks may write this key. Keep their entries, because only the key's
+            # owner knows which of them its stream waits for. If a concurrent update drops an entry,
+            # the next poll writes it again.
+            earlier = self._get_holders(peer)
+            others = [holder for holder in earlier if holder.rank != self._rank]
+            holders = [_Holder(self._rank, number), *others]
+            self._write(f"stream/{peer}", holders[:_MAX_HOLDERS])
+
+    def _add_stream_wait(self, status: Status) -> Status:
+        """Mark the status as waiting if this rank has posted a payload that its peer holds back."""
         for peer, number in self._get_holders(self._rank):
-            if self._progress.payloads.get(peer, 0) >= number:
+            last_posted = self._progress.payloads.get(peer, 0)
+            if last_posted >= number:
                 return status._replace(
                     peer=peer, sequence_number=number, payload=True, in_stream=True
                 )
         return status
 
-    def _blocked_rank(self, question: str) -> tuple[int, Status] | None:
-        """Return the rank that has asked, if it waits for something that has not been sent."""
-        rank = self._read(int, f"{question}/{self._rank}")
-        if rank is None:
-            return None
-        waiter = self._get_status(rank)
-        sent = self._progress.payloads if waiter.payload else self._progress.envelopes
-        if waiter.peer != self._rank or sent.get(rank, 0) >= waiter.sequence_number:
-            return None
-        return rank, waiter
+    # ---- ranks that have left --------------------------------------------------------------------
 
     def _find_abandoned_rank(self, status: Status) -> Cause | None:
         """Return the cause if a rank waits for this one, which has left or closed that Exchange."""
@@ -233,33 +295,48 @@ class Watchdog:
         rank, waiter = blocked
         if status.exit_reason:
             return self._peer_lost(rank, waiter, status.exit_reason)
-        last_numbers = [numbers.get(rank) for numbers in list(self._progress.closed)]
-        is_closed = waiter.previous in last_numbers
-        # The backward pass is still allowed after close().
-        if is_closed and not waiter.payload and not waiter.description.is_backward:
-            reason = f"closed that Exchange after {self._progress.format_count()}"
-            return self._peer_lost(rank, waiter, reason)
-        return None
+
+        # Two ranks recognize the same Exchange by the sequence number of its last use between them.
+        closed = list(self._progress.closed)
+        last_numbers = [numbers.get(rank) for numbers in closed]
+        if waiter.previous not in last_numbers:
+            return None
+        # A payload and the backward pass may still follow after close().
+        if waiter.payload or waiter.description.is_backward:
+            return None
+        reason = f"closed that Exchange after {self._progress.format_count()}"
+        return self._peer_lost(rank, waiter, reason)
 
     def _check_peer(self, status: Status, wait: Wait) -> Cause | None:
         """Ask a peer that has left, or has closed an Exchange, whether this wait is in vain."""
         if wait.peer is None:
             return None
-        peer = self._get_status(wait.peer)
-        chain = [(wait.peer, peer)]
-        if wait.is_connecting or peer.is_connecting:
-            chain = list(self._follow(status))
-        self._chain = (wait, chain)
-        if peer.exit_reason and wait.is_connecting:  # It may be gone, and unable to answer.
-            return self._peer_lost(self._rank, status, peer.exit_reason)
-        if peer.exit_reason or peer.has_closed:
+        peer_status = self._get_status(wait.peer)
+        ranks = [RankStatus(wait.peer, peer_status)]
+        if wait.is_connecting or peer_status.is_connecting:
+            ranks = list(self._follow(status))
+        self._chain = _Chain(wait, ranks)
+
+        exit_reason = peer_status.exit_reason
+        if exit_reason and wait.is_connecting:  # The peer may be gone, and unable to answer.
+            return self._peer_lost(self._rank, status, exit_reason)
+        if exit_reason or peer_status.has_closed:
             self._write(f"left/{wait.peer}", self._rank)
         return None
 
     def _peer_lost(self, rank: int, waiter: Status, reason: str) -> Cause:
-        return Cause("PeerLost", self._rank, waiter.describe_abandonment(rank, reason))
+        text = waiter.describe_abandonment(rank, reason)
+        return Cause("PeerLost", self._rank, text)
 
     # ---- cycles ----------------------------------------------------------------------------------
+
+    def _confirm_cycle(self, status: Status) -> Status:
+        """Add to the status of this waiting rank that it blocks the rank that has asked, if so."""
+        blocked = self._blocked_rank("cycle")
+        if blocked is None:
+            return status
+        edge = blocked.status.edge(blocked.rank)
+        return status._replace(blocks=edge)
 
     def _find_cycle(self, status: Status) -> Cause | None:
         """Return the cause if this rank is in a cycle of waits that all its ranks have confirmed.
@@ -268,24 +345,28 @@ class Watchdog:
         these waits can end before the next one does, then none of them has ended. The wait of a
         stream need not block its host, but the cycle still proves that the calls are out of order.
         """
-        cycle = {self._rank: status}
-        for rank, found in self._follow(status):
-            # One rank of a cycle is enough to find it. In a random order, most ranks stop early.
-            if digest(rank) < digest(self._rank):
+        cycle = [RankStatus(self._rank, status)]
+        for member in self._follow(status):
+            # It is enough if one rank finds the cycle, so leave that to the one with the smallest
+            # digest. Digests are in a random order, so most ranks stop after a few statuses.
+            if digest(member.rank) < digest(self._rank):
                 return None
-            cycle[rank] = found
-        ranks = list(cycle)
-        if cycle[ranks[-1]].peer != self._rank:
+            cycle.append(member)
+        last = cycle[-1]
+        if last.status.peer != self._rank:
             return None
-        awaited = [*ranks[1:], self._rank]
-        is_confirmed = True
-        for waiter, rank in zip(ranks, awaited, strict=True):
-            if cycle[rank].blocks != cycle[waiter].edge(waiter):
-                is_confirmed = False
-                self._write(f"cycle/{rank}", waiter)
-        return self._describe_cycle(cycle) if is_confirmed else None
 
-    def _follow(self, status: Status) -> Iterator[tuple[int, Status]]:
+        is_confirmed = True
+        for waiter, awaited in _pairs_around(cycle):
+            edge = waiter.status.edge(waiter.rank)
+            if awaited.status.blocks != edge:
+                is_confirmed = False
+                self._write(f"cycle/{awaited.rank}", waiter.rank)
+        if not is_confirmed:
+            return None
+        return Cause("ExchangeMismatch", self._rank, _describe_cycle(cycle))
+
+    def _follow(self, status: Status) -> Iterator[RankStatus]:
         """Yield the rank that ``status`` waits for, the one that this rank waits for, and so on."""
         visited = {self._rank}
         while len(visited) < _MAX_HOPS:
@@ -294,23 +375,7 @@ class Watchdog:
                 return
             visited.add(rank)
             status = self._get_status(rank)
-            yield rank, status
-
-    def _describe_cycle(self, cycle: Mapping[int, Status]) -> Cause:
-        local = Side(self._rank, cycle[self._rank].description)
-        sides = [Side(rank, status.description) for rank, status in cycle.items()]
-        pairs = list(zip(sides, [*sides[1:], local], strict=True))
-        # Distant ranks may legitimately be a step apart, so a difference within a step says more.
-        pairs.sort(key=lambda pair: pair[0].description.step != pair[1].description.step)
-        diagnoses = (diagnose(waiter, peer) for waiter, peer in pairs)
-        waiting = f"{format_ranks(sorted(cycle))} are waiting for each other"
-        if diagnosis := next(filter(None, diagnoses), None):
-            text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"
-        else:
-            text = f"{waiting}.\n{remedy_for_absence(local.description)}"
-        for rank, status in list(cycle.items())[:_MAX_LISTED]:
-            text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
-        return Cause("ExchangeMismatch", self._rank, text)
+            yield RankStatus(rank, status)
 
     # ---- store access ----------------------------------------------------------------------------
 
@@ -323,38 +388,39 @@ class Watchdog:
                 self._published = status
 
     def _get_status(self, rank: int) -> Status:
-        status: Status | None = self._read(Status, f"status/{rank}")
+        status = self._read(Status, f"status/{rank}")
         if status is None:
             return Status()
-        return status._replace(description=truncate(status.description))  # diagnose() relies on it.
+        # Anyone may have written this, and diagnose() relies on texts of a bounded length.
+        description = truncate(status.description)
+        return status._replace(description=description)
 
-    def _get_holders(self, rank: int) -> list[tuple[int, int]]:
-        """Return who holds back payloads from ``rank``, with sequence numbers, latest first."""
-        return self._read(list[tuple[int, int]], f"stream/{rank}") or []
-
-    def _get_cause(self) -> Cause | None:
-        cause: Cause | None = self._read(Cause, "cause")
-        return cause
+    def _get_holders(self, rank: int) -> list[_Holder]:
+        """Return the ranks that hold back payloads from ``rank``, with the latest one first."""
+        return self._read(list[_Holder], f"stream/{rank}") or []
 
     def _set_cause(self, cause: Cause) -> Cause:
+        """Publish a cause unless there is one already, and return the first one."""
         with self.health.waiting():
-            published = self._store.compare_set("cause", "", encode(cause).decode())
-        first: Cause | None = self._parse(Cause, "cause", published)
+            published = write_record_if_unset(self._store, "cause", cause)
+        first = self._parse(Cause, "cause", published)
         return first or cause
 
-    def _count_readers(self, increment: int) -> int:
+    def _count_readers(self, *, increment: int) -> int:
         with self.health.waiting(requests=2):
             return add_to_counter(self._store, _READERS, increment, self._name(_READERS))
 
     def _write(self, key: str, record: object) -> None:
         with self.health.waiting():
-            self._store.set(key, encode(record).decode())
+            write_record(self._store, key, record)
 
-    def _read(self, kind: object, key: str) -> Any:
+    def _read(self, kind: type[T], key: str) -> T | None:
         data = self.health.read(self._store, key)
-        return None if data is None else self._parse(kind, key, data)
+        if data is None:
+            return None
+        return self._parse(kind, key, data)
 
-    def _parse(self, kind: object, key: str, data: bytes) -> Any:
+    def _parse(self, kind: type[T], key: str, data: bytes) -> T | None:
         """Return a record, or ``None`` after a warning if it is malformed.
 
         These records only explain stalls, so a bad one is no reason to fail a job that may be well.
@@ -372,4 +438,45 @@ class Watchdog:
         return record
 
     def _name(self, key: str) -> str:
-        return f"the value of {key!r} in the store {at_rank(RankAndSize(self._rank, self._size))}"
+        where = at_rank(RankAndSize(self._rank, self._size))
+        return f"the value of {key!r} in the store {where}"
+
+
+def _pairs_around(cycle: list[T]) -> list[tuple[T, T]]:
+    """Pair each item with the next, as in ``[(a, b), (b, c), (c, a)]`` for ``[a, b, c]``."""
+    successors = [*cycle[1:], cycle[0]]
+    return list(zip(cycle, successors, strict=True))
+
+
+def _describe_cycle(cycle: list[RankStatus]) -> str:
+    """Return the error message for a cycle that begins with this rank."""
+    ranks = sorted(member.rank for member in cycle)
+    waiting = f"{format_ranks(ranks)} are waiting for each other"
+    diagnosis = _diagnose_cycle(cycle)
+    if diagnosis is None:
+        own_status = cycle[0].status
+        remedy = remedy_for_absence(own_status.description)
+        text = f"{waiting}.\n{remedy}"
+    else:
+        text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"
+    for rank, status in cycle[:_MAX_LISTED]:
+        text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
+    return text
+
+
+def _diagnose_cycle(cycle: list[RankStatus]) -> Diagnosis | None:
+    """Return the most telling difference between the calls of a rank and of its peer."""
+    sides = [Side(rank, status.description) for rank, status in cycle]
+    in_same_step = []
+    in_different_steps = []
+    for waiter, peer in _pairs_around(sides):
+        if waiter.description.step == peer.description.step:
+            in_same_step.append((waiter, peer))
+        else:
+            in_different_steps.append((waiter, peer))
+    # Distant ranks may legitimately be a step apart, so a difference within a step says more.
+    for waiter, peer in in_same_step + in_different_steps:
+        diagnosis = diagnose(waiter, peer)
+        if diagnosis is not None:
+            return diagnosis
+    return None
