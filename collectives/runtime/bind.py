@@ -53,7 +53,8 @@ class GroupChoice:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
-        if (group is not None) + (mesh_axis is not None) + alone > 1:
+        is_given = [group is not None, mesh_axis is not None, alone]
+        if sum(is_given) > 1:
             raise ArgumentError(
                 f"adapter: expected at most one of group=, mesh_axis= and alone=, got {group=},"
                 f" {mesh_axis=} and {alone=}"
@@ -63,7 +64,9 @@ class GroupChoice:
                 "adapter: group=: expected a ProcessGroup, or a function that returns one, got"
                 f" {type(group).__name__}. Create one with torch.distributed.new_group()"
             )
-        self.group, self.mesh_axis, self.alone = group, mesh_axis, alone
+        self.group = group
+        self.mesh_axis = mesh_axis
+        self.alone = alone
 
     def __deepcopy__(self, memo: dict[int, object]) -> GroupChoice:
         """Return ``self``, because the choice is immutable."""
@@ -73,8 +76,12 @@ class GroupChoice:
         """Replace the process group, which cannot be pickled, with a function."""
         if self.group is None or callable(self.group):
             return self.__dict__
-        getter = default_group if self.group is default_group() else _raise_group_not_pickled
-        return {**self.__dict__, "group": getter}
+        state = dict(self.__dict__)
+        if self.group is default_group():
+            state["group"] = default_group
+        else:
+            state["group"] = _raise_group_not_pickled
+        return state
 
     def find(self, strategy: object) -> ProcessGroup | None:
         """Return the chosen process group, or None for the default group.
@@ -86,7 +93,9 @@ class GroupChoice:
             ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
         """
         if self.group is None:
-            return _mesh_group(strategy, self.mesh_axis) if default_group() else None
+            if default_group() is None:
+                return None
+            return _mesh_group(strategy, self.mesh_axis)
         group = self.group() if callable(self.group) else self.group
         if group is None and default_group() is None:
             return None  # A single-process run has no process groups.
@@ -109,7 +118,8 @@ class GroupAdapter:
     """An adapter for an existing process group, for code that cannot import ``adapters``."""
 
     def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
-        self._choice, self._device = GroupChoice(group), device
+        self._choice = GroupChoice(group)
+        self._device = device
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group."""
@@ -152,7 +162,11 @@ def has_attributes(candidate: object, *names: str) -> bool:
     """Return whether an instance has all the given attributes, without evaluating properties."""
     if isinstance(candidate, type):
         return False
-    return all(inspect.getattr_static(candidate, name, _MISSING) is not _MISSING for name in names)
+    for name in names:
+        attribute = inspect.getattr_static(candidate, name, default=_MISSING)
+        if attribute is _MISSING:
+            return False
+    return True
 
 
 def is_lightning_module(candidate: object) -> bool:
@@ -162,10 +176,16 @@ def is_lightning_module(candidate: object) -> bool:
 
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:
     """Return the validated context of a Trainer or Fabric. See :func:`bind`."""
-    ranks = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank
-    strategy = runtime.strategy
-    reported = Context(*ranks, with_index(strategy.root_device), None, source)
-    return bind(reported, choice, hint, strategy)
+    reported = Context(
+        rank=runtime.global_rank,
+        size=runtime.world_size,
+        local_rank=runtime.local_rank,
+        node_rank=runtime.node_rank,
+        device=with_index(runtime.strategy.root_device),
+        group=None,
+        source=source,
+    )
+    return bind(reported, choice, hint, runtime.strategy)
 
 
 def bind_torch(
@@ -185,22 +205,49 @@ def bind_torch(
         device: The device of the exchanged tensors. Defaults to that of the process group.
         rank_and_size: The global rank and world size, if the user specified them.
     """
-    world = None if choice.alone else default_group()
-    if rank_and_size is None or choice.alone:
-        rank_and_size = (0, 1) if world is None else (world.rank(), world.size())
-    local = local_and_node_rank(os.environ, *rank_and_size)
-    context = bind(Context(*rank_and_size, *local, torch.device("cpu"), None, source), choice, hint)
-    return replace(context, device=_resolve_device(device, context.group))
+    if choice.alone:
+        rank_and_size = (0, 1)
+    elif rank_and_size is None:
+        rank_and_size = _default_rank_and_size()
+    rank, size = rank_and_size
+    local_rank, node_rank = local_and_node_rank(os.environ, rank, size)
+    reported = Context(
+        rank=rank,
+        size=size,
+        local_rank=local_rank,
+        node_rank=node_rank,
+        device=torch.device("cpu"),  # The real device depends on the group, which bind() finds.
+        group=None,
+        source=source,
+    )
+    context = bind(reported, choice, hint)
+    device = _resolve_device(device, context.group)
+    return replace(context, device=device)
+
+
+def _default_rank_and_size() -> tuple[int, int]:
+    world = default_group()
+    if world is None:
+        return 0, 1
+    return world.rank(), world.size()
+
+
+def _default_device(group: ProcessGroup | None) -> torch.device:
+    """Return the accelerator, without an index, if there is one and the group can use it."""
+    kind = accelerator_kind()
+    if group is not None:
+        is_cpu_only = dist.get_backend(group) in ("gloo", "cpu:gloo", "mpi")
+        if is_cpu_only or kind == "mps":  # torch.distributed has no backend for MPS.
+            return torch.device("cpu")
+    return torch.device(kind or "cpu")
 
 
 def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> torch.device:
     """Fill in a missing device type or index from the process group."""
-    if group is None:
-        return with_index(device or torch.device(accelerator_kind() or "cpu"))
     if device is None:
-        kind = accelerator_kind()
-        cpu_only = dist.get_backend(group) in ("gloo", "cpu:gloo", "mpi")
-        device = torch.device("cpu" if cpu_only or kind is None or kind == "mps" else kind)
+        device = _default_device(group)
+    if group is None:
+        return with_index(device)
     bound = group.bound_device_id
     if bound is not None and device == torch.device(bound.type):
         return bound
@@ -239,13 +286,7 @@ def bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = N
     if group is not None:
         _check_member(group, reported)
         return replace(reported, rank=group.rank(), size=group.size(), group=group)
-    if (reported.rank, reported.size) != (dist.get_rank(), dist.get_world_size()):
-        raise ContextError(
-            f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
-            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank"
-            f" {dist.get_rank()} of {dist.get_world_size()}. {hint}. Alternatively, pass"
-            " group=torch.distributed.group.WORLD or alone=True to the adapter"
-        )
+    _check_matches_default_group(reported, hint)
     return replace(reported, group=default)
 
 
@@ -283,6 +324,19 @@ def _check_single_process(reported: Context, hint: str) -> None:
         )
 
 
+def _check_matches_default_group(reported: Context, hint: str) -> None:
+    """Raise unless the runtime reports the rank and the size of the default process group."""
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    if reported.rank != rank or reported.size != size:
+        raise ContextError(
+            f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
+            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank"
+            f" {rank} of {size}. {hint}. Alternatively, pass"
+            " group=torch.distributed.group.WORLD or alone=True to the adapter"
+        )
+
+
 def _check_member(group: ProcessGroup, reported: Context) -> None:
     """Raise unless ``group`` still exists and contains this process."""
     if not isinstance(group, dist.ProcessGroup):  # new_group() returns a sentinel to non-members.
@@ -312,9 +366,8 @@ def _global_rank() -> RankAndSize:
 
 def _is_group(candidate: object) -> bool:
     """Return whether ``candidate`` is a process group or the ``NON_GROUP_MEMBER`` sentinel."""
-    return candidate == dist.GroupMember.NON_GROUP_MEMBER or isinstance(
-        candidate, dist.ProcessGroup
-    )
+    is_sentinel = candidate == dist.GroupMember.NON_GROUP_MEMBER
+    return is_sentinel or isinstance(candidate, dist.ProcessGroup)
 
 
 def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
@@ -328,15 +381,19 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
             f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"
             " mesh_axis=, or use a strategy that has one, such as ModelParallelStrategy"
         )
-    names, shape = list(mesh.mesh_dim_names or ()), tuple(mesh.shape)
+    names = list(mesh.mesh_dim_names or ())
     if axis in names:
         return mesh.get_group(axis)
     if axis is not None:
         raise ContextError(
             f"mesh_axis={axis!r}: expected one of {names}, the dimensions of {kind}'s device mesh"
         )
-    sizes = dict(zip(names, shape, strict=False))
-    if sizes.get("tensor_parallel", 1) == 1 and sum(size > 1 for size in shape) <= 1:
+
+    # The default group is right only if every rank has a batch of its own.
+    sizes = dict(zip(names, mesh.shape, strict=False))
+    has_tensor_parallelism = sizes.get("tensor_parallel", 1) != 1
+    split_dimensions = sum(size > 1 for size in mesh.shape)
+    if not has_tensor_parallelism and split_dimensions <= 1:
         return None
     raise ContextError(
         f"mesh_axis is required, because ranks of {kind}'s device mesh {sizes} may hold copies of"

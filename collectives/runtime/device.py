@@ -10,12 +10,16 @@ from ..errors import ContextError
 def accelerator_kind() -> str | None:
     """Return the device type of the available accelerator, such as ``"cuda"``, or None."""
     accelerator = torch.accelerator.current_accelerator(check_available=True)
-    return None if accelerator is None else accelerator.type
+    if accelerator is None:
+        return None
+    return accelerator.type
 
 
 def with_index(device: torch.device) -> torch.device:
     """Normalize ``device`` like ``Tensor.device``, where only accelerators have an index."""
-    return device if has_index(device) else torch.empty(0, device=device).device
+    if has_index(device):
+        return device
+    return torch.empty(0, device=device).device
 
 
 def has_index(device: torch.device) -> bool:
@@ -36,9 +40,12 @@ def pick_device(local_rank: int | None, requested: torch.device | None = None) -
     Raises:
         ContextError: If several devices are visible and none corresponds to the local rank.
     """
-    if requested is not None and has_index(requested):
+    if requested is None:
+        kind = accelerator_kind()
+    elif has_index(requested):
         return requested
-    kind = accelerator_kind() if requested is None else requested.type
+    else:
+        kind = requested.type
     if kind is None or kind in ("cpu", "mps"):  # torch.distributed has no backend for MPS.
         return torch.device("cpu")
     count = torch.get_device_module(kind).device_count()

@@ -149,7 +149,8 @@ def unfinished_launch(environ: Mapping[str, str]) -> str:
 
     Ignoring such variables would silently run each process as an independent job.
     """
-    if problem := unused_torchrun(environ):
+    problem = unused_torchrun(environ)
+    if problem:
         return problem
     if find_launch(environ) is not None:
         return ""
@@ -194,7 +195,7 @@ def address_of(launch: Launch, environ: Mapping[str, str]) -> tuple[str, int]:
     """
     host = environ.get("MASTER_ADDR")
     port = environ.get("MASTER_PORT")
-    if port is not None and not (port.isdecimal() and 0 < int(port) < 2**16):
+    if port is not None and not _is_port(port):
         raise ContextError(f"MASTER_PORT: expected a number from 1 to 65535, got {port!r}")
     job = launch.job
     if launch.one_host:
@@ -214,10 +215,17 @@ def address_of(launch: Launch, environ: Mapping[str, str]) -> tuple[str, int]:
     return host, _DEFAULT_PORTS[index]
 
 
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and 0 < int(text) < 2**16
+
+
 def _first_slurm_host(environ: Mapping[str, str]) -> str:
     """Return the first host of SLURM's node list, such as ``gpu07`` for ``gpu[07-09],login1``."""
     hosts = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")
-    match = re.match(r"([^,\[]*)(?:\[([^\],-]*)[^\]]*\])?([^,\[]*)", hosts)
+    prefix = r"([^,\[]*)"
+    first_number = r"(?:\[([^\],-]*)[^\]]*\])?"  # This matches [07-09], and captures 07.
+    suffix = r"([^,\[]*)"
+    match = re.match(prefix + first_number + suffix, hosts)
     if match is None:
         return ""
     return "".join(match.groups(default=""))
@@ -247,7 +255,15 @@ def _read_launch(names: _Variables, environ: Mapping[str, str]) -> Launch | None
         one_host = one_host or "1" in node_counts
     parts = [environ.get(name, "none") for name in names.job]  # torchrun's default is "none".
     job = ".".join(part for part in parts if part != "none")
-    return Launch(names.launcher, rank, size, local_rank, node_rank, one_host, job)
+    return Launch(
+        names.launcher,
+        rank,
+        size,
+        local_rank=local_rank,
+        node_rank=node_rank,
+        one_host=one_host,
+        job=job,
+    )
 
 
 def _world_size(names: _Variables, environ: Mapping[str, str]) -> int | None:
