@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 import threading
 from contextlib import suppress
 from functools import partial
@@ -66,7 +67,18 @@ class SignalListener:
             while numbers := reader.recv(4096):  # Python writes one byte for each signal.
                 if self._previous_fd >= 0:
                     with suppress(OSError):
-                        os.write(self._previous_fd, numbers)
+                        _write_to_wakeup_fd(self._previous_fd, numbers)
                 for number in _SIGNALS:
                     if number in numbers:
                         self._on_signal(number)
+
+
+def _write_to_wakeup_fd(fd: int, data: bytes) -> None:
+    if sys.platform == "win32":  # There, it is a socket's handle, which os.write does not accept.
+        borrowed = socket.socket(fileno=fd)
+        try:
+            borrowed.send(data)
+        finally:
+            borrowed.detach()
+    else:
+        os.write(fd, data)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import sys
+import tempfile
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+import torch.distributed as dist
+
 # These names are public, although they are missing from __all__.
-from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import FileStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from ..errors import ContextError
 from .launch import address_of
@@ -20,6 +24,17 @@ def hosts_store(launch: Launch) -> bool:
     """Return whether this process runs the store's server. Rank 0 does, unless torchrun does."""
     torchrun_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return launch.rank == 0 and not torchrun_has_store
+
+
+def single_process_store() -> Store:
+    """Return a store for a job of one process, which opens no port."""
+    if hasattr(dist, "HashStore"):
+        store: Store = dist.HashStore()
+        return store
+    # torch has no HashStore on Windows. A FileStore removes its file when it is destroyed.
+    descriptor, path = tempfile.mkstemp(prefix="torch-collectives-")
+    os.close(descriptor)
+    return FileStore(path, 1)
 
 
 def connect_store(launch: Launch, timeout: float) -> Store:
@@ -38,6 +53,7 @@ def connect_store(launch: Launch, timeout: float) -> Store:
             timeout=timedelta(seconds=timeout),
             wait_for_workers=False,
             multi_tenant=True,  # Reuse a server that this process is already running.
+            use_libuv=sys.platform != "win32",  # torch's store is built without it on Windows.
         )
     except RuntimeError as error:
         expected = "a free port" if is_master else "the store of rank 0"

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
 import time
 import weakref
 from collections import defaultdict
@@ -140,7 +141,8 @@ class HostTransport:
         """
         # Blocking waits would lock other threads out of a shared client.
         store = store.clone()  # type: ignore[attr-defined]
-        lazy = self.size > MAX_FULL_MESH_SIZE
+        # On macOS and Windows, gloo runs on libuv, where it cannot connect lazily.
+        lazy = self.size > MAX_FULL_MESH_SIZE and sys.platform == "linux"
         is_one_host = len(local_ranks) == self.size
         backend = self._create_backend(store, timeout, is_one_host=is_one_host, lazy=lazy)
         if len(local_ranks) > 1:

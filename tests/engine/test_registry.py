@@ -11,6 +11,7 @@ import time
 import weakref
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.engine import signals
 from collectives.engine.registry import registry
 from collectives.engine.signals import SignalListener
 from collectives.errors import ExchangeMismatch, PeerLost, PendingDropped
@@ -152,8 +154,14 @@ def test_handler_that_sets_a_flag_does_not_fail_an_exchange(
     assert rank == 1 or handled.wait(20)
 
 
+@pytest.mark.parametrize("platform", ["linux", "win32"])
 @pytest.mark.ranks(1, backend=None)
-def test_signals_are_forwarded_to_the_previous_wakeup_fd() -> None:
+def test_signals_are_forwarded_to_the_previous_wakeup_fd(
+    platform: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if platform == "win32":  # There, os.write does not accept a socket.
+        monkeypatch.setattr(signals, "sys", SimpleNamespace(platform=platform))
+        monkeypatch.setattr(signals, "os", None)
     reader, writer = socket.socketpair()
     writer.setblocking(False)
     signal.set_wakeup_fd(writer.fileno())

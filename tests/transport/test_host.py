@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -372,6 +373,16 @@ def test_large_groups_connect_only_to_the_peers_they_use(monkeypatch: pytest.Mon
     assert exchange.all_reduce(torch.ones(())) == 6
     # The three new sockets connect to the ranks that are not neighbors.
     assert count_sockets() == before + 3
+
+
+@pytest.mark.ranks(2)
+def test_only_linux_connects_lazily(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Elsewhere, gloo refuses to create a lazy device."""
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
+    monkeypatch.setattr(host, "sys", SimpleNamespace(platform="darwin"))
+    transport = open_transport(1)
+    assert transport.links.peers == [1 - rank]
+    transport.barrier(20)
 
 
 def count_sockets() -> int:

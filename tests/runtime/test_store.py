@@ -1,0 +1,37 @@
+"""Tests that the stores of a launch need nothing that torch lacks on Windows."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch.distributed as dist
+
+from collectives.runtime import store
+from collectives.runtime.launch import Launch
+
+
+def test_a_single_process_needs_no_hash_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(dist, "HashStore")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    own = store.single_process_store()
+    own.set("key", "value")
+    assert own.get("key") == b"value"
+    del own
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("platform", "use_libuv"), [("darwin", True), ("win32", False)])
+def test_the_store_uses_libuv_where_torch_has_it(
+    platform: str, use_libuv: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "sys", SimpleNamespace(platform=platform))
+    launch = Launch("torchrun", rank=0, size=2, local_rank=0, node_rank=0, one_host=True, job="")
+    with mock.patch.object(store, "TCPStore") as tcp_store:
+        store.connect_store(launch, timeout=1)
+    assert tcp_store.call_args.kwargs["use_libuv"] is use_libuv
