@@ -30,7 +30,14 @@ from torch import Tensor
 from ..engine.rendezvous import group_store
 from ..errors import ExchangeMismatch, MalformedRecord
 from ..utils import torch_internals as internals
-from ..utils.records import MAX_RECORD_BYTES, add_to_counter, encode, parse, read_counter
+from ..utils.records import (
+    MAX_RECORD_BYTES,
+    add_to_counter,
+    encode,
+    parse,
+    read_counter,
+    write_record,
+)
 from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
@@ -193,7 +200,7 @@ class _Comparison:
 
         error = error or self._compare_with_first(key, usages)
         if error is not None:
-            self._store.set(f"{key}/error", encode(error).decode())
+            write_record(self._store, f"{key}/error", error)
             # This ends all waits.
             add_to_counter(self._store, f"{key}/arrived", group.size() + 1, self._what)
             return error

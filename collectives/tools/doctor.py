@@ -484,7 +484,7 @@ def _align(rows: list[tuple[str, ...]]) -> list[str]:
 
 
 def _publish(store: Store, key: str, record: object) -> None:
-    store.set(key, records.encode(record).decode())
+    records.write_record(store, key, record)
 
 
 class _DefaultGroup:
