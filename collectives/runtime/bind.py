@@ -162,11 +162,7 @@ def has_attributes(candidate: object, *names: str) -> bool:
     """Return whether an instance has all the given attributes, without evaluating properties."""
     if isinstance(candidate, type):
         return False
-    for name in names:
-        attribute = inspect.getattr_static(candidate, name, default=_MISSING)
-        if attribute is _MISSING:
-            return False
-    return True
+    return all(inspect.getattr_static(candidate, name, _MISSING) is not _MISSING for name in names)
 
 
 def is_lightning_module(candidate: object) -> bool:
@@ -176,16 +172,10 @@ def is_lightning_module(candidate: object) -> bool:
 
 def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:
     """Return the validated context of a Trainer or Fabric. See :func:`bind`."""
-    reported = Context(
-        rank=runtime.global_rank,
-        size=runtime.world_size,
-        local_rank=runtime.local_rank,
-        node_rank=runtime.node_rank,
-        device=with_index(runtime.strategy.root_device),
-        group=None,
-        source=source,
-    )
-    return bind(reported, choice, hint, runtime.strategy)
+    ranks = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank
+    strategy = runtime.strategy
+    reported = Context(*ranks, with_index(strategy.root_device), None, source)
+    return bind(reported, choice, hint, strategy)
 
 
 def bind_torch(
