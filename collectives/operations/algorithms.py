@@ -4,16 +4,21 @@ On an accelerator, a collective over the whole group with equal shapes calls the
 collective. Otherwise it is built from point-to-point exchanges: a single direct exchange for small
 inputs, or a ring of n - 1 exchanges for large ones.
 
-Participants are addressed by their position in the group. In the names below, ``leaves`` holds one
-tensor per leaf of the pytree, and ``parts`` or ``blocks`` hold such a list for each participant.
-``lengths`` holds, for each leaf, the size of each participant's part along a dimension.
+Participants are addressed by their position in the group. The names below follow one convention.
+If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::
+
+    leaves  = [a, b]                              one tensor for each leaf of the pytree
+    lengths = [[2, 1], [2, 2]]                    for each leaf, the rows of each participant
+    parts   = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
+
+``blocks`` and ``chunks`` are nested like ``parts``. ``expected`` holds the specs of what arrives.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 from torch import Tensor
@@ -29,10 +34,13 @@ if TYPE_CHECKING:
     from ..topology.group import Group
     from .metadata import Subject
 
+T = TypeVar("T")
 Op = Literal["sum", "mean", "max", "min"]
 Leaves = Sequence[Tensor]
 Specs = Sequence[Spec]
 Lengths = Sequence[Sequence[int]]
+Parts = Sequence[Leaves]
+PartSpecs = Sequence[Specs]
 
 # The ring algorithm is used when the total size over all ranks exceeds this threshold.
 MAX_DIRECT_BYTES = 512 * 1024
@@ -64,10 +72,15 @@ class Steps:
         self._subject = subject
         self._leaf_indices = leaf_indices
         self._device = device
-        # The plans of a compiled graph are constants, which cannot hold dynamic shapes.
-        self._inputs = () if torch.compiler.is_compiling() else tuple(_specs(leaves))
         self.size = len(group.ranks)
         self.position = group.position
+
+        is_compiling = torch.compiler.is_compiling()
+        # The plans of a compiled graph are constants, which cannot hold dynamic shapes.
+        self._inputs: tuple[Spec, ...] = ()
+        if not is_compiling:
+            self._inputs = tuple(_specs(leaves))
+
         communicator = exchange._communicator
         self.supports_native = (
             communicator.has_device_backend
@@ -75,7 +88,7 @@ class Steps:
             and device == communicator.device
             and self.size == exchange.size
             # vmap would prepend a dimension.
-            and (torch.compiler.is_compiling() or not transforms_active())
+            and (is_compiling or not transforms_active())
         )
 
     def native(self, collective: str, leaves: Leaves, expected: Specs, root: int = 0) -> Leaves:
@@ -83,50 +96,80 @@ class Steps:
         transfers = tuple(self._transfers(root, channel=0))
         return self._run(transfers, transfers, leaves, expected, native=collective)
 
-    def direct(self, parts: Sequence[Leaves], expected: Sequence[Specs]) -> list[Leaves]:
+    def direct(self, parts: Parts, expected: PartSpecs) -> Parts:
         """Send ``parts[i]`` to participant i, and return the leaves received from each."""
-        return self._send(list(enumerate(parts)), list(enumerate(expected)))
+        outgoing = list(enumerate(parts))
+        incoming = list(enumerate(expected))
+        return self._send(outgoing, incoming)
 
     def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
         """Send to the next participant, and receive from the previous one."""
-        (received,) = self._send([(self.position + 1, leaves)], [(self.position - 1, expected)])
+        outgoing = [(self.position + 1, leaves)]
+        incoming = [(self.position - 1, expected)]
+        (received,) = self._send(outgoing, incoming)
         return received
 
-    def to_root(self, root: int, leaves: Leaves, expected: Sequence[Specs]) -> list[Leaves]:
+    def to_root(self, root: int, leaves: Leaves, expected: PartSpecs) -> Parts:
         """Send to ``root``. Return the leaves of each participant there, and nothing elsewhere."""
-        incoming = list(enumerate(expected)) if self.position == root else []
-        return self._send([(root, leaves)], incoming)
+        outgoing = [(root, leaves)]
+        incoming = []
+        if self.position == root:
+            incoming = list(enumerate(expected))
+        return self._send(outgoing, incoming)
 
-    def from_root(self, root: int, parts: Sequence[Leaves]) -> Leaves:
+    def from_root(self, root: int, parts: Parts) -> Leaves:
         """Send ``parts[i]`` from ``root`` to participant i, and return this rank's part."""
         own = parts[self.position]
-        # A placeholder is sent to nobody, which keeps it in the graph for DDP and FSDP.
-        outgoing = list(enumerate(parts)) if self.position == root else [(None, own)]
-        (received,) = self._send(outgoing, [(root, _specs(own))])
+        # The others send their placeholder to nobody, to keep it in the graph for DDP and FSDP.
+        outgoing: Sequence[tuple[int | None, Leaves]] = [(None, own)]
+        if self.position == root:
+            outgoing = list(enumerate(parts))
+        incoming = [(root, _specs(own))]
+        (received,) = self._send(outgoing, incoming)
         return received
 
     def _send(
         self,
         outgoing: Sequence[tuple[int | None, Leaves]],
         incoming: Sequence[tuple[int, Specs]],
-    ) -> list[Leaves]:
+    ) -> Parts:
+        """Run one exchange, and return the leaves from each source.
+
+        Args:
+            outgoing: The position of each destination, and the leaves to send to it.
+            incoming: The position of each source, and the specs of the leaves that it sends.
+        """
         # The channel is the distance from sender to receiver, which both ends can compute.
         sends: list[Transfer] = []
-        for position, _ in outgoing:
-            distance = 0 if position is None else position - self.position
-            sends += self._transfers(position, channel=distance % self.size)
+        tensors: list[Tensor] = []
+        for destination, leaves in outgoing:
+            distance = 0
+            if destination is not None:
+                distance = (destination - self.position) % self.size
+            sends += self._transfers(destination, channel=distance)
+            tensors += leaves
+
         receives: list[Transfer] = []
-        for position, _ in incoming:
-            distance = self.position - position
-            receives += self._transfers(position, channel=distance % self.size)
-        tensors = [x for _, leaves in outgoing for x in leaves]
-        expected = [spec for _, specs in incoming for spec in specs]
+        expected: list[Spec] = []
+        for source, specs in incoming:
+            distance = (self.position - source) % self.size
+            receives += self._transfers(source, channel=distance)
+            expected += specs
+
         results = iter(self._run(tuple(sends), tuple(receives), tensors, expected))
-        return [[next(results) for _ in specs] for _, specs in incoming]
+        blocks = []
+        for _, specs in incoming:
+            block = [next(results) for _ in specs]
+            blocks.append(block)
+        return blocks
 
     def _transfers(self, position: int | None, *, channel: int) -> list[Transfer]:
-        peer = None if position is None else self._group.ranks[position % self.size]
-        return [Transfer(peer, channel, leaf, self._subject.tree) for leaf in self._leaf_indices]
+        """Return one transfer per leaf, to or from the participant at ``position``."""
+        peer = None
+        if position is not None:
+            peer = self._group.ranks[position % self.size]
+        tree = self._subject.tree
+        return [Transfer(peer, channel, leaf, tree) for leaf in self._leaf_indices]
 
     def _run(
         self,
@@ -152,35 +195,46 @@ class Steps:
 def all_gather(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int) -> Leaves:
     """Concatenate the leaves of all participants."""
     expected = _part_specs(leaves, lengths, dim, steps.size)
-    return _concatenate(_gather_blocks(steps, leaves, expected), dim)
+    blocks = _gather_blocks(steps, leaves, expected)
+    return _concatenate(blocks, dim)
 
 
 def gather(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, root: int) -> Leaves:
     """Concatenate the leaves of all participants on ``root``. The others get no tensors."""
     expected = _part_specs(leaves, lengths, dim, steps.size)
-    return _concatenate(steps.to_root(root, leaves, expected), dim)
+    blocks = steps.to_root(root, leaves, expected)
+    return _concatenate(blocks, dim)
 
 
 def scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, root: int) -> Leaves:
     """Return this participant's part of the leaves of ``root``."""
-    return steps.from_root(root, _split(leaves, lengths, dim, steps.size))
+    parts = _split(leaves, lengths, dim, steps.size)
+    return steps.from_root(root, parts)
 
 
 def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, op: Op) -> Leaves:
     """Return this participant's part of the reduction, in at least float32."""
     leaves = [upcast(x) for x in leaves]
-    return _reduce(steps, _split(leaves, lengths, dim, steps.size), op)
+    parts = _split(leaves, lengths, dim, steps.size)
+    return _reduce(steps, parts, op)
 
 
 def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
     """Return the reduction over all participants, in at least float32."""
     leaves = [upcast(x) for x in leaves]
     if steps.supports_native and op in ("sum", "mean"):
-        return _scale(steps, steps.native("all_reduce", leaves, _specs(leaves)), op)
+        total = steps.native("all_reduce", leaves, expected=_specs(leaves))
+        return _divide_for_mean(steps, total, op)
+
     if not _use_chunks(steps, leaves):
-        return _reduce(steps, _replicate(leaves, steps.size), op)
+        # Every participant receives all inputs, and reduces them by itself.
+        copies = _replicate(leaves, steps.size)
+        return _reduce(steps, copies, op)
+
+    # Each participant reduces one chunk, and then gathers the results of the others.
     chunks = _chunk(steps, leaves)
-    return _gather_chunks(steps, _reduce(steps, chunks, op), chunks, like=leaves)
+    own_chunk = _reduce(steps, chunks, op)
+    return _gather_chunks(steps, own_chunk, chunks, like=leaves)
 
 
 def all_to_all(
@@ -195,25 +249,41 @@ def all_to_all(
 ) -> Leaves:
     """Send each participant its part. For each leaf, ``incoming`` has the specs of what arrives."""
     parts = _split(leaves, lengths, dim, steps.size)
-    expected = [[specs[position] for specs in incoming] for position in range(steps.size)]
-    return _concatenate(_transpose(steps, parts, expected, equal_shapes=equal_shapes), cat_dim)
+    expected = transposed(incoming, steps.size)
+    blocks = _transpose(steps, parts, expected, equal_shapes=equal_shapes)
+    return _concatenate(blocks, cat_dim)
 
 
 def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Leaves:
     """Return the leaves of ``root``. Large ones are scattered and then gathered."""
     if steps.supports_native:
-        return steps.native("broadcast", leaves, _specs(leaves), root)
+        return steps.native("broadcast", leaves, expected=_specs(leaves), root=root)
+
     if not _use_chunks(steps, leaves):
-        return steps.from_root(root, _replicate(leaves, steps.size))
+        copies = _replicate(leaves, steps.size)
+        return steps.from_root(root, copies)
+
     chunks = _chunk(steps, leaves)
-    return _gather_chunks(steps, steps.from_root(root, chunks), chunks, like=leaves)
+    own_chunk = steps.from_root(root, chunks)
+    return _gather_chunks(steps, own_chunk, chunks, like=leaves)
 
 
 def part_length(total: int, count: int, position: int) -> int:
     """Return the size of one of the ``count`` parts that ``torch.tensor_split`` would create."""
-    if position < total % count:
-        return total // count + 1
-    return total // count
+    length = total // count
+    remainder = total % count
+    if position < remainder:
+        return length + 1
+    return length
+
+
+def transposed(rows: Sequence[Sequence[T]], num_columns: int) -> list[list[T]]:
+    """Turn a table that is indexed by ``[leaf][position]`` into ``[position][leaf]``, or back."""
+    columns = []
+    for index in range(num_columns):
+        column = [row[index] for row in rows]
+        columns.append(column)
+    return columns
 
 
 def resized(x: Tensor, dim: int, length: int) -> Spec:
@@ -228,121 +298,190 @@ def all_equal(values: Sequence[object]) -> bool:
     return all(value == values[0] for value in values)
 
 
-def _gather_blocks(steps: Steps, leaves: Leaves, expected: Sequence[Specs]) -> list[Leaves]:
+# ---- gathering and reducing ----------------------------------------------------------------------
+
+
+def _gather_blocks(steps: Steps, leaves: Leaves, expected: PartSpecs) -> Parts:
     """Return the leaves of every participant. ``expected`` must be the same on all of them."""
+    size = steps.size
     if steps.supports_native and all_equal(expected):
-        stacked = [Spec((steps.size, *x.shape), x.dtype) for x in leaves]
-        return _unstack(steps.native("all_gather", leaves, stacked))
-    # The backward of the ring would round fp16 and bf16 gradients after every hop.
-    if not _use_ring(steps, expected) or any(x.dtype in HALF_DTYPES for x in leaves):
-        return steps.direct(_replicate(leaves, steps.size), expected)
-    blocks = {steps.position: leaves}
-    for hop in range(1, steps.size):
-        source = (steps.position - hop) % steps.size
-        leaves = steps.ring_step(leaves, expected[source])
-        blocks[source] = leaves
-    return [blocks[position] for position in range(steps.size)]
+        stacked_specs = [Spec((size, *x.shape), x.dtype) for x in leaves]
+        stacked = steps.native("all_gather", leaves, stacked_specs)
+        return _unstack(stacked)
+
+    if _use_ring(steps, expected):
+        # The backward of the ring would round fp16 and bf16 gradients after every hop.
+        has_half_dtype = any(x.dtype in HALF_DTYPES for x in leaves)
+        if not has_half_dtype:
+            return _gather_on_ring(steps, leaves, expected)
+
+    copies = _replicate(leaves, size)
+    return steps.direct(copies, expected)
 
 
-def _reduce(steps: Steps, parts: Sequence[Leaves], op: Op) -> Leaves:
+def _gather_on_ring(steps: Steps, leaves: Leaves, expected: PartSpecs) -> Parts:
+    """Gather in n - 1 hops, in each of which a participant forwards the block that it got last."""
+    size = steps.size
+    block = leaves
+    blocks = {steps.position: block}
+    for hop in range(1, size):
+        owner = (steps.position - hop) % size
+        block = steps.ring_step(block, expected[owner])
+        blocks[owner] = block
+    return [blocks[owner] for owner in range(size)]
+
+
+def _reduce(steps: Steps, parts: Parts, op: Op) -> Leaves:
     """Reduce ``parts[i]`` of all participants onto participant i, and return this one's result."""
     specs = [_specs(part) for part in parts]
-    expected = [specs[steps.position]] * steps.size
-    if op in ("max", "min"):  # Splitting the gradient among ties needs all values on one rank.
+    own_specs = specs[steps.position]
+    expected = [own_specs] * steps.size
+
+    if op in ("max", "min"):
+        # Splitting the gradient among ties needs all values on one rank.
         received = _transpose(steps, parts, expected, equal_shapes=all_equal(specs))
-        extremum = torch.amax if op == "max" else torch.amin
-        return [extremum(x, 0) for x in _stack(received)]
+        stacked = _stack(received)
+        if op == "max":
+            return [torch.amax(x, dim=0) for x in stacked]
+        return [torch.amin(x, dim=0) for x in stacked]
+
     if steps.supports_native and all_equal(specs):
-        total = steps.native("reduce_scatter", _stack(parts), specs[0])
-    elif not _use_ring(steps, specs):
+        total = steps.native("reduce_scatter", _stack(parts), expected=specs[0])
+    elif _use_ring(steps, specs):
+        total = _sum_on_ring(steps, parts, specs)
+    else:
         total, *others = steps.direct(parts, expected)
         for part in others:
             total = _add(total, part)
-    else:
-        total = parts[steps.position - 1]
-        for hop in range(2, steps.size + 1):
-            partial_sum = steps.ring_step(total, specs[steps.position - hop])
-            total = _add(partial_sum, parts[steps.position - hop])
-    return _scale(steps, total, op)
+    return _divide_for_mean(steps, total, op)
 
 
-def _transpose(
-    steps: Steps, parts: Sequence[Leaves], expected: Sequence[Specs], *, equal_shapes: bool
-) -> list[Leaves]:
+def _sum_on_ring(steps: Steps, parts: Parts, specs: PartSpecs) -> Leaves:
+    """Sum in n - 1 hops, and return the sum of this participant's part.
+
+    The sum of part i starts at participant i + 1. Each participant adds its own part i and passes
+    the sum on, until it arrives at participant i. This is participant 0 of 3::
+
+        hop   sends                          receives
+        1     its own part 2                 part 1 of participant 2
+        2     part 1 of participants 2, 0    part 0 of participants 1, 2
+    """
+    size = steps.size
+    index = (steps.position - 1) % size
+    total = parts[index]
+    for _ in range(size - 1):
+        index = (index - 1) % size
+        partial_sum = steps.ring_step(total, specs[index])
+        total = _add(partial_sum, parts[index])
+    return total
+
+
+def _transpose(steps: Steps, parts: Parts, expected: PartSpecs, *, equal_shapes: bool) -> Parts:
     """Send ``parts[i]`` to participant i, and return what each has sent to this one."""
     if steps.supports_native and equal_shapes:
         stacked = _stack(parts)
-        return _unstack(steps.native("all_to_all", stacked, _specs(stacked)))
+        received = steps.native("all_to_all", stacked, expected=_specs(stacked))
+        return _unstack(received)
     return steps.direct(parts, expected)
 
 
-def _gather_chunks(steps: Steps, own: Leaves, chunks: Sequence[Leaves], *, like: Leaves) -> Leaves:
+def _gather_chunks(steps: Steps, own_chunk: Leaves, chunks: Parts, *, like: Leaves) -> Leaves:
     """Gather one chunk from each participant, and give the results the shapes of ``like``."""
-    blocks = _gather_blocks(steps, own, [_specs(chunk) for chunk in chunks])
-    flat = _concatenate(blocks, 0)
-    return [x.view(template.shape) for x, template in zip(flat, like, strict=True)]
+    expected = [_specs(chunk) for chunk in chunks]
+    blocks = _gather_blocks(steps, own_chunk, expected)
+    flat_leaves = _concatenate(blocks, dim=0)
+    results = []
+    for flat, template in zip(flat_leaves, like, strict=True):
+        results.append(flat.view(template.shape))
+    return results
 
 
 def _add(first: Leaves, second: Leaves) -> Leaves:
     return [x + y for x, y in zip(first, second, strict=True)]
 
 
-def _scale(steps: Steps, total: Leaves, op: Op) -> Leaves:
-    return [x / steps.size for x in total] if op == "mean" else total
+def _divide_for_mean(steps: Steps, total: Leaves, op: Op) -> Leaves:
+    if op == "mean":
+        return [x / steps.size for x in total]
+    return total
 
 
-def _use_ring(steps: Steps, blocks: Sequence[Specs]) -> bool:
-    # In torch 2.9, Dynamo cannot trace the property Spec.nbytes with a symbolic shape.
-    nbytes = sum([math.prod(shape) * dtype.itemsize for specs in blocks for shape, dtype in specs])
+def _use_ring(steps: Steps, blocks: PartSpecs) -> bool:
+    """Return whether blocks are large enough for the ring to be faster than a direct exchange."""
+    nbytes = 0
+    for specs in blocks:
+        for shape, dtype in specs:
+            # In torch 2.9, Dynamo cannot trace the property Spec.nbytes with a symbolic shape.
+            nbytes += math.prod(shape) * dtype.itemsize
     return steps.size > 2 and nbytes > MAX_DIRECT_BYTES
 
 
 def _use_chunks(steps: Steps, leaves: Leaves) -> bool:
-    return _use_ring(steps, [_specs(leaves)] * steps.size)
+    """Return whether the leaves are too large to send all of them to every participant."""
+    copies = [_specs(leaves)] * steps.size
+    return _use_ring(steps, copies)
 
 
-def _replicate(leaves: Leaves, count: int) -> list[Leaves]:
-    # The view makes autograd sum these gradients before it adds those of other uses, so that the
-    # sum is bitwise identical on all ranks.
-    copies = [fan_out(x.view_as(x) if x.requires_grad else x, count) for x in leaves]
-    return _by_participant(copies, count)
+# ---- from leaves to parts and back ---------------------------------------------------------------
 
 
-def _split(leaves: Leaves, lengths: Lengths, dim: int, count: int) -> list[Leaves]:
-    pieces = [x.split(list(sizes), dim) for x, sizes in zip(leaves, lengths, strict=True)]
-    return _by_participant(pieces, count)
+def _replicate(leaves: Leaves, count: int) -> Parts:
+    """Return an alias of the leaves for each of ``count`` participants."""
+    aliases = []
+    for leaf in leaves:
+        source = leaf
+        if leaf.requires_grad:
+            # The view makes autograd sum the gradients of the aliases before it adds those of other
+            # uses, so that the sum is bitwise identical on all ranks.
+            source = leaf.view_as(leaf)
+        aliases.append(fan_out(source, count))
+    return transposed(aliases, count)
 
 
-def _chunk(steps: Steps, leaves: Leaves) -> list[Leaves]:
+def _split(leaves: Leaves, lengths: Lengths, dim: int, count: int) -> Parts:
+    pieces = []
+    for leaf, sizes in zip(leaves, lengths, strict=True):
+        pieces.append(leaf.split(list(sizes), dim))
+    return transposed(pieces, count)
+
+
+def _chunk(steps: Steps, leaves: Leaves) -> Parts:
     """Flatten each leaf and split it into one chunk per participant."""
-    # Chunks no longer tell [2, 3] from [3, 2], so neighbors compare empty tensors of these shapes.
+    # The shapes [2, 3] and [3, 2] give the same chunks. To detect such a mismatch, neighbors first
+    # exchange empty tensors that have the original shapes.
     empty = [x.new_empty((0, *x.shape), dtype=torch.uint8) for x in leaves]
-    steps.ring_step(empty, _specs(empty))
+    steps.ring_step(empty, expected=_specs(empty))
+
     count = steps.size
-    lengths = [[part_length(x.numel(), count, i) for i in range(count)] for x in leaves]
-    return _split([x.reshape(-1) for x in leaves], lengths, 0, count)
+    flat_leaves = []
+    lengths = []
+    for leaf in leaves:
+        total = leaf.numel()
+        sizes = [part_length(total, count, position) for position in range(count)]
+        lengths.append(sizes)
+        flat_leaves.append(leaf.reshape(-1))
+    return _split(flat_leaves, lengths, dim=0, count=count)
 
 
-def _by_participant(by_leaf: Sequence[Sequence[Tensor]], count: int) -> list[Leaves]:
-    return [[pieces[position] for pieces in by_leaf] for position in range(count)]
-
-
-def _stack(blocks: Sequence[Leaves]) -> Leaves:
-    """Stack equal parts. With one more dimension, CUDA might copy each in a kernel of its own."""
+def _stack(blocks: Parts) -> Leaves:
+    """Stack the equally shaped pieces of each leaf along a new first dimension."""
     stacked = []
-    for parts in zip(*blocks, strict=True):
-        shape = (len(parts), *parts[0].shape)
-        whole = _cat(torch.atleast_1d(parts), dim=0)
+    for pieces in zip(*blocks, strict=True):
+        shape = (len(pieces), *pieces[0].shape)
+        # torch.stack adds a dimension first, with which CUDA might launch one kernel per piece.
+        whole = _cat(torch.atleast_1d(pieces), dim=0)
         stacked.append(whole.view(shape))
     return stacked
 
 
-def _unstack(leaves: Leaves) -> list[Leaves]:
-    return list(zip(*[x.unbind() for x in leaves], strict=True))
+def _unstack(leaves: Leaves) -> Parts:
+    by_leaf = [x.unbind() for x in leaves]
+    return list(zip(*by_leaf, strict=True))
 
 
-def _concatenate(blocks: Sequence[Leaves], dim: int) -> Leaves:
-    return [_cat(pieces, dim) for pieces in zip(*blocks, strict=True)]
+def _concatenate(blocks: Parts, dim: int) -> Leaves:
+    by_leaf = zip(*blocks, strict=True)
+    return [_cat(pieces, dim) for pieces in by_leaf]
 
 
 def _cat(pieces: Sequence[Tensor], dim: int) -> Tensor:
@@ -350,13 +489,20 @@ def _cat(pieces: Sequence[Tensor], dim: int) -> Tensor:
     if dtype.itemsize > 1 or dtype in STANDARD_DTYPES:
         return cat(pieces, dim)
     # torch.cat does not support dtypes such as bits8.
-    return torch.cat([x.view(torch.uint8) for x in pieces], dim).view(dtype)
+    as_bytes = [x.view(torch.uint8) for x in pieces]
+    return torch.cat(as_bytes, dim).view(dtype)
 
 
 def _specs(leaves: Leaves) -> Specs:
     return [spec_of(x) for x in leaves]
 
 
-def _part_specs(leaves: Leaves, lengths: Lengths, dim: int, count: int) -> list[Specs]:
-    pairs = list(zip(leaves, lengths, strict=True))
-    return [[resized(x, dim, sizes[position]) for x, sizes in pairs] for position in range(count)]
+def _part_specs(leaves: Leaves, lengths: Lengths, dim: int, count: int) -> PartSpecs:
+    """Return the specs of each participant's leaves, which differ from ours only along ``dim``."""
+    blocks = []
+    for position in range(count):
+        specs = []
+        for leaf, sizes in zip(leaves, lengths, strict=True):
+            specs.append(resized(leaf, dim, length=sizes[position]))
+        blocks.append(specs)
+    return blocks

@@ -6,6 +6,8 @@ once, in both the forward and the backward pass.
 As in a single process, a result requires grad only if it is computed from an input that does, on
 any rank. Ranks may differ in grad mode unless one under ``no_grad`` would owe another a gradient.
 In compiled code, and with ``verify=False`` on an accelerator, every result requires grad.
+
+Collectives have no asynchronous form.
 """
 
 from __future__ import annotations
@@ -80,8 +82,9 @@ def all_gather(
     call.check_has_tree()
     call.check_rows()
     lengths = call.gather_lengths(dim, sizes, shapes)
-    values = [_concatenate_values(of_all_ranks) for of_all_ranks in call.gather_values()]
-    tensors = call.run(partial(algorithms.all_gather, dim=dim), lengths)
+    values = _concatenate_values(call)
+    algorithm = partial(algorithms.all_gather, dim=dim)
+    tensors = call.run(algorithm, lengths)
     return cast("T", call.unflatten(tensors, values))
 
 
@@ -134,8 +137,9 @@ def gather(
     call.check_rows()
     root = call.check_root("destination", destination)
     lengths = call.gather_lengths(dim, sizes, shapes)
-    values = [_concatenate_values(of_all_ranks) for of_all_ranks in call.gather_values()]
-    tensors = call.run(partial(algorithms.gather, dim=dim, root=root), lengths)
+    values = _concatenate_values(call)
+    algorithm = partial(algorithms.gather, dim=dim, root=root)
+    tensors = call.run(algorithm, lengths)
     call.expect_backward()
     if call.position != root:
         return None
@@ -197,7 +201,8 @@ def scatter(
     sizes = call.follow_source(root, shapes, sizes)
     lengths = call.split_lengths(dim, sizes)
     values = call.split_values(dim, sizes)
-    tensors = call.run(partial(algorithms.scatter, dim=dim, root=root), lengths)
+    algorithm = partial(algorithms.scatter, dim=dim, root=root)
+    tensors = call.run(algorithm, lengths)
     return cast("T", call.unflatten(tensors, values))
 
 
@@ -243,7 +248,8 @@ def reduce_scatter(
     call.check_only_tensors()
     call.check_op(op)
     lengths = call.split_lengths(dim, sizes)
-    tensors = call.run(partial(algorithms.reduce_scatter, dim=dim, op=op), lengths)
+    algorithm = partial(algorithms.reduce_scatter, dim=dim, op=op)
+    tensors = call.run(algorithm, lengths)
     return cast("T", call.unflatten(tensors, call.values))
 
 
@@ -287,8 +293,10 @@ def all_reduce(
     call = CollectiveCall(self, "all_reduce", tree, axis, op=op)
     call.check_has_tree()
     call.check_op(op)
-    values = [_reduce_values(call, of_all_ranks, op) for of_all_ranks in call.gather_values()]
-    tensors = call.run(partial(algorithms.all_reduce, op=op))
+    gathered = call.gather_values()
+    values = [_reduce_values(call, of_all_ranks, op) for of_all_ranks in gathered]
+    algorithm = partial(algorithms.all_reduce, op=op)
+    tensors = call.run(algorithm)
     return cast("T", call.unflatten(tensors, values))
 
 
@@ -335,19 +343,26 @@ def all_to_all(
 
     Source: MPI_Alltoallv.
     """
-    cat_dim = dim if cat_dim is None else cat_dim
+    if cat_dim is None:
+        cat_dim = dim
     call = CollectiveCall(self, "all_to_all", tree, axis, dim=dim, cat_dim=cat_dim)
     call.check_only_tensors()
     call.check_dim(cat_dim)
     lengths = call.split_lengths(dim, sizes)
-    row = [size for x in call.tensors for size in (x.shape[dim], x.shape[cat_dim])]
-    if sizes is None or not lengths:
-        rows = call.gather_rows(row, shapes)
-    else:
-        rows = call.gather_rows(row + lengths[0], shapes, "sizes=[...]")
+
+    own_row = []  # _incoming_parts shows an example.
+    for x in call.tensors:
+        own_row += [x.shape[dim], x.shape[cat_dim]]
+    arguments = ""
+    if sizes is not None and call.tensors:
+        own_row += lengths[0]  # These are the checked sizes, which all tensors share.
+        arguments = "sizes=[...]"
+    rows = call.gather_rows(own_row, shapes, arguments)
     incoming = _incoming_parts(call, rows, dim, cat_dim)
     if shapes == "discover":
-        call.check_results([_concatenated(specs, cat_dim) for specs in incoming])
+        results = [_concatenated(specs, cat_dim) for specs in incoming]
+        call.check_results(results)
+
     # All ranks have the same rows, so they choose the same algorithm.
     is_even = all(algorithms.all_equal(parts) for parts in lengths)
     equal_shapes = is_even and algorithms.all_equal(rows)
@@ -402,7 +417,8 @@ def broadcast(
     call = CollectiveCall(self, "broadcast", tree, axis, source=source)
     root = call.check_root("source", source)
     call.follow_source(root, shapes)
-    tensors = call.run(partial(algorithms.broadcast, root=root))
+    algorithm = partial(algorithms.broadcast, root=root)
+    tensors = call.run(algorithm)
     return cast("T", call.unflatten(tensors, call.values))
 
 
@@ -412,44 +428,54 @@ def _incoming_parts(
     """Return, for each tensor of ``all_to_all``, the spec of the part from each participant.
 
     A participant's row holds the sizes of ``dim`` and ``cat_dim`` of each tensor, followed by its
-    ``sizes`` if it has passed any.
+    ``sizes`` if it has passed any. With ``dim=0``, ``cat_dim=1`` and ``sizes=[1, 3]``, a tensor of
+    shape ``(4, 5)`` gives the row ``[4, 5, 1, 3]``. Participant 1 then expects ``(3, 5)`` from it.
     """
+    sizes_start = 2 * len(call.tensors)
     incoming = []
     for index, x in enumerate(call.tensors):
         specs = []
         for row in rows:
-            total = row[2 * index]
-            sizes = row[2 * len(call.tensors) :]
+            split_length = row[2 * index]
+            cat_length = row[2 * index + 1]
+            sizes = row[sizes_start:]
             shape = list(x.shape)
-            shape[cat_dim] = row[2 * index + 1]
+            shape[cat_dim] = cat_length
             if sizes:
                 shape[dim] = sizes[call.position]
             else:
-                shape[dim] = algorithms.part_length(total, call.size, call.position)
+                shape[dim] = algorithms.part_length(split_length, call.size, call.position)
             specs.append(Spec(tuple(shape), x.dtype))
         incoming.append(specs)
     return incoming
 
 
 def _concatenated(specs: Sequence[Spec], dim: int) -> Spec:
-    shape = [max(sizes) for sizes in zip(*[spec.shape for spec in specs], strict=True)]
-    shape[dim] = sum([spec.shape[dim] for spec in specs])
-    return Spec(tuple(shape), specs[0].dtype)
+    """Return a spec that can hold the concatenation, even if the other dimensions differ."""
+    shapes = [spec.shape for spec in specs]
+    result = [max(sizes) for sizes in zip(*shapes, strict=True)]
+    result[dim] = sum([shape[dim] for shape in shapes])
+    return Spec(tuple(result), specs[0].dtype)
 
 
-def _concatenate_values(values: Sequence[Value]) -> Value:
-    """Concatenate the Python values of all participants, where a scalar counts as one item."""
-    items: list[object] = []
-    for value in values:
-        items += value if isinstance(value, (list, tuple)) else [value]
-    if any(isinstance(value, tuple) for value in values):
-        return tuple(items)
-    return items
+def _concatenate_values(call: CollectiveCall) -> list[Value]:
+    """Concatenate each Python value over all participants, where a scalar counts as one item."""
+    results: list[Value] = []
+    for of_all_ranks in call.gather_values():
+        items: list[object] = []
+        for value in of_all_ranks:
+            if isinstance(value, (list, tuple)):
+                items.extend(value)
+            else:
+                items.append(value)
+        has_tuple = any(isinstance(value, tuple) for value in of_all_ranks)
+        results.append(tuple(items) if has_tuple else items)
+    return results
 
 
 def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
     """Reduce the numbers of all participants in rank order, or their sequences item by item."""
-    lengths = [len(value) if isinstance(value, (list, tuple)) else None for value in values]
+    lengths = [_sequence_length(value) for value in values]
     for position, length in enumerate(lengths):
         if length != lengths[0]:
             raise call.error(
@@ -458,9 +484,23 @@ def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
                 "pass equally many numbers on all ranks, or collect them with all_gather",
                 kind=ExchangeMismatch,
             )
-    if lengths[0] is not None:
-        reduced = [_reduce_values(call, items, op) for items in zip(*values, strict=True)]
-        return type(values[0])(reduced)
+    if lengths[0] is None:
+        return _reduce_numbers(call, values, op)
+
+    columns = zip(*values, strict=True)
+    reduced = [_reduce_values(call, column, op) for column in columns]
+    sequence_type = type(values[0])
+    return sequence_type(reduced)
+
+
+def _sequence_length(value: object) -> int | None:
+    if isinstance(value, (list, tuple)):
+        return len(value)
+    return None
+
+
+def _reduce_numbers(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
+    """Reduce one number of each participant. The result is ``None`` if all of them are."""
     if all(value is None for value in values):
         return None
     if None in values:
@@ -474,6 +514,9 @@ def _reduce_values(call: CollectiveCall, values: Sequence[Any], op: Op) -> Any:
     if op == "mean":
         return sum(values) / len(values)
     # Python's max and min would keep or drop a NaN depending on its position.
-    if any(isinstance(value, float) and math.isnan(value) for value in values):
-        return math.nan
-    return max(values) if op == "max" else min(values)
+    for value in values:
+        if isinstance(value, float) and math.isnan(value):
+            return math.nan
+    if op == "max":
+        return max(values)
+    return min(values)

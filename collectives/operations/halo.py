@@ -2,6 +2,14 @@
 
 A "row" is one index along a sharded dimension. Dimensions are exchanged one at a time, and each
 exchange includes the halos of the previous ones, so corners need no messages of their own.
+
+With the width ``(before, after) = (1, 2)``, the middle one of three shards is padded like this::
+
+    shards     0 1 2 3 | 4 5 6 7 | 8 9 10 11
+    padded           3   4 5 6 7   8 9
+
+It sends its first ``after`` rows, 4 and 5, to the left, and its last ``before`` rows, here only 7,
+to the right. At the end of a non-periodic axis, a halo arrives as zeros.
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer, find_group
 from ..utils.compiler import specialize
 from ..utils.memory import storage_address
-from ..utils.precision import cat, upcast
+from ..utils.precision import HALF_DTYPES, cat, upcast
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import forward_ad_active, transforms_active
 from ..utils.values import format_arguments
@@ -32,6 +40,28 @@ Width = int | tuple[int, int] | Mapping[int, int | tuple[int, int]]
 Mode = Literal["zeros", "replicate", "reflect"]
 
 
+# The indices of the two halos among the results of an exchange, and the channels that carry them.
+_AFTER = 0
+_BEFORE = 1
+
+
+class _Mirror(NamedTuple):
+    """A halo at the boundary of the field, which is copied from the shard itself.
+
+    For the shard ``a b c d`` and a halo of two rows before it, "reflect" has ``start=1, rows=2``
+    and gives ``c b``. "replicate" has ``start=0, rows=1``, which is broadcast to ``a a``.
+
+    Args:
+        side: ``_BEFORE`` or ``_AFTER``.
+        start: The first row of the shard that is copied.
+        rows: The number of rows that are copied, in reverse order.
+    """
+
+    side: int
+    start: int
+    rows: int
+
+
 class _Halo(NamedTuple):
     """Describes how one rank obtains its halo along one dimension.
 
@@ -40,15 +70,14 @@ class _Halo(NamedTuple):
         before: The number of halo rows before the shard.
         after: The number of halo rows after the shard.
         plan: Sends the first rows to the left neighbor and the last rows to the right neighbor.
-        mirrored: The halos at the boundary of the field that are copied from the shard itself.
-            Each entry holds an index into ``plan.receives``, the first source row and a row count.
+        mirrors: The halos that are copied from the shard itself.
     """
 
     dim: int
     before: int
     after: int
     plan: Plan
-    mirrored: list[tuple[int, int, int]]
+    mirrors: list[_Mirror]
 
 
 def halo_exchange(
@@ -66,7 +95,8 @@ def halo_exchange(
     pass is equivalent to :func:`halo_reduce`. In grad mode, the result always requires grad.
 
     Args:
-        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo.
+        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo,
+            because a halo comes only from the adjacent shard.
         dims: Maps each sharded dimension of ``x`` to a mesh axis, for example ``{2: "y", 3: "x"}``.
         width: The halo width in rows: an int, a ``(before, after)`` pair, or a mapping from each
             sharded dimension to either.
@@ -95,18 +125,25 @@ def halo_exchange(
     if out is not None:
         _check_out(self, x, halos, out)
     if _is_recording():
-        x = _pad_differentiably(self, x, halos)
-        return x if out is None else out.detach().copy_(x)
+        padded = _pad_differentiably(self, x, halos)
+        if out is None:
+            return padded
+        return out.detach().copy_(padded)
+
     # Writing into a single buffer copies the shard once instead of once per dimension.
     if out is None:
         out = x.new_empty(_padded_shape(x, halos))
     views = _nested_views(x, halos, out)
-    if views[0].data_ptr() != x.data_ptr():
-        views[0].copy_(x)
-    for halo, inner, outer in zip(halos, views, views[1:], strict=False):
-        front, *_, back = _exchange_edges(self, inner, halo)
-        outer.narrow(halo.dim, 0, halo.before).copy_(front)
-        outer.narrow(halo.dim, outer.shape[halo.dim] - halo.after, halo.after).copy_(back)
+    interior = views[0]
+    if interior.data_ptr() != x.data_ptr():
+        interior.copy_(x)
+    for index, halo in enumerate(halos):
+        filled = views[index]
+        extended = views[index + 1]
+        front, *_, back = _exchange_edges(self, filled, halo)
+        back_start = extended.shape[halo.dim] - halo.after
+        extended.narrow(halo.dim, 0, halo.before).copy_(front)
+        extended.narrow(halo.dim, back_start, halo.after).copy_(back)
     return out
 
 
@@ -143,20 +180,38 @@ def halo_reduce(
     """
     halos = _plan_halos(self, "halo_reduce", y, dims, width, mode, is_padded=True)
     dtype = y.dtype
-    sum_dtype = torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+    sum_dtype = dtype
+    if dtype in HALF_DTYPES:
+        sum_dtype = torch.float32
     for halo in reversed(halos):
-        dim = halo.dim
-        size = y.shape[dim] - halo.before - halo.after
-        front, inner, back = y.split([halo.before, size, halo.after], dim)
-        y = inner.to(sum_dtype, copy=True)
-        if halo.before or halo.after:
-            first, last = communicate(self, halo.plan.reverse(), [back, front])
-            y.narrow(dim, 0, halo.after).add_(first)
-            y.narrow(dim, size - halo.before, halo.before).add_(last)
-        for side, start, rows in halo.mirrored:
-            edge = (back, front)[side].flip(dim).to(sum_dtype)
-            y.narrow(dim, start, rows).add_(edge.sum(dim, keepdim=True) if rows == 1 else edge)
+        y = _reduce_edges(self, y, halo, sum_dtype)
     return y.to(dtype)
+
+
+# ---- moving the rows -----------------------------------------------------------------------------
+
+
+def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.dtype) -> Tensor:
+    """Remove the halos along one dimension, and add them in ``dtype`` to the rows they copy."""
+    dim = halo.dim
+    before = halo.before
+    after = halo.after
+    size = padded.shape[dim] - before - after
+    front, shard, back = padded.split([before, size, after], dim)
+    total = shard.to(dtype, copy=True)
+    if before or after:
+        from_left, from_right = communicate(exchange, halo.plan.reverse(), [back, front])
+        total.narrow(dim, 0, after).add_(from_left)
+        total.narrow(dim, size - before, before).add_(from_right)
+
+    for mirror in halo.mirrors:
+        edge = front if mirror.side == _BEFORE else back
+        edge = edge.flip(dim).to(dtype)
+        copied_rows = total.narrow(dim, mirror.start, mirror.rows)
+        if mirror.rows == 1:  # A single row was broadcast to the whole halo.
+            edge = edge.sum(dim, keepdim=True)
+        copied_rows.add_(edge)
+    return total
 
 
 def _pad_differentiably(exchange: Exchange, x: Tensor, halos: Sequence[_Halo]) -> Tensor:
@@ -164,14 +219,15 @@ def _pad_differentiably(exchange: Exchange, x: Tensor, halos: Sequence[_Halo]) -
     dtype = x.dtype
     *earlier, last = halos
     # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
-    in_several_halos = earlier or last.mirrored or last.before + last.after > x.shape[last.dim]
+    in_several_halos = earlier or last.mirrors or last.before + last.after > x.shape[last.dim]
     if in_several_halos and torch.is_grad_enabled():
         x = upcast(x)
     for halo in earlier:
         x = cat(_exchange_edges(exchange, x, halo), halo.dim)
     # The gradients of the last halos are not sums yet, so they need no extra precision.
     pieces = _exchange_edges(exchange, x, last, dtype=dtype)
-    return cat([piece.to(dtype) for piece in pieces], last.dim)
+    rounded = [piece.to(dtype) for piece in pieces]
+    return cat(rounded, last.dim)
 
 
 def _exchange_edges(
@@ -187,21 +243,33 @@ def _exchange_edges(
     ``x``. The edges are sent as ``dtype``, which defaults to that of ``x``.
     """
     dim = halo.dim
-    interior = x.shape[dim] - halo.before - halo.after
-    if interior >= 0:
+    before = halo.before
+    after = halo.after
+    size = x.shape[dim]
+    unsent_rows = size - before - after
+    if unsent_rows >= 0:
         # The backward of split allocates one full-size gradient; narrow allocates one per slice.
-        parts = x.split([halo.after, interior, halo.before], dim)
-        edges = [parts[0], parts[2]]
-    else:
-        parts = (x,)
-        edges = [x.narrow(dim, 0, halo.after), x.narrow(dim, interior + halo.after, halo.before)]
-    if halo.before or halo.after:
-        edges = edges if dtype is None else [edge.to(dtype) for edge in edges]
+        first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)
+        pieces = [first_rows, middle, last_rows]
+    else:  # Some rows go to both neighbors.
+        first_rows = x.narrow(dim, 0, after)
+        last_rows = x.narrow(dim, size - before, before)
+        pieces = [x]
+
+    # The exchange replaces the edges that are sent by the halos that are received.
+    edges = [first_rows, last_rows]
+    if before or after:
+        if dtype is not None:
+            edges = [edge.to(dtype) for edge in edges]
         edges = list(communicate(exchange, halo.plan, edges))
-    for side, start, rows in halo.mirrored:
+    for side, start, rows in halo.mirrors:
+        copied_rows = x.narrow(dim, start, rows)
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.
-        edges[side] = edges[side] + x.narrow(dim, start, rows).flip(dim)
-    return [edges[1], *parts, edges[0]]
+        edges[side] = edges[side] + copied_rows.flip(dim)
+    return [edges[_BEFORE], *pieces, edges[_AFTER]]
+
+
+# ---- planning and arguments ----------------------------------------------------------------------
 
 
 def _plan_halo(
@@ -217,18 +285,31 @@ def _plan_halo(
     group = find_group(exchange.topology, exchange.rank, axis, operation)
     before, after = map(specialize, width)
     left, right = group.mesh.neighbors(exchange.rank, axis, 1)
-    arguments = format_arguments(dim=dim, axis=group.axis_name, width=(before, after), mode=mode)
-    sends = (Transfer(left, 0), Transfer(right, 1))
-    receives = (Transfer(right, 0), Transfer(left, 1))
-    plan = Plan(operation, sends, receives, arguments)
-    mirrored = []
+    plan = Plan(
+        name=operation,
+        sends=(Transfer(left, channel=_AFTER), Transfer(right, channel=_BEFORE)),
+        receives=(Transfer(right, channel=_AFTER), Transfer(left, channel=_BEFORE)),
+        arguments=format_arguments(dim=dim, axis=group.axis_name, width=(before, after), mode=mode),
+    )
+
+    mirrors = []
     min_size = max(width)
-    for side, rows in enumerate((after, before)):
-        if mode != "zeros" and rows and receives[side].peer is None:
-            # "replicate" repeats the outermost row, whereas "reflect" skips it.
-            skip, count = (0, 1) if mode == "replicate" else (1, rows)
-            mirrored.append((side, skip if side else size - skip - count, count))
-            min_size = max(min_size, skip + count)
+    for side, halo_rows in ((_AFTER, after), (_BEFORE, before)):
+        has_neighbor = plan.receives[side].peer is not None
+        if has_neighbor or mode == "zeros" or not halo_rows:
+            continue
+        if mode == "replicate":  # This repeats the outermost row, whereas "reflect" skips it.
+            skipped = 0
+            rows = 1
+        else:
+            skipped = 1
+            rows = halo_rows
+        start = skipped
+        if side == _AFTER:
+            start = size - skipped - rows
+        mirrors.append(_Mirror(side, start, rows))
+        min_size = max(min_size, skipped + rows)
+
     if size < min_size:
         raise rank_error(
             exchange,
@@ -236,7 +317,7 @@ def _plan_halo(
             f"expected shards of at least {min_size} rows, got {size}",
             "use a narrower halo or fewer ranks along this axis",
         )
-    return _Halo(dim, before, after, plan, mirrored)
+    return _Halo(dim, before, after, plan, mirrors)
 
 
 def _is_recording() -> bool:
@@ -264,24 +345,51 @@ def _plan_halos(
         expected = "'zeros', 'replicate' or 'reflect' (use a periodic axis for circular padding)"
         raise _invalid(exchange, operation, f"mode must be {expected}", mode)
     axes = sharded_axes(exchange, operation, x, dims)
-    widths = _normalize_keys(x, width) if isinstance(width, Mapping) else dict.fromkeys(axes, width)
-    pairs = {dim: w if isinstance(w, tuple) else (w, w) for dim, w in widths.items()}
-    valid = all(len(p) == 2 and all(type(n) is int and n >= 0 for n in p) for p in pairs.values())
-    if not valid or pairs.keys() != axes.keys():
+    widths = _widths_by_dim(x, axes, width)
+    if widths.keys() != axes.keys():
         expected = "a non-negative int, a (before, after) pair, or one of these per sharded dim"
         raise _invalid(exchange, operation, f"width must be {expected}", width)
+
     halos = []
     for dim, axis in axes.items():
-        size = x.shape[dim] - (sum(pairs[dim]) if is_padded else 0)
-        halos.append(_plan_halo(exchange, operation, size, dim, axis, pairs[dim], mode))
+        size = x.shape[dim]
+        if is_padded:
+            size = size - sum(widths[dim])
+        halo = _plan_halo(
+            exchange, operation, size=size, dim=dim, axis=axis, width=widths[dim], mode=mode
+        )
+        halos.append(halo)
     return halos
+
+
+def _widths_by_dim(x: Tensor, axes: dict[int, int], width: Width) -> dict[int, tuple[int, int]]:
+    """Return ``(before, after)`` for each dimension, or {} if any width is invalid."""
+    given: dict[int, Any] = dict.fromkeys(axes, width)
+    if isinstance(width, Mapping):
+        given = _normalize_keys(x, width)
+
+    widths = {}
+    for dim, value in given.items():
+        pair = value
+        if not isinstance(value, tuple):
+            pair = (value, value)
+        if len(pair) != 2:
+            return {}
+        for rows in pair:
+            if type(rows) is not int or rows < 0:
+                return {}
+        widths[dim] = pair
+    return widths
 
 
 def sharded_axes(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> dict[int, int]:
     """Validate ``dims`` and map each dimension, in ascending order, to its mesh axis index."""
-    named = _normalize_keys(x, dims)
-    axes = {dim: exchange.topology.axis_index(named[dim], operation) for dim in sorted(named)}
-    if not axes or len(set(axes.values())) < len(dims):
+    axis_names = _normalize_keys(x, dims)
+    axes = {}
+    for dim in sorted(axis_names):
+        axes[dim] = exchange.topology.axis_index(axis_names[dim], operation)
+    distinct_axes = set(axes.values())
+    if not axes or len(distinct_axes) < len(dims):
         expected = f"distinct dimensions of a {x.dim()}-D tensor to distinct mesh axes"
         raise _invalid(exchange, operation, f"dims must map {expected}", dims)
     return axes
@@ -289,32 +397,44 @@ def sharded_axes(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> d
 
 def _normalize_keys(x: Tensor, by_dim: object) -> dict[int, Any]:
     """Make the keys of ``by_dim`` non-negative; return {} unless all are dimensions of ``x``."""
+    if not isinstance(by_dim, Mapping):
+        return {}
     ndim = x.dim()
-    items = by_dim.items() if isinstance(by_dim, Mapping) else ()
-    valid = all(type(dim) is int and -ndim <= dim < ndim for dim, _ in items)
-    return {dim % ndim: value for dim, value in items} if valid else {}
+    normalized = {}
+    for dim, value in by_dim.items():
+        is_dimension = type(dim) is int and -ndim <= dim < ndim
+        if not is_dimension:
+            return {}
+        normalized[dim % ndim] = value
+    return normalized
 
 
 def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[_Halo], out: Tensor) -> None:
     """Check that ``out`` can hold the result, and aliases ``x`` only if ``x`` is its interior."""
     expected = (_padded_shape(x, halos), x.dtype, x.device, False)
     actual = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
-    if actual != expected or 0 in out.stride() or transforms_active():
+    is_expanded = 0 in out.stride()
+    if actual != expected or is_expanded or transforms_active():
         message = (
             "out= cannot be used in torch.func transforms, and must be a"
             f" non-expanded tensor with (shape, dtype, device, requires_grad) = {expected}"
         )
         raise _invalid(exchange, "halo_exchange", message, actual)
+
     interior = _nested_views(x, halos, out)[0]
-    is_interior = (interior.data_ptr(), interior.stride()) == (x.data_ptr(), x.stride())
-    if storage_address(x) == storage_address(out) and not is_interior:
+    starts_at_interior = x.data_ptr() == interior.data_ptr()
+    is_interior = starts_at_interior and x.stride() == interior.stride()
+    shares_memory = storage_address(x) == storage_address(out)
+    if shares_memory and not is_interior:
         problem = "x shares memory with out= but is not its interior"
         raise rank_error(exchange, "halo_exchange", problem, "pass x.clone()")
 
 
 def _padded_shape(x: Tensor, halos: Sequence[_Halo]) -> tuple[int, ...]:
-    rows = {halo.dim: halo.before + halo.after for halo in halos}
-    return tuple([size + rows.get(dim, 0) for dim, size in enumerate(x.shape)])
+    shape = list(x.shape)
+    for halo in halos:
+        shape[halo.dim] += halo.before + halo.after
+    return tuple(shape)
 
 
 def _invalid(exchange: Exchange, operation: str, rule: str, actual: object) -> CollectivesError:
@@ -323,7 +443,9 @@ def _invalid(exchange: Exchange, operation: str, rule: str, actual: object) -> C
 
 def _nested_views(x: Tensor, halos: Sequence[_Halo], padded: Tensor) -> list[Tensor]:
     """Return views of ``padded``, where view ``i`` covers the shard and the first ``i`` halos."""
-    views = [padded]
+    view = padded
+    views = [view]
     for halo in reversed(halos):
-        views.insert(0, views[0].narrow(halo.dim, halo.before, x.shape[halo.dim]))
+        view = view.narrow(halo.dim, start=halo.before, length=x.shape[halo.dim])
+        views.insert(0, view)
     return views

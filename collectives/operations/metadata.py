@@ -9,7 +9,6 @@ does, so ranks whose options differ raise a mismatch. Neighbors use :func:`send_
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -39,6 +38,7 @@ MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of 
 _CPU = torch.device("cpu")
 _LENGTH_BYTES = 8
 _FIRST_BLOCK_BYTES = 512  # A message to a neighbor that fits into this takes a single exchange.
+_BEGINNING_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
 _MAX_DIMS = 64
 _MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
 
@@ -70,7 +70,7 @@ def all_reduce_max(
     exchange._communicator.check_ready()
     for positions in dissemination(group.position, len(group.ranks)):
         transfers = tuple(Transfer(group.ranks[i], tree=subject.tree) for i in positions)
-        plan = Plan(subject.name, transfers, transfers, subject.arguments)
+        plan = Plan(subject.name, sends=transfers, receives=transfers, arguments=subject.arguments)
         arrays = [array] * len(transfers)
         for received in _exchange_arrays(exchange, plan, arrays, like=arrays):
             array = np.maximum(array, received)
@@ -85,11 +85,15 @@ def gather_sizes(
 
     Without ``sizes``, this only verifies that the ranks agree on ``subject``.
     """
-    table = np.zeros((len(group.ranks), len(sizes)), dtype=np.int64)
+    # Each rank fills in its own row and leaves the others zero, so the maximum has all rows.
+    shape = (len(group.ranks), len(sizes))
+    table = np.zeros(shape, dtype=np.int64)
     table[group.position] = sizes
+    own_row = table[group.position].tolist()
     rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
-    if rows[group.position] != table[group.position].tolist():
-        raise reject_metadata(exchange, subject.operation, "another rank changed this rank's sizes")
+    if rows[group.position] != own_row:
+        problem = "another rank changed this rank's sizes"
+        raise reject_metadata(exchange, subject.operation, problem)
     return rows
 
 
@@ -101,15 +105,22 @@ def gather_bytes(exchange: Exchange, group: Group, subject: Subject, message: by
         ArgumentError: ``message`` is too long.
         ExchangeError: Another rank has announced a message that is.
     """
-    _check_own_length(exchange, subject.operation, message)
-    lengths = [length for (length,) in gather_sizes(exchange, group, subject, [len(message)])]
-    for length in lengths:
-        _check_announced_length(exchange, subject.operation, length)
-    check_allocation(exchange, subject.operation, [Spec((sum(lengths),), torch.uint8)], [_CPU])
-    ends = np.cumsum(lengths)
-    slots = [slice(end - length, end) for end, length in zip(ends, lengths, strict=True)]
-    combined = np.zeros(sum(lengths), dtype=np.uint8)
-    combined[slots[group.position]] = _to_array(message)
+    operation = subject.operation
+    _check_own_length(exchange, operation, message)
+    rows = gather_sizes(exchange, group, subject, [len(message)])
+
+    # The messages are laid end to end. As in gather_sizes, each rank fills in only its own slot.
+    slots = []
+    total = 0
+    for (length,) in rows:
+        _check_announced_length(exchange, operation, length)
+        slots.append(slice(total, total + length))
+        total += length
+    spec = Spec((total,), torch.uint8)
+    check_allocation(exchange, operation, [spec], [_CPU])
+    combined = np.zeros(total, dtype=np.uint8)
+    own_slot = slots[group.position]
+    combined[own_slot] = _to_array(message)
     combined = all_reduce_max(exchange, group, subject, combined)
     return [combined[slot].tobytes() for slot in slots]
 
@@ -125,32 +136,45 @@ def send_bytes(exchange: Exchange, plan: Plan, messages: Sequence[bytes]) -> lis
         ArgumentError: A message is too long.
         ExchangeError: Another rank has announced a message that is.
     """
-    room = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
     blocks = []
     for message in messages:
         _check_own_length(exchange, plan.operation, message)
-        block = len(message).to_bytes(_LENGTH_BYTES, "little") + message[:room]
-        blocks.append(_to_array(block.ljust(_FIRST_BLOCK_BYTES, b"\0")))
-    like = [np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)] * len(plan.receives)
+        header = len(message).to_bytes(_LENGTH_BYTES, "little")
+        block = header + message[:_BEGINNING_BYTES]
+        padded = block.ljust(_FIRST_BLOCK_BYTES, b"\0")
+        blocks.append(_to_array(padded))
+    any_block = np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)
+    like = [any_block] * len(plan.receives)
+
     lengths = []
     received = []
     for array in _exchange_arrays(exchange, plan, blocks, like):
-        length = int.from_bytes(array[:_LENGTH_BYTES].tobytes(), "little")
+        block = array.tobytes()
+        header = block[:_LENGTH_BYTES]
+        beginning = block[_LENGTH_BYTES:]
+        length = int.from_bytes(header, "little")
         _check_announced_length(exchange, plan.operation, length)
         lengths.append(length)
-        received.append(array[_LENGTH_BYTES:][:length].tobytes())
+        received.append(beginning[:length])
 
-    long_sends = [i for i, message in enumerate(messages) if len(message) > room]
-    long_receives = [j for j, length in enumerate(lengths) if length > room]
+    long_sends = []
+    remainders = []
+    for index, message in enumerate(messages):
+        if len(message) > _BEGINNING_BYTES:
+            long_sends.append(index)
+            remainders.append(_to_array(message[_BEGINNING_BYTES:]))
+    long_receives = []
+    like = []
+    for index, length in enumerate(lengths):
+        if length > _BEGINNING_BYTES:
+            long_receives.append(index)
+            like.append(np.empty(length - _BEGINNING_BYTES, dtype=np.uint8))
+
     if long_sends or long_receives:
-        remainders = _exchange_arrays(
-            exchange,
-            plan.select(long_sends, long_receives),
-            [_to_array(messages[i][room:]) for i in long_sends],
-            like=[np.empty(lengths[j] - room, dtype=np.uint8) for j in long_receives],
-        )
-        for j, remainder in zip(long_receives, remainders, strict=True):
-            received[j] += remainder.tobytes()
+        second_plan = plan.select(long_sends, long_receives)
+        arrays = _exchange_arrays(exchange, second_plan, remainders, like)
+        for index, array in zip(long_receives, arrays, strict=True):
+            received[index] += array.tobytes()
     return received
 
 
@@ -164,7 +188,10 @@ def check_allocation(
             problem = f"another rank announced a tensor of the impossible shape {spec.shape[:8]}"
             raise reject_metadata(exchange, operation, problem)
     for device in set(devices):
-        needed = sum(spec.nbytes for spec, on in zip(specs, devices, strict=True) if on == device)
+        needed = 0
+        for spec, spec_device in zip(specs, devices, strict=True):
+            if spec_device == device:
+                needed += spec.nbytes
         capacity = total_memory(device)
         if needed > capacity:
             raise reject_metadata(
@@ -189,9 +216,14 @@ def reject_metadata(
 
 
 def _is_possible_shape(shape: Sequence[int]) -> bool:
-    if len(shape) > _MAX_DIMS or any(size < 0 for size in shape):
+    if len(shape) > _MAX_DIMS:
         return False
-    return math.prod([max(size, 1) for size in shape]) <= _MAX_EXTENT
+    extent = 1
+    for size in shape:
+        if size < 0:
+            return False
+        extent *= max(size, 1)
+    return extent <= _MAX_EXTENT
 
 
 def _check_own_length(exchange: Exchange, operation: str, message: bytes) -> None:

@@ -13,6 +13,7 @@ import warnings
 import zlib
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
@@ -44,7 +45,10 @@ if TYPE_CHECKING:
     from .send import Shapes
 
 T = TypeVar("T")
-_WeightedPlan = tuple[Plan, tuple[float, ...]]
+_Params = Module | Iterable[Tensor]
+_Groups = Sequence[Sequence[Tensor]]  # The parameters of each dtype.
+_Weights = tuple[float, ...]  # This rank's own mixing weight, followed by one per incoming edge.
+_WeightedPlan = tuple[Plan, _Weights]
 _CHUNK_NUMEL = 2**22  # Limits the size of the float32 temporaries in gossip_.
 
 
@@ -88,7 +92,8 @@ def neighbor_allgather(
     Source: MPI_Neighbor_allgather.
     """
     plan, _ = _plan_and_weights(self, "neighbor_allgather", step)
-    return tuple(_send_to_all(self, plan, tree, like=like, shapes=shapes))
+    received = _send_to_all(self, plan, tree, like=like, shapes=shapes)
+    return tuple(received)
 
 
 def neighbor_alltoall(
@@ -132,12 +137,21 @@ def neighbor_alltoall(
     Source: MPI_Neighbor_alltoall.
     """
     plan, _ = _plan_and_weights(self, "neighbor_alltoall", step)
-    _check_count(self, plan, "trees", trees, len(plan.sends), "outgoing")
+    _check_count(self, plan, "trees", trees, count=len(plan.sends), direction="outgoing")
+    default_like: list[object] = []
     if isinstance(self.topology, Cartesian):
-        default: list[object] = [trees[i ^ 1] for i in range(len(trees))]
+        # What arrives from the left is what that neighbor has sent to its right.
+        for axis in range(len(self.topology.shape)):
+            to_left = trees[2 * axis]
+            to_right = trees[2 * axis + 1]
+            default_like += [to_right, to_left]
+    elif trees:
+        default_like = [trees[0]] * len(plan.receives)
     else:
-        default = [trees[0] if trees else None] * len(plan.receives)
-    if not trees and plan.receives and like is None and shapes == "same":
+        default_like = [None] * len(plan.receives)
+
+    only_receives = not trees and plan.receives
+    if only_receives and like is None and shapes == "same":
         raise rank_error(
             self,
             plan.operation,
@@ -145,7 +159,8 @@ def neighbor_alltoall(
             "pass like=, or shapes='discover' on every rank",
         )
     _check_like(self, plan, like)
-    return tuple(send_trees(self, plan, trees, like=like, default_like=default, shapes=shapes))
+    received = send_trees(self, plan, trees, like=like, default_like=default_like, shapes=shapes)
+    return tuple(received)
 
 
 def neighbor_allreduce(
@@ -186,45 +201,64 @@ def neighbor_allreduce(
 
     Source: BlueFog's neighbor_allreduce.
     """
-    plan, default_weights = _plan_and_weights(self, "neighbor_allreduce", step)
-    weights = default_weights if weights is None else _check_weights(self, plan, weights)
+    plan, mixing_weights = _plan_and_weights(self, "neighbor_allreduce", step)
+    if weights is not None:
+        mixing_weights = _check_weights(self, plan, weights)
+    own_weight, *edge_weights = mixing_weights
     leaves, values, spec = flatten(tree, self, plan.operation)
     refuse_values(values, self, plan.operation)
     _check_floating(self, plan.operation, leaves)
+
     receives = plan.receives
     if plan.sends and not receives:  # Adding zeros keeps the exchange in the graph of the result.
         receives = (Transfer(None),)
-        weights = (*weights, 0.0)
-    plan = Plan(plan.name, plan.sends, receives, with_dtypes(plan.arguments, leaves))
-    sent = [upcast(x) for x in leaves] if torch.is_grad_enabled() else leaves
-    trees = _send_to_all(self, plan, unflatten(spec, sent, values))
-    received = [flatten(tree, self, plan.operation).tensors for tree in trees]
-    # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
-    edges = [i for i, edge in enumerate(plan.receives) if weights[i + 1] or edge.peer != self.rank]
+        edge_weights = [0.0]
+    arguments = with_dtypes(plan.arguments, leaves)
+    plan = Plan(plan.name, plan.sends, receives, arguments)
+    sent = leaves
+    if torch.is_grad_enabled():
+        sent = [upcast(x) for x in leaves]
+    received = _send_to_all(self, plan, unflatten(spec, sent, values))
+
+    # Each summand is the list of the leaves of one rank.
+    summands = [sent]
+    summand_weights = [own_weight]
+    for edge, weight, neighbor_tree in zip(receives, edge_weights, received, strict=True):
+        # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
+        if not weight and edge.peer == self.rank:
+            continue
+        neighbor = flatten(neighbor_tree, self, plan.operation)
+        summands.append(neighbor.tensors)
+        summand_weights.append(weight)
+
     sums = []
     for index, leaf in enumerate(leaves):
-        neighbors = [(weights[i + 1], received[i][index]) for i in edges]
-        sums.append(_weighted_sum([(weights[0], sent[index]), *neighbors], leaf.dtype))
+        tensors = [summand[index] for summand in summands]
+        sums.append(_weighted_sum(summand_weights, tensors, leaf.dtype))
     return cast("T", unflatten(spec, sums, values))
 
 
-def _weighted_sum(terms: Sequence[tuple[float, Tensor]], dtype: torch.dtype) -> Tensor:
-    """Sum ``weight * tensor`` over the terms in at least float32, and round once to ``dtype``."""
-    first_weight, first = terms[0]
-    first = upcast(first)
+def _weighted_sum(weights: list[float], tensors: list[Tensor], dtype: torch.dtype) -> Tensor:
+    """Sum ``weight * tensor`` in at least float32, and round once to ``dtype``."""
+    first_weight = weights[0]
+    first = upcast(tensors[0])
+    other_terms = zip(weights[1:], tensors[1:], strict=True)
     if first.dtype == dtype or not first_weight:
         total = first_weight * first
-        for weight, x in terms[1:]:
+        for weight, x in other_terms:
             total = total.add(x, alpha=weight)
         return total.to(dtype)
+
     # An average of fp16/bf16 values often lies exactly halfway between two representable numbers.
     # An inexact weight such as 1/6 would break these ties in one direction, so repeated averaging
-    # would drift. Applying the weights to differences makes their error negligible.
-    center = first.detach().nan_to_num(0.0, 0.0, 0.0)
+    # would drift. Applying the weights to differences makes their error negligible:
+    #     sum(w * x) = sum(w * (x - center)) + sum(w) * center
+    center = first.detach().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     total = first_weight * (first - center)
-    for weight, x in terms[1:]:
+    for weight, x in other_terms:
         total = total.add(x - center, alpha=weight)
-    return total.add(center, alpha=sum([weight for weight, _ in terms])).to(dtype)
+    total = total.add(center, alpha=sum(weights))
+    return total.to(dtype)
 
 
 # ---- gossip --------------------------------------------------------------------------------------
@@ -276,16 +310,16 @@ def gossip_(
     with torch.no_grad():
         groups = _group_by_dtype(self, "gossip_", params)
         _check_not_averaged(self, params, groups)
-        plan, weights = _plan_step(self, "gossip_", step, _signature(params, groups))
+        signature = _signature(params, groups)
+        plan, weights = _plan_step(self, "gossip_", step, signature)
         _check_mixing(self.topology)
-        buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
+
+        buckets = [_to_bucket(group) for group in groups]
         received = _send_to_all(self, plan, buckets)
-        for group, bucket, *neighbors in zip(groups, buckets, *received, strict=True):
-            for chunks in zip(*[x.split(_CHUNK_NUMEL) for x in (bucket, *neighbors)], strict=True):
-                terms = [(weight, x) for weight, x in zip(weights, chunks, strict=True) if weight]
-                chunks[0].copy_(_weighted_sum(terms, bucket.dtype))
-            for x, averaged in zip(group, bucket.split([x.numel() for x in group]), strict=True):
-                x.copy_(averaged.view_as(x))
+        for index, bucket in enumerate(buckets):
+            neighbors = [neighbor_buckets[index] for neighbor_buckets in received]
+            _average_into(bucket, neighbors, weights)
+            _copy_from_bucket(groups[index], bucket)
 
 
 @disable_compile
@@ -316,33 +350,73 @@ def consensus_distance(self: Exchange, params: Module | Iterable[Tensor]) -> Ten
     """
     with torch.no_grad():
         groups = _group_by_dtype(self, "consensus_distance", params)
-        buckets = [cat([x.reshape(-1) for x in group]) for group in groups]
+        buckets = [_to_bucket(group) for group in groups]
+        # A bucket does not show the shapes of its parameters, so the ranks compare these first.
         subject = Subject("consensus_distance", _signature(params, groups))
-        gather_sizes(self, whole_group(self.topology, self.rank), subject)
+        all_ranks = whole_group(self.topology, self.rank)
+        gather_sizes(self, all_ranks, subject)
+
+        # Each rank receives one slice of every rank's bucket, and sums the squares of that slice.
         squares = buckets[0].new_zeros(1, dtype=torch.float64)
-        for shards in self.all_to_all(buckets, shapes="same"):
-            values = shards.to(torch.promote_types(shards.dtype, torch.float64)).view(self.size, -1)
+        for slices in self.all_to_all(buckets, shapes="same"):
+            precise_dtype = torch.promote_types(slices.dtype, torch.float64)
+            values = slices.to(precise_dtype).view(self.size, -1)
             offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
             squares += (offsets - offsets.mean(0)).abs().square().sum()
-        return self.all_gather(squares, shapes="same").mean().sqrt()
+        all_squares = self.all_gather(squares, shapes="same")
+        return all_squares.mean().sqrt()
 
 
-def _group_by_dtype(
-    self: Exchange, operation: str, params: Module | Iterable[Tensor]
-) -> list[list[Tensor]]:
+def _to_bucket(group: Sequence[Tensor]) -> Tensor:
+    """Copy tensors of one dtype into a single flat one."""
+    flat = [x.reshape(-1) for x in group]
+    return cat(flat)
+
+
+def _copy_from_bucket(group: Sequence[Tensor], bucket: Tensor) -> None:
+    """Copy a result of :func:`_to_bucket` back into its tensors."""
+    sizes = [x.numel() for x in group]
+    pieces = bucket.split(sizes)
+    for x, piece in zip(group, pieces, strict=True):
+        x.copy_(piece.view_as(x))
+
+
+def _average_into(bucket: Tensor, neighbors: Sequence[Tensor], weights: _Weights) -> None:
+    """Overwrite a bucket with the weighted sum of itself and the buckets of the neighbors."""
+    nonzero_weights = []
+    chunks_by_rank = []
+    for weight, x in zip(weights, [bucket, *neighbors], strict=True):
+        if weight:
+            nonzero_weights.append(weight)
+            chunks_by_rank.append(x.split(_CHUNK_NUMEL))
+
+    for index, own_chunk in enumerate(bucket.split(_CHUNK_NUMEL)):
+        summands = [chunks[index] for chunks in chunks_by_rank]
+        own_chunk.copy_(_weighted_sum(nonzero_weights, summands, bucket.dtype))
+
+
+def _group_by_dtype(self: Exchange, operation: str, params: _Params) -> _Groups:
     """Validate the parameters, detach them and group them by dtype."""
+    items: Iterable[object]
     if isinstance(params, Module):
-        params = _named_tensors(params).values()
+        items = _named_tensors(params).values()
+    elif isinstance(params, Tensor):
+        items = ()  # Iterating would yield its rows. It is refused below.
+    else:
+        items = params
+
     groups: dict[torch.dtype, list[Tensor]] = {}
-    items: Iterable[object] = () if isinstance(params, Tensor) else params
     for x in items:
         if not isinstance(x, Tensor):
             problem = f"params must contain tensors, got {type(x).__name__}"
             raise rank_error(self, operation, problem, "pass a module or a list of tensors")
         detached = checked(self._communicator, operation, x).detach()
         _check_writable(self, operation, detached)
-        groups.setdefault(x.dtype, []).append(detached)
-    _check_floating(self, operation, [group[0] for group in groups.values()])
+        group = groups.setdefault(x.dtype, [])
+        group.append(detached)
+
+    one_of_each_dtype = [group[0] for group in groups.values()]
+    _check_floating(self, operation, one_of_each_dtype)
     if not groups:
         problem = "params must be a module with parameters or a non-empty iterable of tensors"
         raise rank_error(self, operation, problem, "wrap a single tensor in a list")
@@ -351,8 +425,9 @@ def _group_by_dtype(
 
 def _named_tensors(module: Module) -> dict[str, Tensor]:
     """Return the parameters of a module, followed by the buffers that can be averaged."""
+    parameters = dict(module.named_parameters())
     buffers = {name: x for name, x in module.named_buffers() if differentiable(x.dtype)}
-    return {**dict(module.named_parameters()), **buffers}
+    return {**parameters, **buffers}
 
 
 def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
@@ -368,13 +443,17 @@ def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
     if x.is_inference() and not torch.is_inference_mode_enabled():
         problem = "cannot write into an inference tensor outside of inference mode"
         raise rank_error(self, operation, problem, "pass a clone")
-    if any(stride == 0 and n > 1 for stride, n in zip(x.stride(), x.shape, strict=True)):
-        raise rank_error(self, operation, "cannot write into an expanded tensor", "pass a clone")
+    for stride, size in zip(x.stride(), x.shape, strict=True):
+        if stride == 0 and size > 1:
+            problem = "cannot write into an expanded tensor"
+            raise rank_error(self, operation, problem, "pass a clone")
 
 
-def _check_not_averaged(self: Exchange, params: object, groups: Sequence[Sequence[Tensor]]) -> None:
+def _check_not_averaged(self: Exchange, params: _Params, groups: _Groups) -> None:
     """Raise if DDP keeps the parameters equal on all ranks, so that gossip would do nothing."""
-    candidates: list[object] = list(params.modules()) if isinstance(params, Module) else []
+    candidates: list[object] = []
+    if isinstance(params, Module):
+        candidates += params.modules()
     find_ddp = getattr(self._adapter, "ddp", None)
     if find_ddp is not None:
         candidates.append(find_ddp())
@@ -383,9 +462,11 @@ def _check_not_averaged(self: Exchange, params: object, groups: Sequence[Sequenc
             continue
         if ddp.process_group.size() < dist.get_world_size():
             continue  # The groups of DDP may gossip with each other.
-        addresses = {x.data_ptr() for group in groups for x in group if x.numel()}
+        tensors = chain.from_iterable(groups)
+        addresses = {x.data_ptr() for x in tensors if x.numel()}
         for name, parameter in ddp.module.named_parameters():
-            if name not in ddp.parameters_to_ignore and parameter.data_ptr() in addresses:
+            is_averaged = name not in ddp.parameters_to_ignore
+            if is_averaged and parameter.data_ptr() in addresses:
                 raise rank_error(
                     self,
                     "gossip_",
@@ -396,21 +477,31 @@ def _check_not_averaged(self: Exchange, params: object, groups: Sequence[Sequenc
                 )
 
 
-def _signature(params: object, groups: Sequence[Sequence[Tensor]]) -> str:
+def _signature(params: _Params, groups: _Groups) -> str:
     """Summarize the names, dtypes and shapes of the parameters for comparison between ranks."""
-    tensors = [x for group in groups for x in group]
-    named = _named_tensors(params) if isinstance(params, Module) else {}
-    names = [name.replace("_orig_mod.", "") for name in named]  # torch.compile adds this prefix.
-    digest = zlib.crc32(repr((names, [(x.dtype, tuple(x.shape)) for x in tensors])).encode())
-    elements = sum(x.numel() for x in tensors)
-    return f"tensors={len(tensors)}, elements={elements}, names_and_shapes={digest:08x}"
+    names = []
+    if isinstance(params, Module):
+        # torch.compile adds this prefix.
+        names = [name.replace("_orig_mod.", "") for name in _named_tensors(params)]
+    specs = []
+    elements = 0
+    for x in chain.from_iterable(groups):
+        specs.append((x.dtype, tuple(x.shape)))
+        elements += x.numel()
+    description = repr((names, specs))
+    digest = zlib.crc32(description.encode())
+    return f"tensors={len(specs)}, elements={elements}, names_and_shapes={digest:08x}"
 
 
 @lru_cache(maxsize=64)
 def _check_mixing(topology: Topology) -> None:
     """Raise unless each mixing matrix is row stochastic. Warn unless it is doubly stochastic."""
-    for graph in topology.graphs if isinstance(topology, Schedule) else [topology]:
-        for rank, total in enumerate(graph.mixing_matrix().sum(axis=1)):
+    graphs: Sequence[Topology] = [topology]
+    if isinstance(topology, Schedule):
+        graphs = topology.graphs
+    for graph in graphs:
+        row_sums = graph.mixing_matrix().sum(axis=1)
+        for rank, total in enumerate(row_sums):
             if abs(total - 1) > ROUNDING:
                 raise TopologyError(
                     "gossip_: each rank's weights, including its self-weight, must sum to 1, got"
@@ -440,7 +531,8 @@ def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _Weig
 
 @assume_constant_result
 def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _WeightedPlan:
-    return _plan_step(cast("Exchange", find(handle)), operation, step)
+    exchange = cast("Exchange", find(handle))
+    return _plan_step(exchange, operation, step)
 
 
 def _plan_step(
@@ -469,24 +561,40 @@ def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
 
 @lru_cache(maxsize=1024)
 def _plan_graph(topology: Topology, rank: int, operation: str) -> _WeightedPlan:
-    if not isinstance(topology, Cartesian):
-        graph = topology.to_graph()
-        edge_weights, self_weights = graph.all_weights()
-        incoming = [w for (_, dst), w in zip(graph.edges, edge_weights, strict=True) if dst == rank]
-        return plan_edges(operation, rank, graph.edges), (self_weights[rank], *incoming)
-    sends: list[Transfer] = []
-    receives: list[Transfer] = []
-    weights: list[float] = []
-    for axis in range(len(topology.shape)):
-        left, right = topology.neighbors(rank, axis, 1)
-        to_left = 2 * axis  # Each direction has a channel of its own.
-        to_right = to_left + 1
-        sends += [Transfer(left, to_left), Transfer(right, to_right)]
-        receives += [Transfer(left, to_right), Transfer(right, to_left)]
-        weight = topology.edge_weight(axis)
-        weights += [0.0 if peer is None else weight for peer in (left, right)]
+    if isinstance(topology, Cartesian):
+        return _plan_mesh(topology, rank, operation)
+
+    graph = topology.to_graph()
+    edge_weights, self_weights = graph.all_weights()
+    weights = [self_weights[rank]]
+    for (_, destination), weight in zip(graph.edges, edge_weights, strict=True):
+        if destination == rank:
+            weights.append(weight)
+    plan = plan_edges(operation, rank, graph.edges)
+    return plan, tuple(weights)
+
+
+def _plan_mesh(mesh: Cartesian, rank: int, operation: str) -> _WeightedPlan:
+    """Plan two edges per axis, first the left one. A missing neighbor has the weight zero."""
+    sends = []
+    receives = []
+    edge_weights = []
+    for axis in range(len(mesh.shape)):
+        left, right = mesh.neighbors(rank, axis, 1)
+        # Each direction has a channel of its own, because both neighbors may be the same rank.
+        leftward = 2 * axis
+        rightward = leftward + 1
+        sends.append(Transfer(left, channel=leftward))
+        sends.append(Transfer(right, channel=rightward))
+        receives.append(Transfer(left, channel=rightward))
+        receives.append(Transfer(right, channel=leftward))
+        weight = mesh.edge_weight(axis)
+        edge_weights.append(0.0 if left is None else weight)
+        edge_weights.append(0.0 if right is None else weight)
+
     plan = Plan(operation, tuple(sends), tuple(receives))
-    return plan, (1 - math.fsum(weights), *weights)
+    own_weight = 1 - math.fsum(edge_weights)
+    return plan, (own_weight, *edge_weights)
 
 
 def _send_to_all(
@@ -499,24 +607,31 @@ def _send_to_all(
 ) -> Sequence[Any]:
     """Send the same pytree along every outgoing edge."""
     if not plan.sends:  # A send without a peer still validates the pytree.
-        plan = Plan(plan.name, (Transfer(None),), plan.receives, plan.arguments)
+        sends = (Transfer(None),)
+        plan = Plan(plan.name, sends, plan.receives, plan.arguments)
     _check_like(self, plan, like)
+
     tensors, values, spec = flatten(tree, self, plan.operation)
-    aliases = [fan_out(x, len(plan.sends)) for x in tensors]
-    trees = [unflatten(spec, [x[i] for x in aliases], values) for i in range(len(plan.sends))]
-    default = [tree] * len(plan.receives)
-    return send_trees(self, plan, trees, like=like, default_like=default, shapes=shapes)
+    num_edges = len(plan.sends)
+    aliases = [fan_out(x, num_edges) for x in tensors]
+    trees = []
+    for edge in range(num_edges):
+        leaves = [of_one_tensor[edge] for of_one_tensor in aliases]
+        trees.append(unflatten(spec, leaves, values))
+    default_like = [tree] * len(plan.receives)
+    return send_trees(self, plan, trees, like=like, default_like=default_like, shapes=shapes)
 
 
 def _check_like(self: Exchange, plan: Plan, like: Sequence[object] | None) -> None:
     if like is not None:
-        _check_count(self, plan, "like=", like, len(plan.receives), "incoming")
+        _check_count(self, plan, "like=", like, count=len(plan.receives), direction="incoming")
 
 
 def _check_count(
     self: Exchange, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
 ) -> None:
-    actual = len(trees) if isinstance(trees, (list, tuple)) else type(trees).__name__
+    is_list = isinstance(trees, (list, tuple))
+    actual = len(trees) if is_list else type(trees).__name__
     if actual != count:
         raise rank_error(
             self,
@@ -526,20 +641,27 @@ def _check_count(
         )
 
 
-def _check_weights(
-    self: Exchange, plan: Plan, weights: Sequence[float] | Tensor
-) -> tuple[float, ...]:
-    if isinstance(weights, Tensor) and (weights.requires_grad or not weights.is_cpu):
+def _check_weights(self: Exchange, plan: Plan, weights: Sequence[float] | Tensor) -> _Weights:
+    """Check the weights that the user has passed, and return them as Python numbers."""
+    if not isinstance(weights, Tensor):
+        given = list(weights)
+    elif weights.is_cpu and not weights.requires_grad:
+        given = weights.tolist()
+    else:
         raise rank_error(
             self,
             plan.operation,
             "weights must be constants on the CPU",
             "pass a list, or apply tensor weights to the result of neighbor_allgather",
         )
+
     count = len(plan.receives) + 1
-    given = weights.tolist() if isinstance(weights, Tensor) else list(weights)
-    finite = [isinstance(w, (int, float)) and math.isfinite(specialize(w)) for w in given]
-    if len(given) != count or not all(finite):
+    is_valid = len(given) == count
+    for weight in given:
+        is_number = isinstance(weight, (int, float))
+        if not is_number or not math.isfinite(specialize(weight)):
+            is_valid = False
+    if not is_valid:
         raise rank_error(
             self,
             plan.operation,

@@ -20,7 +20,7 @@ from ..utils.precision import with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward
 from ..utils.values import format_arguments, join_arguments
-from .algorithms import Steps, part_length, resized
+from .algorithms import Steps, part_length, resized, transposed
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ..engine.plan import Axis
     from ..exchange import Exchange
     from .send import Shapes
-    from .trees import Value
+    from .trees import Rows, Value
 
 Sizes = Sequence[SupportsIndex]
 
@@ -69,10 +69,17 @@ class CollectiveCall:
         self._operation = f"{name}({format_arguments(**self._options)})"
         self.size = len(self._group.ranks)
         self.position = self._group.position
-        self.tensors, self.values, self._spec = flatten_checked(exchange, self._operation, tree)
+        flat = flatten_checked(exchange, self._operation, tree)
+        self.tensors = flat.tensors
+        self.values = flat.values
+        self._spec = flat.spec
 
     def run(self, algorithm: Callable[..., Sequence[Tensor]], *per_leaf: Sequence[Any]) -> Any:
         """Call ``algorithm(steps, tensors, *per_leaf)`` for the tensors on each device in turn.
+
+        Args:
+            algorithm: A function of ``algorithms.py``.
+            per_leaf: Lists with one item per tensor. The algorithm gets the items of its tensors.
 
         Returns:
             The results in the order of the tensors and in their dtypes, if there are any.
@@ -81,13 +88,22 @@ class CollectiveCall:
         results = {}
         devices = [x.device for x in self.tensors]
         for device in posting_order(self._exchange, devices):
-            indices = [i for i, other in enumerate(devices) if other.type == device.type]
-            leaves = [self.tensors[i] for i in indices]
+            indices = []
+            leaves = []
+            for index, x in enumerate(self.tensors):
+                if devices[index].type == device.type:
+                    indices.append(index)
+                    leaves.append(x)
+            arguments = []
+            for items in per_leaf:
+                selected = [items[index] for index in indices]
+                arguments.append(selected)
+
             steps = Steps(self._exchange, self._group, subject, indices, device, leaves)
-            selected = [[items[i] for i in indices] for items in (self.tensors, *per_leaf)]
-            for i, result in enumerate(algorithm(steps, *selected)):
-                results[indices[i]] = result.to(self.tensors[indices[i]].dtype)
-        return accept_sparse_gradients([results[i] for i in range(len(results))])
+            for i, result in enumerate(algorithm(steps, leaves, *arguments)):
+                results[indices[i]] = result.to(leaves[i].dtype)
+        in_order = [results[index] for index in range(len(results))]
+        return accept_sparse_gradients(in_order)
 
     def unflatten(self, tensors: Sequence[Tensor], values: Sequence[object]) -> Any:
         """Build the resulting pytree."""
@@ -103,6 +119,7 @@ class CollectiveCall:
         self._exchange._communicator.order.expects_backward = True
 
     def _subject(self, extra_arguments: str = "") -> Subject:
+        """Return what the ranks compare about this call."""
         options = dict(self._options)
         for key in ("dim", "cat_dim"):
             if key in options:
@@ -114,9 +131,12 @@ class CollectiveCall:
 
     def _canonical_dim(self, dim: object) -> object:
         """Return ``dim`` as a non-negative index if it selects the same one in every tensor."""
-        if isinstance(dim, int) and dim < 0 and len({x.dim() for x in self.tensors}) == 1:
-            return dim + self.tensors[0].dim()
-        return dim
+        if not isinstance(dim, int) or dim >= 0:
+            return dim
+        ndims = {x.dim() for x in self.tensors}
+        if len(ndims) != 1:
+            return dim
+        return dim + self.tensors[0].dim()
 
     # ---- metadata --------------------------------------------------------------------------------
 
@@ -125,7 +145,8 @@ class CollectiveCall:
         check_shapes_option(self._exchange, self._operation, shapes)
         if shapes == "same" or self.size == 1 or not self.tensors:
             return [row] * self.size
-        subject = self._subject(join_arguments(arguments, format_arguments(shapes=shapes)))
+        arguments = join_arguments(arguments, format_arguments(shapes=shapes))
+        subject = self._subject(arguments)
         return gather_sizes(self._exchange, self._group, subject, row)
 
     def gather_lengths(self, dim: int, sizes: Sizes | None, shapes: Shapes) -> list[list[int]]:
@@ -136,11 +157,15 @@ class CollectiveCall:
             given = self._check_sizes(sizes)
             self._check_length(dim, given[self.position])
             return [given] * len(self.tensors)
-        rows = self.gather_rows([x.shape[dim] for x in self.tensors], shapes)
-        lengths = [[row[i] for row in rows] for i in range(len(self.tensors))]
+
+        own_row = [x.shape[dim] for x in self.tensors]
+        rows = self.gather_rows(own_row, shapes)
+        lengths = transposed(rows, len(own_row))
         if shapes == "discover":
-            pairs = zip(self.tensors, lengths, strict=True)
-            self.check_results([resized(x, dim, sum(parts)) for x, parts in pairs])
+            results = []
+            for x, parts in zip(self.tensors, lengths, strict=True):
+                results.append(resized(x, dim, length=sum(parts)))
+            self.check_results(results)
         return lengths
 
     def check_results(self, specs: Sequence[Spec]) -> None:
@@ -151,15 +176,20 @@ class CollectiveCall:
 
     def gather_values(self) -> list[list[Value]]:
         """Return, for each Python value, its counterpart on each participant."""
-        return self._gather_values() if self.values else []
+        if not self.values:
+            return []
+        return self._gather_values()
 
     @runs_on_host
     def _gather_values(self) -> list[list[Value]]:
         count = len(self.values)
         own = encode_values(self.values)
         messages = gather_bytes(self._exchange, self._group, self._subject(), own)
-        rows = [decode_values(self._exchange, self._operation, m, count) for m in messages]
-        return [[row[i] for row in rows] for i in range(count)]
+        rows = []
+        for message in messages:
+            values = decode_values(self._exchange, self._operation, message, count)
+            rows.append(values)
+        return transposed(rows, count)
 
     def follow_source(self, root: int, shapes: Shapes, sizes: Sizes | None = None) -> Sizes | None:
         """Take over the Python values of ``root`` and, with discovery, its whole description.
@@ -183,37 +213,62 @@ class CollectiveCall:
 
     @runs_on_host
     def _receive_values(self, root: int, sizes: Sizes | None) -> None:
-        # Each rank cuts its own part out of a list, so no tensor would reveal different sizes.
-        arguments = "" if sizes is None else format_arguments(sizes=self._check_sizes(sizes))
-        own = encode_values(self.values) if self.position == root else b""
-        message = gather_bytes(self._exchange, self._group, self._subject(arguments), own)[root]
-        self.values = decode_values(self._exchange, self._operation, message, len(self.values))
+        """Replace the Python values by those of ``root``."""
+        arguments = ""
+        if sizes is not None:
+            # Each rank cuts its own part out of a list, so no tensor would reveal different sizes.
+            arguments = format_arguments(sizes=self._check_sizes(sizes))
+        own = b""
+        if self.position == root:
+            own = encode_values(self.values)
+        subject = self._subject(arguments)
+        messages = gather_bytes(self._exchange, self._group, subject, own)
+        count = len(self.values)
+        self.values = decode_values(self._exchange, self._operation, messages[root], count)
 
     @runs_on_host
     def _discover(self, root: int, sizes: Sizes | None) -> Sizes | None:
-        exchange = self._exchange
+        """Send the description of the pytree of ``root`` to all, and return its ``sizes``."""
         is_source = self.position == root
         own = b""
         if is_source:
-            given = [] if sizes is None else self._check_sizes(sizes)
-            flat = FlatTree(self.tensors, self.values, self._spec)
-            own = encode_values([given]) + b"\n" + encode_tree(self._tree, flat)
+            own = self._describe(sizes)
         # Only the source has the tensors that a negative dim refers to, so that is compared later.
-        options = {key: value for key, value in self._options.items() if key != "dim"}
-        subject = Subject(self._name, format_arguments(**options, shapes="discover"))
-        message = gather_bytes(exchange, self._group, subject, own)[root]
+        options = dict(self._options)
+        options.pop("dim", None)
+        arguments = format_arguments(**options, shapes="discover")
+        subject = Subject(self._name, arguments)
+        messages = gather_bytes(self._exchange, self._group, subject, own)
         if is_source:
             return sizes
+        return self._adopt_description(messages[root])
 
+    def _describe(self, sizes: Sizes | None) -> bytes:
+        """Return two lines of JSON: ``sizes``, and the description of the pytree."""
+        given = []
+        if sizes is not None:
+            given = self._check_sizes(sizes)
+        flat = FlatTree(self.tensors, self.values, self._spec)
+        encoded_sizes = encode_values([given])
+        description = encode_tree(self._tree, flat)
+        return encoded_sizes + b"\n" + description
+
+    def _adopt_description(self, message: bytes) -> Sizes | None:
+        """Make this rank's pytree match a result of :meth:`_describe`, and return its ``sizes``."""
+        exchange = self._exchange
         encoded_sizes, _, description = message.partition(b"\n")
-        incoming = decode_tree(exchange, self._operation, description, self._spec)
-        placeholders = [(spec_of(x), x.device) for x in self.tensors]
-        if placeholders != list(zip(incoming.tensors, incoming.devices, strict=True)):
+        incoming = decode_tree(exchange, self._operation, description, placeholder=self._spec)
+        own_specs = [spec_of(x) for x in self.tensors]
+        own_devices = [x.device for x in self.tensors]
+        if own_specs != incoming.tensors or own_devices != incoming.devices:
             self.tensors = stand_ins(incoming.tensors, incoming.devices, self.tensors)
         self.values = cast("list[Value]", incoming.values)
         self._spec = incoming.spec
-        (received_sizes,) = decode_values(exchange, self._operation, encoded_sizes, 1)
-        return cast("Sizes", received_sizes) or None
+
+        (sizes,) = decode_values(exchange, self._operation, encoded_sizes, count=1)
+        if not sizes:
+            return None
+        return cast("Sizes", sizes)
 
     # ---- arguments -------------------------------------------------------------------------------
 
@@ -228,24 +283,30 @@ class CollectiveCall:
 
     def split_values(self, dim: int, sizes: Sizes | None) -> list[Value]:
         """Return this participant's part of each list, and the other Python values as they are."""
-        rows = [x.shape[dim] for x in self.tensors]
+        row_counts = [x.shape[dim] for x in self.tensors]
         parts: list[Value] = []
         for value in self.values:
-            if not isinstance(value, (list, tuple)):
+            if isinstance(value, (list, tuple)):
+                parts.append(self._own_items(value, sizes, row_counts))
+            else:
                 parts.append(value)
-                continue
-            lengths = self._even_lengths(len(value)) if sizes is None else self._check_sizes(sizes)
-            if sum(lengths) != len(value):
-                problem = f"sizes= implies {sum(lengths)} items, but a list has {len(value)}"
-                raise self.error(problem)
-            if value and rows and len(value) not in rows:
-                raise self.error(
-                    f"{value!r:.80} has {len(value)} items, but the tensors have {rows[0]} rows",
-                    "broadcast what is not one item per row",
-                )
-            start = sum(lengths[: self.position])
-            parts.append(value[start : start + lengths[self.position]])
         return parts
+
+    def _own_items(self, items: Rows, sizes: Sizes | None, row_counts: list[int]) -> Rows:
+        """Return this participant's part of a list, which must be as long as one of the tensors."""
+        count = len(items)
+        lengths = self._even_lengths(count) if sizes is None else self._check_sizes(sizes)
+        if sum(lengths) != count:
+            problem = f"sizes= implies {sum(lengths)} items, but a list has {count}"
+            raise self.error(problem)
+        if items and row_counts and count not in row_counts:
+            raise self.error(
+                f"{items!r:.80} has {count} items, but the tensors have {row_counts[0]} rows",
+                "broadcast what is not one item per row",
+            )
+        start = sum(lengths[: self.position])
+        stop = start + lengths[self.position]
+        return items[start:stop]
 
     def check_has_tree(self) -> None:
         """Check that this rank contributes a pytree."""
@@ -272,34 +333,38 @@ class CollectiveCall:
         """Check that ``dim`` is a valid dimension of every tensor."""
         self.check_dim_type(dim)
         for x in self.tensors:
-            if not -x.dim() <= dim < x.dim():
-                problem = f"every tensor must have dim {dim}, got shape {tuple(x.shape)}"
-                remedy = "use x.unsqueeze(0) for a scalar"
-                if self._name == "scatter":
-                    remedy = "to copy a scalar to all ranks, pass x.item() or broadcast it"
-                raise self.error(problem, remedy)
+            ndim = x.dim()
+            if -ndim <= dim < ndim:
+                continue
+            problem = f"every tensor must have dim {dim}, got shape {tuple(x.shape)}"
+            remedy = "use x.unsqueeze(0) for a scalar"
+            if self._name == "scatter":
+                remedy = "to copy a scalar to all ranks, pass x.item() or broadcast it"
+            raise self.error(problem, remedy)
 
     def check_root(self, name: str, root: SupportsIndex) -> int:
         """Check that ``root`` is the position of a participant, and return it as an int."""
         root = specialize(root)
         is_index = hasattr(root, "__index__") and not isinstance(root, bool)
-        position = operator.index(root) if is_index else -1
-        if not 0 <= position < self.size:
-            raise self.error(f"{name} must be in 0..{self.size - 1}, got {root!r}")
-        return position
+        if is_index:
+            position = operator.index(root)
+            if 0 <= position < self.size:
+                return position
+        problem = f"{name} must be in 0..{self.size - 1}, got {root!r}"
+        raise self.error(problem)
 
     def check_op(self, op: str) -> None:
         """Check that every leaf supports the reduction."""
         if op not in ("sum", "mean", "max", "min"):
             raise self.error(f"op must be 'sum', 'mean', 'max' or 'min', got {op!r}")
         for x in self.tensors:
-            supported = {
-                "sum": x.dtype != torch.bool,
-                "mean": differentiable(x.dtype),
-                "max": not x.is_complex(),
-                "min": not x.is_complex(),
-            }
-            if x.dtype not in STANDARD_DTYPES or not supported[op]:
+            if op == "sum":
+                is_defined = x.dtype != torch.bool
+            elif op == "mean":
+                is_defined = differentiable(x.dtype)
+            else:
+                is_defined = not x.is_complex()
+            if x.dtype not in STANDARD_DTYPES or not is_defined:
                 problem = f"{op} is not supported for {x.dtype}"
                 raise self.error(problem, "convert the tensor, as in x.float()")
         for value in self.values:
@@ -314,9 +379,11 @@ class CollectiveCall:
         return rank_error(self._exchange, self._operation, problem, remedy, kind=kind)
 
     def _even_lengths(self, total: int) -> list[int]:
-        return [part_length(total, self.size, position) for position in range(self.size)]
+        count = self.size
+        return [part_length(total, count, position) for position in range(count)]
 
     def _check_sizes(self, sizes: Sizes) -> list[int]:
+        """Check that there is one size per participant, and return them as ints."""
         try:
             given = [operator.index(size) for size in sizes]
         except TypeError:
@@ -328,10 +395,10 @@ class CollectiveCall:
 
     def _check_length(self, dim: int, expected: int) -> None:
         for x in self.tensors:
-            if x.shape[dim] != expected:
+            actual = x.shape[dim]
+            if actual != expected:
                 raise self.error(
-                    f"sizes= implies {expected} elements in dim {dim}, but a tensor has"
-                    f" {x.shape[dim]}"
+                    f"sizes= implies {expected} elements in dim {dim}, but a tensor has {actual}"
                 )
 
 

@@ -43,7 +43,8 @@ def ring_pass(
     well, wrap it in ``torch.utils.checkpoint``.
 
     Every rank must call this method. Call ``join`` on the loss if a rank may skip blocks. A rank
-    that leaves the loop early still forwards the remaining blocks before it continues.
+    that leaves the loop early still forwards the remaining blocks before it continues. An exception
+    in the body of the loop therefore reaches the peers only after the remaining hops.
 
     Args:
         tree: This rank's block, a pytree of tensors. Blocks must not be modified in place.
@@ -141,11 +142,14 @@ def plan_hop(
     """Return the plan of one hop, counted from 1, in which each rank forwards its current block."""
     position = group.position
     size = len(group.ranks)
+    # Without wrapping around, the rank at position p receives only the p blocks before its own.
     source = None
     if periodic or hop <= position:
         source = group.ranks[position - 1]
+    has_block = hop - 1 <= position
+    is_last = position == size - 1
     destination = None
-    if periodic or hop - 1 <= position < size - 1:
+    if periodic or (has_block and not is_last):
         destination = group.ranks[(position + 1) % size]
     sends = tuple(Transfer(destination, leaf=leaf) for leaf in range(tensor_count))
     receives = tuple(Transfer(source, leaf=leaf) for leaf in range(tensor_count))

@@ -9,6 +9,9 @@ Containers come from the registry of ``torch.utils._pytree``, so any class regis
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
 subclasses, treats ``None`` as an empty subtree, and visits dictionaries in sorted key order, so
 that ranks may insert their keys in different orders.
+
+For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b, a]``, the values
+``["cat"]``, and the signature ``dict('box': tuple(*, None), 'name': value, 'x': *)``.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from ..utils.torch_internals import pytree
 from ..utils.values import to_builtin
 
 Scalar = bool | int | float | str
-Value = Scalar | list[Any] | tuple[Any, ...]
+Rows = list[Any] | tuple[Any, ...]
+Value = Scalar | Rows
 
 _MAX_DEPTH = 100
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
@@ -95,7 +99,7 @@ def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
     """
     tensors: list[Tensor] = []
     values: list[Value] = []
-    spec = _flatten_into(tree, tensors, values, where, operation, ())
+    spec = _flatten_into(tree, tensors, values, where, operation, path=())
     return FlatTree(tensors, values, spec)
 
 
@@ -108,9 +112,10 @@ def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> Non
     """Raise an ArgumentError for an operation that has no meaning for Python values."""
     for value in values:
         # A list that is empty or holds only None may as well be a list of tensors.
-        if not isinstance(value, (list, tuple)) or any(item is not None for item in value):
-            problem = f"expected only tensors, got {value!r:.80}"
-            raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
+        if isinstance(value, (list, tuple)) and all(item is None for item in value):
+            continue
+        problem = f"expected only tensors, got {value!r:.80}"
+        raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
 
 
 def check_rows(
@@ -134,8 +139,10 @@ def check_rows(
     values = flat.values
 
     def check(node: Any, spec: TreeSpec, path: str) -> None:
-        if spec.build is None:
-            if type(node) is list and _has_only_columns(node) and _has_strings(node):
+        is_leaf = spec.build is None
+        if is_leaf:
+            looks_collated = type(node) is list and _has_only_columns(node) and _has_strings(node)
+            if looks_collated:
                 raise refuse(node, path, _COLLATED_REMEDY)
             return
         if not spec.num_tensors and _is_unnamed_sequence(node):
@@ -144,15 +151,17 @@ def check_rows(
             if not holds_fields(spec):
                 raise refuse(node, path, _TUPLE_REMEDY)
         container = cast("_Node", _open_container(node))
-        for i, child in spec.children:
-            key = container.keys[i] if container.keys else i
-            check(container.children[i], child, f"{path}[{key}]")
+        for index, child_spec in spec.children:
+            key = container.keys[index] if container.keys else index
+            child = container.children[index]
+            check(child, child_spec, path=f"{path}[{key}]")
 
     def holds_fields(spec: TreeSpec) -> bool:
         """Return whether the items of a tuple without tensors count as fields."""
         if spec is not root:
             return not spec.num_values and not has_tensors
-        # The outermost tuple does, as in (loss, n), unless a scatter would only copy it.
+        # The items of the outermost tuple are fields, as in (loss, n). But if none of them has
+        # rows, a scatter would only copy the tuple, which is unlikely to be what the caller meant.
         has_rows = any(isinstance(value, (list, tuple)) for value in values)
         return has_rows or not splits
 
@@ -161,12 +170,13 @@ def check_rows(
         problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
         return rank_error(where, operation, problem, remedy)
 
-    check(tree, root, "tree")
+    check(tree, root, path="tree")
 
 
 def _is_unnamed_sequence(node: object) -> bool:
-    has_fields = hasattr(node, "_fields") or isinstance(node, torch.Size)
-    return isinstance(node, (list, tuple, deque)) and not has_fields
+    if hasattr(node, "_fields") or isinstance(node, torch.Size):
+        return False
+    return isinstance(node, (list, tuple, deque))
 
 
 def _has_only_columns(data: Any) -> bool:
@@ -178,17 +188,20 @@ def _has_only_columns(data: Any) -> bool:
     if type(data) is list:
         return all(_has_only_columns(item) for item in data)
     if type(data) is dict:
-        return all(_is_strings(item) or _has_only_columns(item) for item in data.values())
-    return _is_strings(data) and type(data) is tuple
+        items = data.values()
+        return all(_is_strings(item) or _has_only_columns(item) for item in items)
+    return type(data) is tuple and _is_strings(data)
 
 
 def _is_strings(data: object) -> bool:
-    return isinstance(data, (list, tuple)) and all(isinstance(item, str) for item in data)
+    if not isinstance(data, (list, tuple)):
+        return False
+    return all(isinstance(item, str) for item in data)
 
 
 def _has_strings(data: object) -> bool:
     if isinstance(data, dict):
-        return _has_strings(list(data.values()))
+        data = list(data.values())
     if isinstance(data, (list, tuple)):
         return any(_has_strings(item) for item in data)
     return isinstance(data, str)
@@ -204,12 +217,15 @@ def is_value(node: object) -> bool:
 
 
 def _is_plain(node: Any, depth: int) -> bool:
+    """Return whether a node is a scalar, ``None``, or a list, tuple or dict of plain data."""
     if node is None or _is_scalar(node):
         return True
     if depth > _MAX_DEPTH:
         return False
     if type(node) is dict:
-        return _is_plain(list(node), depth + 1) and _is_plain(list(node.values()), depth + 1)
+        keys = list(node)
+        values = list(node.values())
+        return _is_plain(keys, depth + 1) and _is_plain(values, depth + 1)
     if type(node) not in (list, tuple):
         return False
     for item in node:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
@@ -220,13 +236,17 @@ def _is_plain(node: Any, depth: int) -> bool:
 
 def _is_scalar(node: object) -> bool:
     # A subclass, such as an enum, would silently arrive as its base class.
-    return type(node) in (bool, int, float, str) or isinstance(node, _NUMPY_SCALARS)
+    is_builtin = type(node) in (bool, int, float, str)
+    return is_builtin or isinstance(node, _NUMPY_SCALARS)
 
 
 def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
     if spec.build is not None:
-        children = {i: _build(child, tensors, values) for i, child in spec.children}
-        return spec.build([children[i] for i in range(len(children))])
+        # The leaves arrive in sorted key order, but the container gets its original order back.
+        children = [None] * len(spec.children)
+        for index, child_spec in spec.children:
+            children[index] = _build(child_spec, tensors, values)
+        return spec.build(children)
     if spec.num_tensors:
         return next(tensors)
     if spec.num_values:
@@ -251,46 +271,66 @@ def _flatten_into(
     if is_value(tree):
         values.append(tree)
         return TreeSpec("value", num_values=1)
+
     if len(path) > _MAX_DEPTH:
-        problem = f"the tree contains itself at tree{''.join(path[:8])}..."
+        location = "".join(path[:8])
+        problem = f"the tree contains itself at tree{location}..."
         raise rank_error(where, operation, problem, "remove the cycle")
     node = _open_container(tree)
-    if node is None:
-        raise rank_error(
-            where,
-            operation,
-            "expected a tensor, a real number or a string, or a tuple, list, dict or dataclass"
-            f" (without init=False fields) of those, got {type(tree).__name__} at"
-            f" tree{''.join(path)}",
-            "convert it to a tensor, remove it, or register its class as a pytree node",
-        )
-    if node.other_attributes:
-        raise rank_error(
-            where,
-            operation,
-            f"the attribute {node.other_attributes[0]!r} of the dataclass {type(tree).__name__} at"
-            f" tree{''.join(path)} is not a field, so it would be lost",
-            "make it a field or a property, or register the class as a pytree node",
-        )
+    if node is None or node.other_attributes:
+        raise _cannot_flatten(tree, node, where, operation, path)
+
+    keys = node.keys
     order = list(range(len(node.children)))
-    if node.keys:
-        order = sorted(order, key=lambda i: node.keys[i])
+    if keys:
+        order = sorted(order, key=lambda index: keys[index])
     children = []
     entries = []
-    for i in order:
-        key = node.keys[i] if node.keys else i
+    num_tensors = 0
+    num_values = 0
+    for index in order:
+        key = keys[index] if keys else index
+        child = node.children[index]
         child_path = (*path, f"[{key}]")
-        child = _flatten_into(node.children[i], tensors, values, where, operation, child_path)
-        children.append((i, child))
-        entry = child.signature or "*"
-        entries.append(f"{key}: {entry}" if node.keys else entry)
+        child_spec = _flatten_into(child, tensors, values, where, operation, child_path)
+        children.append((index, child_spec))
+        num_tensors += child_spec.num_tensors
+        num_values += child_spec.num_values
+        entry = child_spec.signature or "*"
+        if keys:
+            entry = f"{key}: {entry}"
+        entries.append(entry)
+
+    kind = type(tree).__name__
+    contents = ", ".join(entries)
     return TreeSpec(
-        signature=f"{type(tree).__name__}{node.static}({', '.join(entries)})",
-        num_tensors=sum([child.num_tensors for _, child in children]),
-        num_values=sum([child.num_values for _, child in children]),
+        signature=f"{kind}{node.static}({contents})",
+        num_tensors=num_tensors,
+        num_values=num_values,
         build=node.build,
         children=tuple(children),
     )
+
+
+def _cannot_flatten(
+    tree: object, node: _Node | None, where: Ranked, operation: str, path: tuple[str, ...]
+) -> Exception:
+    """Return the error for an object that is no container, or one that could not be rebuilt."""
+    kind = type(tree).__name__
+    location = "tree" + "".join(path)
+    if node is None:
+        problem = (
+            "expected a tensor, a real number or a string, or a tuple, list, dict or dataclass"
+            f" (without init=False fields) of those, got {kind} at {location}"
+        )
+        remedy = "convert it to a tensor, remove it, or register its class as a pytree node"
+    else:
+        problem = (
+            f"the attribute {node.other_attributes[0]!r} of the dataclass {kind} at"
+            f" {location} is not a field, so it would be lost"
+        )
+        remedy = "make it a field or a property, or register the class as a pytree node"
+    return rank_error(where, operation, problem, remedy)
 
 
 def _open_container(node: Any) -> _Node | None:
@@ -298,39 +338,57 @@ def _open_container(node: Any) -> _Node | None:
     kind = type(node)
     is_registered = kind in pytree.SUPPORTED_NODES
     is_namedtuple = isinstance(node, tuple) and not is_registered and hasattr(node, "_fields")
-    if is_registered or is_namedtuple:
-        registry_key: Any = namedtuple if is_namedtuple else kind
-        registered = pytree.SUPPORTED_NODES[registry_key]
-        children, context = registered.flatten_fn(node)
-        keys = []
-        static = ""
-        if kind in (dict, OrderedDict, defaultdict):
-            keys = _format_keys(node)
-        elif context is not None:
-            static = f"<{_describe(kind._fields if is_namedtuple else context)}>"
-        return _Node(
-            list(children), keys, static, lambda new: registered.unflatten_fn(new, context)
-        )
+    if not is_registered and not is_namedtuple:
+        return _open_unregistered(node)
+
+    # The registry has one entry for all named tuples.
+    registry_key: Any = namedtuple if is_namedtuple else kind
+    registered = pytree.SUPPORTED_NODES[registry_key]
+    children, context = registered.flatten_fn(node)
+    keys = []
+    static = ""
+    if kind in (dict, OrderedDict, defaultdict):
+        keys = _format_keys(node)
+    elif is_namedtuple:
+        static = f"<{_describe(kind._fields)}>"
+    elif context is not None:
+        static = f"<{_describe(context)}>"
+    return _Node(
+        children=list(children),
+        keys=keys,
+        static=static,
+        build=lambda new_children: registered.unflatten_fn(new_children, context),
+    )
+
+
+def _open_unregistered(node: Any) -> _Node | None:
+    """Open a mapping, a subclass of tuple or list, or a dataclass that torch does not know."""
+    kind = type(node)
     if isinstance(node, Mapping):
         names = list(node)
         return _Node(
-            list(node.values()),
-            _format_keys(names),
-            "",
-            lambda new: kind(dict(zip(names, new, strict=True))),
+            children=list(node.values()),
+            keys=_format_keys(names),
+            static="",
+            build=lambda new_children: _build_mapping(kind, names, new_children),
         )
     if isinstance(node, (tuple, list)):
-        return _Node(list(node), [], "", kind)
+        return _Node(children=list(node), keys=[], static="", build=kind)
     if is_dataclass(kind) and all(field.init for field in fields(node)):
         names = [field.name for field in fields(node)]
         return _Node(
-            [getattr(node, name) for name in names],
-            _format_keys(names),
-            "",
-            lambda new: _build_dataclass(kind, names, new),
-            _other_attributes(node, names),
+            children=[getattr(node, name) for name in names],
+            keys=_format_keys(names),
+            static="",
+            build=lambda new_children: _build_dataclass(kind, names, new_children),
+            other_attributes=_other_attributes(node, names),
         )
     return None
+
+
+def _build_mapping(kind: type[Any], names: list[object], children: list[Any]) -> Any:
+    items = dict(zip(names, children, strict=True))
+    return kind(items)
 
 
 def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> Any:
@@ -349,7 +407,8 @@ def _other_attributes(instance: object, field_names: list[str]) -> list[str]:
     for name in getattr(instance, "__dict__", ()):
         if name in field_names or name == "__orig_class__":  # Block[int](...) sets the latter.
             continue
-        if not isinstance(getattr(type(instance), name, None), cached_property):
+        class_attribute = getattr(type(instance), name, None)
+        if not isinstance(class_attribute, cached_property):
             others.append(name)
     return others
 
@@ -367,10 +426,14 @@ def _describe(context: Any) -> str:
     if context is None or isinstance(context, _STATIC_SCALARS):
         return repr(to_builtin(context))
     if isinstance(context, (tuple, list)):
-        return f"({', '.join([_describe(item) for item in context])})"
+        entries = [_describe(item) for item in context]
+        return "(" + ", ".join(entries) + ")"
     if isinstance(context, (Mapping, set, frozenset)):
         items = context.items() if isinstance(context, Mapping) else context
-        return f"{{{', '.join(sorted([_describe(item) for item in items]))}}}"
-    if is_dataclass(type(context)):
-        return _describe([getattr(context, field.name) for field in fields(context)])
-    return str(getattr(context, "__name__", type(context).__name__))
+        entries = sorted([_describe(item) for item in items])
+        return "{" + ", ".join(entries) + "}"
+    kind = type(context)
+    if is_dataclass(kind):
+        field_values = [getattr(context, field.name) for field in fields(context)]
+        return _describe(field_values)
+    return str(getattr(context, "__name__", kind.__name__))
