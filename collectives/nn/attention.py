@@ -18,7 +18,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
-from torch import Tensor
+from torch import Size, Tensor
 from torch.nn.functional import pad
 
 from ..autograd.absent import propagate_absence
@@ -124,14 +124,17 @@ def ring_attention(
     _check_options(query, document_ids, window_size, shapes, exchange)
     group = find_ring(exchange, axis, "ring_attention")
 
-    lengths = [key.size(2)] * len(group.ranks)
+    own_length = key.size(2)
+    lengths = [own_length] * len(group.ranks)
     if shapes == "discover":
         subject = Subject("ring_attention", format_arguments(shapes=shapes))
-        lengths = [length for (length,) in gather_sizes(exchange, group, subject, [key.size(2)])]
+        rows = gather_sizes(exchange, group, subject, [own_length])
+        lengths = [length for (length,) in rows]
     documents = None
     if document_ids is not None:
         shards = _gather_document_ids(document_ids, exchange, group, lengths)
-        documents = find_documents(in_global_order(shards, zigzag=zigzag))
+        all_ids = in_global_order(shards, zigzag=zigzag)
+        documents = find_documents(all_ids)
     sequence = RingSequence(exchange, group, lengths, zigzag, documents)
     return sequence.attend(
         query, key, value, is_causal=is_causal, window_size=window_size, scale=scale, ordered=True
@@ -154,7 +157,10 @@ class RingSequence(NamedTuple):
     @disable_compile
     def attend(
         self,
-        *qkv: Tensor,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        *,
         is_causal: bool = False,
         window_size: int | None = None,
         scale: float | None = None,
@@ -165,12 +171,12 @@ class RingSequence(NamedTuple):
         ``ordered`` adds the call to the token chain. Ranks that compute the same loss do not need
         that, and can then backpropagate several calls separately.
         """
-        qkv = tuple(_with_unit_stride(x) for x in autocast_inputs(*qkv))
+        query, key, value = map(_with_unit_stride, autocast_inputs(query, key, value))
         if scale is None:
-            scale = qkv[0].size(3) ** -0.5
+            scale = query.size(3) ** -0.5
         options = format_arguments(
             # Keys and values travel in one tensor, whose shape does not show where they meet.
-            head_dim=qkv[1].size(3),
+            head_dim=key.size(3),
             is_causal=bool(is_causal),
             window_size=window_size,
             zigzag=bool(self.zigzag),
@@ -187,7 +193,7 @@ class RingSequence(NamedTuple):
             documents=self.documents,
             padding_attends=self.padding_attends,
         )
-        kernel, calls = _plan(pattern, *qkv)
+        kernel, calls = _plan(pattern, query, key, value)
         ring = _RingCall(
             exchange=self.exchange,
             group=self.group,
@@ -198,6 +204,7 @@ class RingSequence(NamedTuple):
             subject=Subject("ring_attention", options),
         )
         communicator = self.exchange._communicator
+        qkv = (query, key, value)
         if ordered:
             (output,) = apply_ordered(_RingAttention, communicator, ring, *qkv)
         else:
@@ -217,7 +224,9 @@ def _plan(
     stream = None
     if not has_one_tile_per_hop and can_pack(kernel, query, key, value):
         stream = torch.cuda.current_stream(query.device)
-    return kernel, plan_calls(pattern, len(query), stream)
+    batch_size = len(query)
+    calls = plan_calls(pattern, batch_size, stream)
+    return kernel, calls
 
 
 def _with_unit_stride(x: Tensor) -> Tensor:
@@ -231,10 +240,12 @@ def _with_unit_stride(x: Tensor) -> Tensor:
 
 def autocast_inputs(*qkv: Tensor) -> tuple[Tensor, ...]:
     """Cast query, key and value as autocast does for ``scaled_dot_product_attention``."""
-    device_type = qkv[0].device.type
-    if not torch.is_autocast_enabled(device_type) or qkv[0].dtype == torch.float64:
+    query = qkv[0]
+    device_type = query.device.type
+    if not torch.is_autocast_enabled(device_type) or query.dtype == torch.float64:
         return qkv
-    return tuple(x.to(torch.get_autocast_dtype(device_type)) for x in qkv)
+    dtype = torch.get_autocast_dtype(device_type)
+    return tuple(x.to(dtype) for x in qkv)
 
 
 def _gather_document_ids(
@@ -248,10 +259,16 @@ def _gather_document_ids(
             "a CUDA graph is being captured, and its replays would not read document_ids again",
             "attend to packed documents outside of the capture",
         )
-    padded = pad(document_ids.cpu(), (0, max(lengths) - document_ids.size(1)))
+    # All blocks on the ring must have one shape.
+    missing = max(lengths) - document_ids.size(1)
+    padded = pad(document_ids.cpu(), (0, missing))
     subject = Subject("ring_attention", "document_ids=...")
     blocks = dict(circulate(exchange, group, subject, padded))
-    return [blocks[rank][:, :length] for rank, length in zip(group.ranks, lengths, strict=True)]
+    shards = []
+    for rank, length in zip(group.ranks, lengths, strict=True):
+        block = blocks[rank]
+        shards.append(block[:, :length])
+    return shards
 
 
 def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
@@ -273,48 +290,63 @@ def zigzag(sequence: Tensor, rank: int, size: int, dim: int) -> Tensor:
     Source: zhuzilin/ring-flash-attention.
     """
     chunks = sequence.tensor_split(2 * size, dim)
-    return torch.cat([chunks[rank], chunks[-1 - rank]], dim)
+    head = chunks[rank]
+    tail = chunks[-1 - rank]
+    return torch.cat([head, tail], dim)
 
 
 def _check_tensors(
     query: Tensor, key: Tensor, value: Tensor, exchange: Exchange, *, masked: bool
 ) -> None:
-    valid = (
-        query.dim() == key.dim() == value.dim() == 4
-        and query.is_floating_point()
-        and query.dtype == key.dtype == value.dtype
-        and query.device == key.device == value.device
-        and (len(query), query.size(3)) == (len(key), key.size(3))
-        and key.shape[:3] == value.shape[:3]
-        and min(key.size(1), key.size(3)) > 0
-        and query.size(1) % key.size(1) == 0
-        and (not masked or query.size(2) == key.size(2))
+    has_one_dtype = query.dtype == key.dtype == value.dtype
+    has_one_device = query.device == key.device == value.device
+    has_valid_shapes = _are_valid_shapes(query.shape, key.shape, value.shape, masked=masked)
+    if has_valid_shapes and has_one_dtype and has_one_device and query.is_floating_point():
+        return
+    descriptions = [f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in (query, key, value)]
+    given = ", ".join(descriptions)
+    raise rank_error(
+        exchange,
+        "ring_attention",
+        "expected query, key and value of shape (batch_size, num_heads, seq_len, head_dim) with"
+        f" the same floating-point dtype and device, got {given}",
+        "the number of key heads must divide the number of query heads, and masked attention"
+        " needs as many keys as queries",
     )
-    if not valid:
-        given = ", ".join(f"{tuple(x.shape)} {x.dtype} on {x.device}" for x in (query, key, value))
-        raise rank_error(
-            exchange,
-            "ring_attention",
-            "expected query, key and value of shape (batch_size, num_heads, seq_len, head_dim) with"
-            f" the same floating-point dtype and device, got {given}",
-            "the number of key heads must divide the number of query heads, and masked attention"
-            " needs as many keys as queries",
-        )
+
+
+def _are_valid_shapes(query: Size, key: Size, value: Size, *, masked: bool) -> bool:
+    if not len(query) == len(key) == len(value) == 4:
+        return False
+    batch_size, heads, num_queries, head_dim = query
+    key_batch_size, key_heads, num_keys, key_dim = key
+    if key_batch_size != batch_size or key_dim != head_dim:
+        return False
+    if key[:3] != value[:3]:  # Only head_dim may differ.
+        return False
+    if key_heads == 0 or key_dim == 0:
+        return False
+    if masked and num_queries != num_keys:
+        return False
+    return heads % key_heads == 0
 
 
 def _check_options(
     query: Tensor, document_ids: object, window_size: object, shapes: object, exchange: Exchange
 ) -> None:
     check_shapes_option(exchange, "ring_attention", shapes)
-    if window_size is not None and (type(window_size) is not int or window_size < 1):
+    is_positive_int = type(window_size) is int and window_size >= 1
+    if window_size is not None and not is_positive_int:
         problem = f"window_size must be a positive int or None, got {window_size!r}"
         raise rank_error(exchange, "ring_attention", problem)
     if document_ids is None:
         return
-    shape = (query.size(0), query.size(2))
+    batch_size, _, seq_len, _ = query.shape
+    shape = (batch_size, seq_len)
     given = type(document_ids).__name__
     if isinstance(document_ids, Tensor):
-        if document_ids.shape == shape and document_ids.dtype in (torch.int32, torch.int64):
+        has_valid_dtype = document_ids.dtype in (torch.int32, torch.int64)
+        if has_valid_dtype and document_ids.shape == shape:
             return
         given = f"{tuple(document_ids.shape)} {document_ids.dtype}"
     raise rank_error(
@@ -333,6 +365,16 @@ class _Block(NamedTuple):
     calls: Sequence[KernelCall]
 
 
+class _Saved(NamedTuple):
+    """What the forward pass saves for the backward pass."""
+
+    query: Tensor
+    key: Tensor
+    value: Tensor
+    output: Tensor
+    lse: Tensor
+
+
 class _RingCall(NamedTuple):
     """The non-tensor state of one call. ``lengths`` and ``calls`` are in the order of the ring."""
 
@@ -347,41 +389,38 @@ class _RingCall(NamedTuple):
     def forward(self, query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Return the attention output, in the kernel's dtype, and the log-sum-exp of the scores."""
         dtype = torch.promote_types(query.dtype, torch.float32)
-        if query.size(3) == value.size(3):
+        lse_shape = query.shape[:3]
+        value_dim = value.size(3)
+        if query.size(3) == value_dim:
             # Keeping the query's memory layout lets the caller merge the heads without a copy.
             output = torch.zeros_like(query, dtype=dtype)
         else:
-            output = query.new_zeros((*query.shape[:3], value.size(3)), dtype=dtype)
-        lse = query.new_full(query.shape[:3], -torch.inf, dtype=dtype)
+            output = query.new_zeros((*lse_shape, value_dim), dtype=dtype)
+        lse = query.new_full(lse_shape, -torch.inf, dtype=dtype)
 
         own_message = self._to_message(key, value)
         for source, message in circulate(self.exchange, self.group, self.subject, own_message):
-            block = self._to_block(message, self.group.ranks.index(source), query)
+            position = self.group.ranks.index(source)
+            block = self._to_block(message, position, query)
             for call in block.calls:
                 inputs = _inputs(call, query, block)
                 part, part_lse = self._run(call, inputs, is_backward=False)
-                rows = call.queries.read(output)
-                rows_lse = call.queries.read(lse)
-                weight = (part_lse - rows_lse).sigmoid()  # This is exp(part_lse - merged lse).
-                rows.lerp_(part.to(dtype), weight.unsqueeze(3))
-                torch.logaddexp(rows_lse, part_lse, out=rows_lse)
-                call.queries.write_back(output, rows)
-                call.queries.write_back(lse, rows_lse)
+                _merge_part(call.queries, output, lse, part, part_lse)
         if not self.kernel.upcast:
             output = output.to(query.dtype)
         return output, lse
 
-    def backward(self, grad: Tensor | None, *saved: Tensor) -> list[Tensor | None]:
+    def backward(self, grad: Tensor | None, saved: _Saved) -> list[Tensor | None]:
         """Return the gradients of query, key and value. Without ``grad``, only relay gradients.
 
         Each block's gradient follows it around the ring, one hop behind. A rank processes its own
         block last, when that gradient has visited all others. This is rank 0 of 3::
 
-            processes the block of   sends meanwhile             receives meanwhile
-                                     block 0                     block 2
-            rank 2                   block 2                     block 1
-            rank 1                   the gradient of block 2     the gradient of block 1
-            rank 0                   the gradient of block 1     the gradient of block 0
+            hop   processes   sends meanwhile           receives meanwhile
+            0                 block 0                   block 2
+            1     block 2     block 2                   block 1
+            2     block 1     the gradient of block 2   the gradient of block 1
+            3     block 0     the gradient of block 1   the gradient of block 0
         """
         query, key, value, output, lse = saved
         if grad is not None and grad.stride() != output.stride():
@@ -402,12 +441,12 @@ class _RingCall(NamedTuple):
             if grad is None:
                 message, grad_message = wait()
                 continue
+            # Only the first kernel call runs before the wait, and overlaps with the transfer. There
+            # is usually no other, but holding the results of many could take a lot of memory.
             parts = self._block_backward(block, grad, grad_query, saved)
-            # The first call overlaps with the transfer. There is usually no other, but the parts of
-            # many could take far more memory than the block.
             first_part = list(islice(parts, 1))
             message, grad_message = wait()
-            if grad_message is None:
+            if grad_message is None:  # This rank is the first to contribute to this gradient.
                 grad_message = torch.zeros_like(own_message, dtype=lse.dtype)
             totals = self._to_block(grad_message, position, query)
             for keys, key_part, value_part in chain(first_part, parts):
@@ -416,7 +455,8 @@ class _RingCall(NamedTuple):
 
         if grad_message is None:
             return [None, None, None]
-        own = self._to_block(grad_message.to(query.dtype), self.group.position, query)
+        rounded = grad_message.to(query.dtype)
+        own = self._to_block(rounded, self.group.position, query)
         if grad is None:
             return [None, own.key, own.value]
         return [grad_query.to(query.dtype), own.key, own.value]
@@ -442,8 +482,9 @@ class _RingCall(NamedTuple):
             tensors.append(message)
             specs.append(spec_of(like))
         if has_gradient:
+            grad_dtype = torch.promote_types(like.dtype, torch.float32)
             tensors.append(grad_message)
-            specs.append(Spec(tuple(like.shape), torch.promote_types(like.dtype, torch.float32)))
+            specs.append(Spec(tuple(like.shape), grad_dtype))
         plan = plan_hop(self.group, self.subject, hop=1, tensor_count=len(tensors))
         wait = start_gradient_exchange(
             self.exchange, plan, tensors, sent=specs, expected=specs, device=like.device
@@ -458,19 +499,19 @@ class _RingCall(NamedTuple):
         return finish
 
     def _block_backward(
-        self, block: _Block, grad: Tensor, grad_query: Tensor, saved: Sequence[Tensor]
+        self, block: _Block, grad: Tensor, grad_query: Tensor, saved: _Saved
     ) -> Iterator[tuple[TokenRows, Tensor, Tensor]]:
         """Add each call's part to ``grad_query``, and yield its keys with their two gradients."""
-        query, _, _, output, lse = saved
         for call in block.calls:
+            queries = call.queries
             inputs = [
-                call.queries.read(grad),
-                *_inputs(call, query, block),
-                call.queries.read(output),
-                call.queries.read(lse).contiguous(),
+                queries.read(grad),
+                *_inputs(call, saved.query, block),
+                queries.read(saved.output),
+                queries.read(saved.lse).contiguous(),
             ]
             query_part, key_part, value_part = self._run(call, inputs, is_backward=True)
-            call.queries.add(grad_query, query_part)
+            queries.add(grad_query, query_part)
             yield call.keys, key_part, value_part
 
     def _to_message(self, key: Tensor, value: Tensor) -> Tensor:
@@ -483,8 +524,9 @@ class _RingCall(NamedTuple):
 
     def _to_block(self, message: Tensor, position: int, query: Tensor) -> _Block:
         """View the message of the rank at ``position``, or its gradient, as keys and values."""
-        tokens = message.narrow(2, 0, self.lengths[position])
-        key, value = tokens.tensor_split([query.size(3)], dim=3)
+        tokens = message.narrow(dim=2, start=0, length=self.lengths[position])
+        head_dim = query.size(3)
+        key, value = tokens.tensor_split([head_dim], dim=3)
         if not query.numel() or not key.numel():
             return _Block(key, value, calls=[])
         return _Block(key, value, self.calls[position])
@@ -499,9 +541,11 @@ class _RingCall(NamedTuple):
         function = kernel.backward if is_backward else kernel.forward
         if kernel.upcast:
             inputs = [upcast(x) for x in inputs]
-        with torch.autocast(inputs[0].device.type, enabled=False):
+        device_type = inputs[0].device.type
+        with torch.autocast(device_type, enabled=False):
             if call.mask != "upper":
-                return function(*inputs, is_causal=call.mask == "lower", scale=self.scale)
+                is_causal = call.mask == "lower"
+                return function(*inputs, is_causal=is_causal, scale=self.scale)
             # Reversing both queries and keys turns an upper triangle into a causal mask.
             outputs = function(*(x.flip(2) for x in inputs), is_causal=True, scale=self.scale)
             return [x.flip(2) for x in outputs]
@@ -509,18 +553,47 @@ class _RingCall(NamedTuple):
 
 def _inputs(call: KernelCall, query: Tensor, block: _Block) -> list[Tensor]:
     """Return the query, key and value of a call."""
-    return [call.queries.read(query), call.keys.read(block.key), call.keys.read(block.value)]
+    rows_query = call.queries.read(query)
+    rows_key = call.keys.read(block.key)
+    rows_value = call.keys.read(block.value)
+    return [rows_query, rows_key, rows_value]
+
+
+def _merge_part(
+    queries: TokenRows, output: Tensor, lse: Tensor, part: Tensor, part_lse: Tensor
+) -> None:
+    """Update ``output`` and ``lse`` in place with the result of attending to further keys.
+
+    If a query's earlier keys have ``sum(exp(score)) = 3`` and the new ones have 1, then its output
+    moves a quarter of the way toward ``part``, and its ``lse`` grows from ``log(3)`` to ``log(4)``.
+    """
+    rows = queries.read(output)
+    rows_lse = queries.read(lse)
+    weight = (part_lse - rows_lse).sigmoid()  # This is exp(part_lse - merged lse).
+    rows.lerp_(part.to(output.dtype), weight.unsqueeze(3))
+    torch.logaddexp(rows_lse, part_lse, out=rows_lse)
+    queries.write_back(output, rows)
+    queries.write_back(lse, rows_lse)
 
 
 class _RingAttention(torch.autograd.Function):
     """Connects a call to autograd. The token orders backward identically on all ranks."""
 
     @staticmethod
-    def forward(ctx: Any, link: Link, _token: Tensor | None, ring: _RingCall, *qkv: Tensor) -> Any:
+    def forward(
+        ctx: Any,
+        link: Link,
+        _token: Tensor | None,
+        ring: _RingCall,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+    ) -> Any:
         ctx.ring = ring
-        output, lse = ring.forward(*qkv)
+        output, lse = ring.forward(query, key, value)
         ctx.scope = BackwardScope(ring.exchange._communicator)
-        return link.finish_forward(ctx, [output.to(qkv[0].dtype)], save=[*qkv, output, lse])
+        result = output.to(query.dtype)
+        return link.finish_forward(ctx, [result], save=[query, key, value, output, lse])
 
     @staticmethod
     @disable_compile
@@ -532,8 +605,12 @@ class _RingAttention(torch.autograd.Function):
         with ctx.scope:
             if torch.is_grad_enabled():
                 # With create_graph=True, the token chain may lead here although no gradient does.
-                flags = gather_sizes(ring.exchange, ring.group, ring.subject, [grad is not None])
-                if not any(flag for (flag,) in flags):
+                has_grad = grad is not None
+                rows = gather_sizes(ring.exchange, ring.group, ring.subject, [has_grad])
+                some_rank_has_grad = any(flag for (flag,) in rows)
+                if not some_rank_has_grad:
                     return (None,) * len(ctx.needs_input_grad)
                 refuse_create_graph("ring_attention", ring.exchange)
-            return None, None, None, *ring.backward(grad, *saved)
+            grads = ring.backward(grad, _Saved(*saved))
+        # The link, the token and the ring have no gradients.
+        return None, None, None, *grads

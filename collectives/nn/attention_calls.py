@@ -3,6 +3,9 @@
 In general, each tile is one call. Short documents and narrow windows give many small tiles, whose
 launches would take longer than their computation. Where there is a variable-length kernel, such
 tiles are *packed*: their rows are laid end to end, and one call treats each tile as a sequence.
+
+For example, causal documents of 3, 2 and 4 tokens in one shard are three lower triangles. Packed,
+they are one causal call on the tokens 0 to 8, whose sequences have the bounds ``[0, 3, 5, 9]``.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ class TokenRows(NamedTuple):
     def add(self, x: Tensor, summand: Tensor) -> None:
         """Add to the rows of ``x``."""
         rows = self.read(x)
-        self.write_back(x, rows.add_(summand))
+        rows.add_(summand)
+        self.write_back(x, rows)
 
 
 class KernelCall(NamedTuple):
@@ -81,18 +85,24 @@ def plan_calls(
         packs_on: The stream on which packed calls will run, or None if tiles must not be packed.
             Their indices are copied to the device on this stream, so no other may use them.
     """
-    if packs_on is None:
-        return [[_single_call(tile) for tile in tiles] for tiles in plan_tiles(pattern)]
-
-    token_count = batch_size * pattern.lengths[pattern.position]
-    max_sequences = max(token_count // _TOKENS_PER_SEQUENCE, _MIN_SEQUENCE_LIMIT)
-    max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
     plan = []
+    if packs_on is None:
+        for tiles in plan_tiles(pattern):
+            calls = [_single_call(tile) for tile in tiles]
+            plan.append(calls)
+        return plan
+
+    device = packs_on.device
+    token_count = batch_size * pattern.lengths[pattern.position]
+    max_sequences = token_count // _TOKENS_PER_SEQUENCE
+    max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
+    max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
     # A selective checkpoint would expect these copies again, when the plan is already cached.
     with disable_dispatch_modes():
         for tiles in plan_tiles(pattern):
             packs = _find_packs(tiles, batch_size, max_sequences)
-            plan.append([_call_of_pack(pack, batch_size, packs_on.device) for pack in packs])
+            calls = [_call_of_pack(pack, batch_size, device) for pack in packs]
+            plan.append(calls)
     return plan
 
 
@@ -103,7 +113,21 @@ def _single_call(tile: Tile) -> KernelCall:
 
 
 def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> list[list[Tile]]:
-    """Put each tile into the first list that it can continue, and cut lists that are too long."""
+    """Group the tiles into packs, each of which becomes one call of at most ``max_sequences``."""
+    all_samples = range(batch_size)
+    packs = []
+    for chain in _find_chains(tiles):
+        # A tile is one sequence for each of its samples.
+        samples = all_samples[chain[0].batch]
+        max_tiles = max(max_sequences // len(samples), 1)
+        for start in range(0, len(chain), max_tiles):
+            stop = start + max_tiles
+            packs.append(chain[start:stop])
+    return packs
+
+
+def _find_chains(tiles: Sequence[Tile]) -> list[list[Tile]]:
+    """Append each tile to the first list whose last tile it can follow, or start a new list."""
     chains: list[list[Tile]] = []
     for tile in tiles:
         for chain in chains:
@@ -112,13 +136,7 @@ def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> l
                 break
         else:
             chains.append([tile])
-
-    packs = []
-    for chain in chains:
-        sequences_per_tile = len(range(batch_size)[chain[0].batch])
-        max_tiles = max(max_sequences // sequences_per_tile, 1)
-        packs += [chain[start : start + max_tiles] for start in range(0, len(chain), max_tiles)]
-    return packs
+    return chains
 
 
 def _can_follow(last: Tile, tile: Tile) -> bool:
@@ -140,42 +158,57 @@ class _Span(NamedTuple):
 
 
 def _call_of_pack(tiles: Sequence[Tile], batch_size: int, device: torch.device) -> KernelCall:
+    """Return the call in which each sample of each tile is one sequence."""
     if len(tiles) == 1:
         return _single_call(tiles[0])
 
     mask = tiles[0].mask
-    step = 1
-    if mask == "upper":  # Reversing both queries and keys turns this triangle into a lower one.
+    is_reversed = mask == "upper"
+    if is_reversed:  # Reversing both queries and keys turns this triangle into a lower one.
         mask = "lower"
-        step = -1
+    all_samples = range(batch_size)
     queries = []
     keys = []
     for tile in tiles:
-        for sample in range(batch_size)[tile.batch]:
-            queries.append(_Span(sample, range(tile.queries.start, tile.queries.stop)[::step]))
-            keys.append(_Span(sample, range(tile.keys.start, tile.keys.stop)[::step]))
+        query_tokens = range(tile.queries.start, tile.queries.stop)
+        key_tokens = range(tile.keys.start, tile.keys.stop)
+        if is_reversed:
+            query_tokens = query_tokens[::-1]
+            key_tokens = key_tokens[::-1]
+        for sample in all_samples[tile.batch]:
+            queries.append(_Span(sample, query_tokens))
+            keys.append(_Span(sample, key_tokens))
 
     packed = PackedLengths.on_device(
         queries=[len(span.tokens) for span in queries],
         keys=[len(span.tokens) for span in keys],
         device=device,
     )
-    return KernelCall(_rows_of(queries, device), _rows_of(keys, device), mask, packed)
+    query_rows = _rows_of(queries, device)
+    key_rows = _rows_of(keys, device)
+    return KernelCall(query_rows, key_rows, mask, packed)
 
 
 def _rows_of(spans: Sequence[_Span], device: torch.device) -> TokenRows:
     """Select the tokens of several spans. Consecutive documents of one sample need no copy."""
     first = spans[0]
+    last = spans[-1]
     are_adjacent = all(
         previous.sample == span.sample and previous.tokens.stop == span.tokens.start
         for previous, span in pairwise(spans)
     )
     if are_adjacent and first.tokens.step == 1:
-        tokens = slice(first.tokens.start, spans[-1].tokens.stop)
-        return TokenRows(slice(first.sample, first.sample + 1), tokens)
+        return TokenRows(
+            samples=slice(first.sample, first.sample + 1),
+            tokens=slice(first.tokens.start, last.tokens.stop),
+        )
 
-    samples = [np.full(len(span.tokens), span.sample) for span in spans]
-    indices = [np.arange(span.tokens.start, span.tokens.stop, span.tokens.step) for span in spans]
-    table = torch.from_numpy(np.stack([np.concatenate(samples), np.concatenate(indices)]))
-    on_device = upload(table, device)
+    samples = []
+    indices = []
+    for sample, tokens in spans:
+        samples.append(np.full(len(tokens), sample))
+        indices.append(np.arange(tokens.start, tokens.stop, tokens.step))
+    # Both rows are uploaded in one copy.
+    table = np.stack([np.concatenate(samples), np.concatenate(indices)])
+    on_device = upload(torch.from_numpy(table), device)
     return TokenRows(samples=on_device[0], tokens=on_device[1])

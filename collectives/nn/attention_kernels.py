@@ -3,7 +3,8 @@
 ``forward`` takes ``(query, key, value)`` and returns ``(output, lse)``. Keys and values may have
 fewer heads than the query. ``backward`` takes ``(grad_output, query, key, value, output, lse)``,
 where ``output`` and ``lse`` may be the result of attending to more keys, and returns the gradients
-of query, key and value. All kernels use memory linear in the sequence length.
+of query, key and value. All kernels use memory linear in the sequence length. Tensors have the
+shape ``(batch_size, heads, seq_len, head_dim)``, and ``lse`` lacks the last of these dimensions.
 
 No public function of torch accepts such an ``output`` and ``lse``, so these are the operators
 behind ``scaled_dot_product_attention``. Those of CUDA check themselves at their first use.
@@ -28,7 +29,8 @@ from ..utils.torch_internals import sdpa_backend, sdpa_operators
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    KernelFunction = Callable[..., Sequence[Tensor]]
+    Tensors = Sequence[Tensor]
+    KernelFunction = Callable[..., Tensors]
 
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
@@ -68,12 +70,18 @@ class PackedLengths(NamedTuple):
         queries: Sequence[int], keys: Sequence[int], device: torch.device
     ) -> PackedLengths:
         """Copy the lengths of the sequences to a device, without waiting for it."""
-        rows = [[0, *accumulate(queries)], [0, *accumulate(keys)]]
-        table = torch.tensor(rows, dtype=torch.int32, device="cpu")
+        query_bounds = [0, *accumulate(queries)]
+        key_bounds = [0, *accumulate(keys)]
+        table = torch.tensor([query_bounds, key_bounds], dtype=torch.int32, device="cpu")
         bounds = upload(table, device)
         # With a bound of 1, the kernel takes a path for decoding, which rearranges the heads.
         max_queries = max(*queries, 2)
-        return PackedLengths(bounds[0], bounds[1], max_queries, max(keys))
+        return PackedLengths(
+            query_bounds=bounds[0],
+            key_bounds=bounds[1],
+            max_queries=max_queries,
+            max_keys=max(keys),
+        )
 
 
 # ---- the choice of a kernel ----------------------------------------------------------------------
@@ -81,12 +89,15 @@ class PackedLengths(NamedTuple):
 
 def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
     """Return the kernel that SDPA would choose, or the next one if that fails its self-check."""
-    if query.is_cpu and query.size(3) == value.size(3):
+    has_one_head_dim = query.size(3) == value.size(3)
+    if query.is_cpu and has_one_head_dim:
         return _CPU_FLASH
-    if not query.is_cuda or not query.numel() or not key.numel():
+    is_empty = not query.numel() or not key.numel()
+    if not query.is_cuda or is_empty:
         return _UNFUSED
     for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
-        if _passes(kernel.name, partial(_compare_dense, kernel), query, key, value):
+        compare = partial(_compare_dense, kernel)
+        if _passes(kernel.name, compare, query, key, value):
             return kernel
     return _UNFUSED
 
@@ -112,9 +123,12 @@ def _cuda_candidates(
 ) -> list[Kernel]:
     """Return the fused kernels that are enabled and support the inputs, SDPA's choice first."""
     grouped = _sdpa_params(query, key, value, enable_gqa=True)
-    repeated = _sdpa_params(query.narrow(1, 0, key.size(1)), key, value, enable_gqa=False)
+    # The memory-efficient kernel gets repeated keys, so it is asked about equal numbers of heads.
+    one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
+    repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
     candidates = {}
-    if query.size(3) % _FLASH_ALIGNMENT == 0 and cuda.can_use_flash_attention(grouped):
+    is_aligned = query.size(3) % _FLASH_ALIGNMENT == 0
+    if is_aligned and cuda.can_use_flash_attention(grouped):
         candidates[SDPBackend.FLASH_ATTENTION] = _FLASH
     if cuda.can_use_efficient_attention(repeated):
         candidates[SDPBackend.EFFICIENT_ATTENTION] = _EFFICIENT
@@ -138,28 +152,42 @@ def _sdpa_params(query: Tensor, key: Tensor, value: Tensor, *, enable_gqa: bool)
 # ---- flash attention -----------------------------------------------------------------------------
 
 
-def _cpu_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _cpu_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("cpu")
     return forward(*qkv, is_causal=is_causal, scale=scale)
 
 
-def _cpu_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _cpu_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Tensors:
     _, backward = sdpa_operators("cpu")
     return backward(*tensors, dropout_p=0.0, is_causal=is_causal, scale=scale)
 
 
-def _flash_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _flash_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("flash")
     output, lse, *_ = forward(*qkv, is_causal=is_causal, scale=scale)
     return output, lse
 
 
-def _flash_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _flash_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
     _, backward = sdpa_operators("flash")
-    _, query, key, *_ = tensors
     rng_state = query.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
     return backward(
-        *tensors,
+        grad,
+        query,
+        key,
+        value,
+        output,
+        lse,
         cum_seq_q=None,
         cum_seq_k=None,
         max_q=query.size(2),
@@ -172,9 +200,7 @@ def _flash_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence
     )
 
 
-def _packed_forward(
-    lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale: float
-) -> Sequence[Tensor]:
+def _packed_forward(lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("packed")
     output, lse, *_ = forward(
         *[_tokens_first(x) for x in qkv],
@@ -189,7 +215,7 @@ def _packed_forward(
 
 def _packed_backward(
     lengths: PackedLengths, *tensors: Tensor, is_causal: bool, scale: float
-) -> Sequence[Tensor]:
+) -> Tensors:
     _, backward = sdpa_operators("packed")
     *inputs, lse = tensors
     rng_state = lse.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
@@ -219,7 +245,7 @@ def _as_batch(x: Tensor) -> Tensor:
 # ---- cuDNN ---------------------------------------------------------------------------------------
 
 
-def _cudnn_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _cudnn_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("cudnn")
     output, lse, *_ = forward(
         *qkv, attn_bias=None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
@@ -227,9 +253,18 @@ def _cudnn_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tens
     return output, lse.squeeze(3)
 
 
-def _cudnn_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _cudnn_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
     _, backward = sdpa_operators("cudnn")
-    grad, query, key, value, output, lse = tensors
     seed = query.new_empty((), dtype=torch.int64)  # Its value matters only with dropout.
     # torch finds its cached plan by the strides of query, key and value, although the plan also
     # fixes those of the output and of its gradient. These must therefore follow from the query's.
@@ -255,31 +290,49 @@ def _cudnn_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence
 
 def _dense_like(x: Tensor, like: Tensor) -> Tensor:
     """Return ``x`` without gaps in memory, and with its dimensions in the order of ``like``."""
-    order = (*sorted(range(3), key=like.stride, reverse=True), 3)
-    return x.permute(order).contiguous().movedim((0, 1, 2, 3), order)
+    outer_dims = sorted(range(3), key=like.stride, reverse=True)
+    memory_order = (*outer_dims, 3)
+    dense = x.permute(memory_order).contiguous()
+    return dense.movedim((0, 1, 2, 3), memory_order)  # This undoes the permutation.
 
 
 # ---- kernels that need one key head for each query head ------------------------------------------
 
 
-def _efficient_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _efficient_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("efficient")
     output, lse, *_ = forward(
         *qkv, attn_bias=None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
     )
-    return output, lse.narrow(2, 0, output.size(2))
+    num_queries = output.size(2)
+    return output, lse.narrow(dim=2, start=0, length=num_queries)
 
 
-def _efficient_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
+def _efficient_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
     _, backward = sdpa_operators("efficient")
-    *inputs, output, lse = tensors
     if torch.version.hip is None:
-        lse = pad(lse, (0, -lse.size(2) % _LSE_ALIGNMENT), value=torch.inf)
+        missing = -lse.size(2) % _LSE_ALIGNMENT
+        lse = pad(lse, (0, missing), value=torch.inf)
     seed = torch.zeros((), dtype=torch.int64, device="cpu")  # Its value matters only with dropout.
+    # The kernel assumes that the output is stored as (batch_size, seq_len, heads, head_dim).
+    output = output.transpose(1, 2).contiguous().transpose(1, 2)
     *grads, _grad_bias = backward(
-        *inputs,
+        grad,
+        query,
+        key,
+        value,
         attn_bias=None,
-        out=output.transpose(1, 2).contiguous().transpose(1, 2),  # The kernel assumes this layout.
+        out=output,
         logsumexp=lse,
         philox_seed=seed,
         philox_offset=seed,
@@ -291,29 +344,48 @@ def _efficient_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequ
     return grads
 
 
-def _unfused_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
-    query, key, value = qkv
+def _unfused_forward(
+    query: Tensor, key: Tensor, value: Tensor, *, is_causal: bool, scale: float
+) -> Tensors:
     outputs = []
     lses = []
     for _, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
-        outputs.append(scores.softmax(3) @ value)
-        lses.append(scores.logsumexp(3))
-    return torch.cat(outputs, 2), torch.cat(lses, 2)
+        outputs.append(scores.softmax(dim=3) @ value)
+        lses.append(scores.logsumexp(dim=3))
+    output = torch.cat(outputs, dim=2)
+    lse = torch.cat(lses, dim=2)
+    return output, lse
 
 
-def _unfused_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Sequence[Tensor]:
-    grad, query, key, value, output, lse = tensors
+def _unfused_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
     grad_query = torch.zeros_like(query)
     grad_key = torch.zeros_like(key)
     grad_value = torch.zeros_like(value)
-    mean_grad_weight = (grad * output).sum(3, keepdim=True)
+    # The backward of softmax subtracts the weighted mean of grad_weights over all keys, including
+    # those of other tiles. That mean equals grad @ output.
+    mean_grad_weight = (grad * output).sum(dim=3, keepdim=True)
     for rows, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
-        weights = (scores - lse[:, :, rows, None]).exp()
-        grad_weights = grad[:, :, rows] @ value.mT
-        grad_scores = weights * (grad_weights - mean_grad_weight[:, :, rows]) * scale
+        rows_query = query[:, :, rows]
+        rows_grad = grad[:, :, rows]
+        rows_lse = lse[:, :, rows, None]
+        rows_mean = mean_grad_weight[:, :, rows]
+
+        weights = (scores - rows_lse).exp()
+        grad_weights = rows_grad @ value.mT
+        grad_scores = weights * (grad_weights - rows_mean) * scale
         grad_query[:, :, rows] = grad_scores @ key
-        grad_key += grad_scores.mT @ query[:, :, rows]
-        grad_value += weights.mT @ grad[:, :, rows]
+        grad_key += grad_scores.mT @ rows_query
+        grad_value += weights.mT @ rows_grad
     return grad_query, grad_key, grad_value
 
 
@@ -325,7 +397,8 @@ def _chunked_scores(
         rows = slice(start, start + _QUERY_CHUNK)
         scores = query[:, :, rows] @ key.mT
         if is_causal:
-            future = scores.new_ones(scores.shape[2:], dtype=torch.bool).triu(start + 1)
+            future = scores.new_ones(scores.shape[2:], dtype=torch.bool)
+            future = future.triu(diagonal=start + 1)  # Row i of the chunk is query start + i.
             scores.masked_fill_(future, -torch.inf)
         yield rows, scores
 
@@ -333,28 +406,48 @@ def _chunked_scores(
 def _repeating_heads(kernel: Kernel) -> Kernel:
     """Give a kernel grouped heads, by copying each key and value head for its query heads."""
 
-    def repeat(x: Tensor, query: Tensor) -> Tensor:
-        if x.size(1) == query.size(1):
-            return x
-        return x.repeat_interleave(query.size(1) // x.size(1), dim=1)
+    def forward(query: Tensor, key: Tensor, value: Tensor, **options: object) -> Tensors:
+        heads = query.size(1)
+        key = _repeat_heads(key, heads)
+        value = _repeat_heads(value, heads)
+        return kernel.forward(query, key, value, **options)
 
-    def sum_copies(grad: Tensor, x: Tensor) -> Tensor:
-        if grad.size(1) == x.size(1):
-            return grad
-        by_group = torch.unflatten(grad, 1, (x.size(1), -1))
-        return by_group.sum(2, dtype=torch.promote_types(grad.dtype, torch.float32))
-
-    def forward(query: Tensor, key: Tensor, value: Tensor, **options: object) -> Sequence[Tensor]:
-        return kernel.forward(query, repeat(key, query), repeat(value, query), **options)
-
-    def backward(*tensors: Tensor, **options: object) -> Sequence[Tensor]:
+    def backward(*tensors: Tensor, **options: object) -> Tensors:
         grad, query, key, value, output, lse = tensors
+        heads = query.size(1)
+        key_heads = key.size(1)
+        # The copies are not named, so that they are freed before their gradients are summed.
         grad_query, grad_key, grad_value = kernel.backward(
-            grad, query, repeat(key, query), repeat(value, query), output, lse, **options
+            grad,
+            query,
+            _repeat_heads(key, heads),
+            _repeat_heads(value, heads),
+            output,
+            lse,
+            **options,
         )
-        return grad_query, sum_copies(grad_key, key), sum_copies(grad_value, value)
+        grad_key = _sum_repeated_heads(grad_key, key_heads)
+        grad_value = _sum_repeated_heads(grad_value, key_heads)
+        return grad_query, grad_key, grad_value
 
     return kernel._replace(forward=forward, backward=backward)
+
+
+def _repeat_heads(x: Tensor, heads: int) -> Tensor:
+    """Repeat each head until there are ``heads``. For 4, the heads a, b become a, a, b, b."""
+    if x.size(1) == heads:
+        return x
+    copies = heads // x.size(1)
+    return x.repeat_interleave(copies, dim=1)
+
+
+def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
+    """Return the gradient of the ``heads`` original heads, summed in at least float32."""
+    if grad.size(1) == heads:
+        return grad
+    by_head = torch.unflatten(grad, dim=1, sizes=(heads, -1))
+    dtype = torch.promote_types(grad.dtype, torch.float32)
+    return by_head.sum(dim=2, dtype=dtype)
 
 
 _CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
@@ -386,21 +479,35 @@ class _Problem(NamedTuple):
     is_grouped: bool
 
 
+class _Comparison(NamedTuple):
+    """The results of a kernel and the right ones, in the order of ``_RESULT_NAMES``."""
+
+    actual: Tensors
+    expected: Tensors
+
+
 def _passes(
     name: str,
-    compare: Callable[[_Problem, bool], tuple[Sequence[Tensor], Sequence[Tensor]]],
+    compare: Callable[[_Problem, bool], _Comparison],
     query: Tensor,
     key: Tensor,
     value: Tensor,
 ) -> bool:
-    """Check a kernel for inputs like these. ``compare`` returns its results and the right ones."""
+    """Check a kernel for inputs like these. ``compare`` tests it with or without a causal mask."""
     is_grouped = key.size(1) != query.size(1)
-    problem = _Problem(query.device, query.dtype, query.size(3), value.size(3), is_grouped)
+    problem = _Problem(
+        device=query.device,
+        dtype=query.dtype,
+        head_dim=query.size(3),
+        value_dim=value.size(3),
+        is_grouped=is_grouped,
+    )
 
     def compare_all() -> dict[str, tuple[Tensor, Tensor]]:
         results = {}
         for is_causal in _TEST_LENGTHS:
-            pairs = zip(*compare(problem, is_causal), strict=True)
+            actual, expected = compare(problem, is_causal)
+            pairs = zip(actual, expected, strict=True)
             for result, pair in zip(_RESULT_NAMES, pairs, strict=True):
                 results[f"{result} with is_causal={is_causal}"] = pair
         return results
@@ -414,31 +521,39 @@ def _compare_dense(
     kernel: Kernel,
     problem: _Problem,
     is_causal: bool,  # noqa: FBT001
-) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+) -> _Comparison:
     queries, keys = _TEST_LENGTHS[is_causal][0]
     inputs = _test_inputs(problem, batch_size=2, queries=queries, keys=keys)
-    actual = _run_test(kernel, [_as_tile(x, problem) for x in inputs], is_causal=is_causal)
-    return actual, _run_test(_UNFUSED, inputs, is_causal=is_causal)
+    tiles = [_as_tile(x, problem) for x in inputs]
+    actual = _run_test(kernel, tiles, is_causal=is_causal)
+    expected = _run_test(_UNFUSED, inputs, is_causal=is_causal)
+    return _Comparison(actual, expected)
 
 
 def _compare_packed(
     problem: _Problem,
     is_causal: bool,  # noqa: FBT001
-) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+) -> _Comparison:
+    query_counts = []
+    key_counts = []
     sequences = []
-    expected = []
+    results = []
     for queries, keys in _TEST_LENGTHS[is_causal]:
+        query_counts.append(queries)
+        key_counts.append(keys)
         inputs = _test_inputs(problem, batch_size=1, queries=queries, keys=keys)
         sequences.append(inputs)
-        expected.append(_run_test(_UNFUSED, inputs, is_causal=is_causal))
+        results.append(_run_test(_UNFUSED, inputs, is_causal=is_causal))
 
-    query_counts, key_counts = zip(*_TEST_LENGTHS[is_causal], strict=True)
-    kernel = packed_kernel(PackedLengths.on_device(query_counts, key_counts, problem.device))
+    lengths = PackedLengths.on_device(query_counts, key_counts, problem.device)
+    kernel = packed_kernel(lengths)
     packed = [_as_tile(x, problem) for x in _concatenate(sequences)]
-    return _run_test(kernel, packed, is_causal=is_causal), _concatenate(expected)
+    actual = _run_test(kernel, packed, is_causal=is_causal)
+    expected = _concatenate(results)
+    return _Comparison(actual, expected)
 
 
-def _concatenate(sequences: Sequence[Sequence[Tensor]]) -> list[Tensor]:
+def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:
     """Lay the corresponding tensors of several sequences end to end."""
     return [torch.cat(tensors, dim=2) for tensors in zip(*sequences, strict=True)]
 
@@ -454,22 +569,30 @@ def _test_inputs(problem: _Problem, batch_size: int, queries: int, keys: int) ->
         (batch_size, key_heads, keys, problem.value_dim),
     ]
     generator = torch.Generator("cpu").manual_seed(0)
-    draw = partial(torch.randn, generator=generator, dtype=torch.float32, device="cpu")
-    return [draw(shape).to(problem.dtype).double() for shape in shapes]
+    inputs = []
+    for shape in shapes:
+        x = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
+        rounded = x.to(problem.dtype)
+        inputs.append(rounded.double())
+    return inputs
 
 
 def _as_tile(x: Tensor, problem: _Problem) -> Tensor:
     """Copy a test input to the device. Like a tile, it becomes a slice of a larger tensor."""
     head_dim = x.size(3)
-    larger = pad(x, (head_dim, 0, 1, 1)).to(problem.device, problem.dtype)
+    larger = pad(x, (head_dim, 0, 1, 1))  # This adds channels in front, and a token at each end.
+    larger = larger.to(problem.device, problem.dtype)
     return larger[:, :, 1:-1, head_dim:]
 
 
-def _run_test(kernel: Kernel, inputs: Sequence[Tensor], *, is_causal: bool) -> list[Tensor]:
+def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tensor]:
     grad, query, key, value = inputs
     scale = 1.5 / query.size(3) ** 0.5  # This differs from the default.
     output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
     # Other keys would have changed both results, and the backward must use them as they are given.
-    merged = (output / 2, (lse + 1).contiguous())
-    grads = kernel.backward(grad, query, key, value, *merged, is_causal=is_causal, scale=scale)
+    merged_output = output / 2
+    merged_lse = (lse + 1).contiguous()
+    grads = kernel.backward(
+        grad, query, key, value, merged_output, merged_lse, is_causal=is_causal, scale=scale
+    )
     return [output, lse, *grads]

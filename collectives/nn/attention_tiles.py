@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 TileMask = Literal["full", "lower", "upper"]
-# For each sample, the ID and the length of each run of equal IDs. The IDs 5, 5, 5, -1 are the runs
-# (5, 3) and (-1, 1).
-Documents = tuple[tuple[tuple[int, int], ...], ...]
+# The ID and the length of each run of equal IDs. The IDs 5, 5, 5, -1 are the runs (5, 3), (-1, 1).
+Runs = tuple[tuple[int, int], ...]
+Documents = tuple[Runs, ...]  # The runs of each sample.
 
 
 class MaskPattern(NamedTuple):
@@ -66,7 +66,24 @@ class Segment(NamedTuple):
 
     def local(self, positions: range) -> slice:
         """Convert global positions to indices into the shard."""
-        return slice(positions.start - self.offset, positions.stop - self.offset)
+        start = positions.start - self.offset
+        stop = positions.stop - self.offset
+        return slice(start, stop)
+
+
+class _Piece(NamedTuple):
+    """A tile in global positions, which may be empty."""
+
+    queries: range
+    keys: range
+    mask: TileMask
+
+
+class _Document(NamedTuple):
+    """The samples that have a document, and the ranges of its positions in each of them."""
+
+    batch: slice
+    spans: list[range]
 
 
 def find_documents(document_ids: Tensor) -> Documents:
@@ -74,38 +91,46 @@ def find_documents(document_ids: Tensor) -> Documents:
     samples = []
     for row in document_ids:
         ids, lengths = row.unique_consecutive(return_counts=True)
-        samples.append(tuple(zip(ids.tolist(), lengths.tolist(), strict=True)))
+        runs = zip(ids.tolist(), lengths.tolist(), strict=True)
+        samples.append(tuple(runs))
     return tuple(samples)
 
 
 def in_global_order(shards: Sequence[Tensor], *, zigzag: bool) -> Tensor:
     """Concatenate shards of shape ``(batch_size, length)`` to the sequence that they came from."""
     lengths = [shard.size(1) for shard in shards]
-    sequence = shards[0].new_empty(len(shards[0]), sum(lengths))
-    for shard, segments in zip(shards, _shard_segments(lengths, zigzag=zigzag), strict=True):
+    batch_size = len(shards[0])
+    sequence = shards[0].new_empty(batch_size, sum(lengths))
+    segments_by_shard = _shard_segments(lengths, zigzag=zigzag)
+    for shard, segments in zip(shards, segments_by_shard, strict=True):
         for segment in segments:
             positions = segment.positions
-            sequence[:, positions.start : positions.stop] = shard[:, segment.local(positions)]
+            in_sequence = slice(positions.start, positions.stop)
+            in_shard = segment.local(positions)
+            sequence[:, in_sequence] = shard[:, in_shard]
     return sequence
 
 
 def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
     """Return, for the keys at each position on the ring, the tiles that the queries attend to."""
-    if not pattern.is_causal and pattern.window_size is None and pattern.documents is None:
+    has_band = pattern.is_causal or pattern.window_size is not None
+    if not has_band and pattern.documents is None:
         # In this case only, the number of queries may differ from that of the keys.
         everything = slice(None)
-        return [[Tile(everything, everything, everything, "full")] for _ in pattern.lengths]
+        whole = Tile(batch=everything, queries=everything, keys=everything, mask="full")
+        return [[whole] for _ in pattern.lengths]
 
     shards = _shard_segments(pattern.lengths, zigzag=pattern.zigzag)
     tiles: list[list[Tile]] = [[] for _ in shards]
-    for batch, document in _spans_of_documents(pattern):
+    for document in _locate_documents(pattern):
         queries = shards[pattern.position]
         if not pattern.padding_attends:
-            queries = _within(document, queries)
+            queries = _within(document.spans, queries)
         if not queries:
             continue
         for source, shard in enumerate(shards):
-            for tile in _cover(pattern, batch, queries, keys=_within(document, shard)):
+            keys = _within(document.spans, shard)
+            for tile in _cover(pattern, document.batch, queries, keys):
                 _append_joined(tiles[source], tile)
     return tiles
 
@@ -114,51 +139,74 @@ def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
 
 
 def _shard_segments(lengths: Sequence[int], *, zigzag: bool) -> list[list[Segment]]:
-    """Locate each rank's shard in the sequence. In zigzag order, a shard has two segments."""
+    """Locate each rank's shard in the sequence.
+
+    In zigzag order, each rank in turn takes the *head* of its shard from the front of the remaining
+    sequence, and the *tail* from its back. For the lengths 4 and 3, the segments are::
+
+        rank   head                    tail
+        0      range(0, 2), offset 0   range(5, 7), offset 3
+        1      range(2, 4), offset 2   range(4, 5), offset 2
+    """
     shards = []
     front = 0
     back = sum(lengths)
     for length in lengths:
-        head = (length + 1) // 2 if zigzag else length
-        tail = length - head
-        first = Segment(range(front, front + head), offset=front)
-        second = Segment(range(back - tail, back), offset=back - length)
-        shards.append([segment for segment in (first, second) if segment.positions])
-        front += head
-        back -= tail
+        head_length = length
+        if zigzag:
+            head_length = (length + 1) // 2
+        tail_length = length - head_length
+
+        segments = []
+        if head_length:
+            head = range(front, front + head_length)
+            segments.append(Segment(head, offset=front))
+        if tail_length:
+            tail = range(back - tail_length, back)
+            segments.append(Segment(tail, offset=back - length))
+        shards.append(segments)
+        front += head_length
+        back -= tail_length
     return shards
 
 
-def _spans_of_documents(pattern: MaskPattern) -> Iterator[tuple[slice, list[range]]]:
-    """Yield each document, as the samples that have it and the ranges of its positions."""
+def _locate_documents(pattern: MaskPattern) -> Iterator[_Document]:
+    """Yield the documents of all samples, ordered by sample."""
     samples = pattern.documents
     if samples is None:
-        yield slice(None), [range(sum(pattern.lengths))]
+        whole_sequence = range(sum(pattern.lengths))
+        yield _Document(batch=slice(None), spans=[whole_sequence])
         return
 
-    batches = [slice(index, index + 1) for index in range(len(samples))]
     if len(set(samples)) == 1:  # Samples with the same documents share their kernel calls.
-        batches = [slice(None)]
-    for batch, runs in zip(batches, samples, strict=False):
-        spans = defaultdict(list)
-        start = 0
-        for document, length in runs:
-            if document >= 0:
-                spans[document].append(range(start, start + length))
-            start += length
-        for document_spans in spans.values():
-            yield batch, document_spans
+        yield from _documents_of_runs(samples[0], batch=slice(None))
+        return
+    for index, runs in enumerate(samples):
+        yield from _documents_of_runs(runs, batch=slice(index, index + 1))
+
+
+def _documents_of_runs(runs: Runs, batch: slice) -> list[_Document]:
+    """Collect the runs with the same ID into one document. Negative IDs are padding."""
+    spans_by_id = defaultdict(list)
+    start = 0
+    for document_id, length in runs:
+        stop = start + length
+        if document_id >= 0:
+            spans_by_id[document_id].append(range(start, stop))
+        start = stop
+    return [_Document(batch, spans) for spans in spans_by_id.values()]
 
 
 def _within(spans: Sequence[range], segments: Sequence[Segment]) -> list[Segment]:
     """Return the parts of the segments that lie in any of the spans."""
     parts = []
-    for segment in segments:
+    for positions, offset in segments:
         for span in spans:
-            start = max(span.start, segment.positions.start)
-            stop = min(span.stop, segment.positions.stop)
+            start = max(span.start, positions.start)
+            stop = min(span.stop, positions.stop)
             if start < stop:
-                parts.append(Segment(range(start, stop), segment.offset))
+                overlap = range(start, stop)
+                parts.append(Segment(overlap, offset))
     return parts
 
 
@@ -169,54 +217,76 @@ def _cover(
     pattern: MaskPattern, batch: slice, queries: Sequence[Segment], keys: Sequence[Segment]
 ) -> Iterator[Tile]:
     """Yield the tiles between the queries and the keys of one document."""
+    # A query sees this many keys to its left and to its right, in addition to its own.
     left = sum(pattern.lengths)
     if pattern.window_size is not None:
         left = pattern.window_size - 1
-    right = 0 if pattern.is_causal else left
+    right = left
+    if pattern.is_causal:
+        right = 0
+
     for key_segment in keys:
         for query_segment in queries:
-            pieces = _band(query_segment.positions, key_segment.positions, left, right)
-            for rows, columns, mask in pieces:
-                if not rows or not columns:
+            pieces = _band(query_segment.positions, key_segment.positions, left=left, right=right)
+            for piece in pieces:
+                if not piece.queries or not piece.keys:
                     continue
-                local_queries = query_segment.local(rows)
-                local_keys = key_segment.local(columns)
-                yield Tile(batch, local_queries, local_keys, mask)
+                yield Tile(
+                    batch=batch,
+                    queries=query_segment.local(piece.queries),
+                    keys=key_segment.local(piece.keys),
+                    mask=piece.mask,
+                )
 
 
-def _band(
-    queries: range, keys: range, left: int, right: int
-) -> Iterator[tuple[range, range, TileMask]]:
-    """Cover the pairs with ``query - left <= key <= query + right``; some tiles may be empty.
+def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Piece]:
+    """Cover the pairs with ``query - left <= key <= query + right``; some pieces may be empty.
 
     The queries are cut into strips, in which each edge of the band is either diagonal or vertical.
-    With ``left=4`` and ``right=0``, a strip of three queries has these tiles::
+    An edge is vertical where the first or the last of ``keys`` cuts the band off. With ``left=4``
+    and ``right=0``, the strip of the queries 5 to 7 has an upper triangle, a full rectangle and a
+    lower triangle::
 
-        u u f f l . .
-        . u f f l l .
-        . . f f l l l
+        query    keys 0 1 2 3 4 5 6 7
+          5           . u u f f l . .
+          6           . . u f f l l .
+          7           . . . f f l l l
     """
+    width = left + right + 1
+    # The queries outside of start:end see none of these keys.
     start = max(queries.start, keys.start - right)
     end = min(queries.stop, keys.stop + left)
     while start < end:
-        is_left_diagonal = start - left > keys.start
-        is_right_diagonal = start + right < keys.stop
+        # These are the edges of the band in the strip's first row, whether these keys exist or not.
+        left_edge = start - left
+        right_edge = start + right
+        is_left_diagonal = left_edge > keys.start
+        is_right_diagonal = right_edge < keys.stop
+
+        # The strip ends where an edge changes its direction.
         stop = end
         if not is_left_diagonal:
             stop = min(stop, keys.start + left + 1)
-
-        first_key = keys.start
-        end_key = keys.stop
         if is_right_diagonal:
+            stop = min(stop, keys.stop - right)
             # Limiting the height to the band's width keeps the two triangles from overlapping.
-            width = left + right + 1
-            stop = min(stop, keys.stop - right, start + width)
-            end_key = start + right
-            yield range(start, stop), range(end_key, stop + right), "lower"
+            stop = min(stop, start + width)
+        strip = range(start, stop)
+        height = len(strip)
+
+        # The rectangle has the keys that the triangles leave.
+        full_start = keys.start
+        full_stop = keys.stop
+        if is_right_diagonal:
+            full_stop = right_edge
+            lower_keys = range(right_edge, right_edge + height)
+            yield _Piece(strip, lower_keys, "lower")
         if is_left_diagonal:
-            first_key = stop - 1 - left
-            yield range(start, stop - 1), range(start - left, first_key), "upper"
-        yield range(start, stop), range(first_key, end_key), "full"
+            full_start = left_edge + height - 1
+            upper_keys = range(left_edge, full_start)
+            yield _Piece(strip[:-1], upper_keys, "upper")
+        full_keys = range(full_start, full_stop)
+        yield _Piece(strip, full_keys, "full")
         start = stop
 
 
@@ -243,24 +313,41 @@ def _append_joined(tiles: list[Tile], tile: Tile) -> None:
 
 def _join_rectangles(first: Tile, second: Tile) -> Tile | None:
     """Join a rectangle with one that lies below it, or to its right."""
-    if first.batch != second.batch or {first.mask, second.mask} != {"full"}:
+    are_rectangles = first.mask == second.mask == "full"
+    if not are_rectangles or first.batch != second.batch:
         return None
+
     is_below = first.queries.stop == second.queries.start
     if is_below and first.keys == second.keys:
-        return first._replace(queries=_spanning(first.queries, second.queries))
+        queries = _spanning(first.queries, second.queries)
+        return first._replace(queries=queries)
+
     is_to_the_right = first.keys.stop == second.keys.start
     if is_to_the_right and first.queries == second.queries:
-        return first._replace(keys=_spanning(first.keys, second.keys))
+        keys = _spanning(first.keys, second.keys)
+        return first._replace(keys=keys)
     return None
 
 
 def _join_triangles(top: Tile, corner: Tile, bottom: Tile) -> Tile | None:
-    """Join two consecutive lower triangles and the rectangle in the corner between them."""
-    if top.batch != bottom.batch or {top.mask, bottom.mask} != {"lower"}:
+    """Join two consecutive lower triangles and the rectangle in the corner between them.
+
+    With the initials of the arguments, the result looks like this::
+
+        t . . .
+        t t . .
+        c c b .
+        c c b b
+    """
+    are_triangles = top.mask == bottom.mask == "lower"
+    if not are_triangles or top.batch != bottom.batch:
         return None
-    if top.queries.stop != bottom.queries.start or top.keys.stop != bottom.keys.start:
+    is_below = top.queries.stop == bottom.queries.start
+    is_to_the_right = top.keys.stop == bottom.keys.start
+    if not is_below or not is_to_the_right:
         return None
-    if corner != Tile(top.batch, bottom.queries, top.keys, "full"):
+    gap = Tile(top.batch, queries=bottom.queries, keys=top.keys, mask="full")
+    if corner != gap:
         return None
     queries = _spanning(top.queries, bottom.queries)
     keys = _spanning(top.keys, bottom.keys)

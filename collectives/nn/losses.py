@@ -94,12 +94,16 @@ class _ContrastiveLoss(nn.Module, ABC):
         way, so no further scaling is needed. It requires grad only if an input of some rank does,
         and it supports double backward.
 
+        This call causes a graph break under ``torch.compile``. Under ``torch.func`` and
+        forward-mode AD, it saves all tiles of the logits instead of recomputing them.
+
         Args:
             image_features: L2-normalized image or query embeddings of shape ``(batch_size, dim)``.
                 The batch size may differ between ranks and may be zero.
             text_features: The matching text or document embeddings, of the same shape.
-            logit_scale: The inverse temperature (not its logarithm), equal on all ranks.
-            logit_bias: A scalar that is added to the logits, equal on all ranks.
+            logit_scale: The inverse temperature (not its logarithm). It must be equal on all ranks,
+                which is not checked.
+            logit_bias: A scalar that is added to the logits. It must also be equal on all ranks.
             output_dict: Whether to return ``{"contrastive_loss": loss}``.
             hard_negatives: Additional text embeddings of shape ``(num_negatives, dim)``. They have
                 no labels, and are negatives for all images of all ranks. Their number may differ
@@ -120,7 +124,9 @@ class _ContrastiveLoss(nn.Module, ABC):
         self._check_output_dict(output_dict)
         image = _autocast(image_features)
         text = _autocast(text_features)
-        negatives = None if hard_negatives is None else _autocast(hard_negatives)
+        negatives = None
+        if hard_negatives is not None:
+            negatives = _autocast(hard_negatives)
         self._check_features(image, text, negatives)
         if labels is not None:
             labels = self._prepare_labels(labels, image)
@@ -200,7 +206,9 @@ class _ContrastiveLoss(nn.Module, ABC):
         ``labels`` has those of the global batch, which belong to the first columns.
         """
         # The gradients of the logits of a large batch would underflow in fp16.
-        dtype = torch.float32 if rows.dtype == torch.float16 else rows.dtype
+        dtype = rows.dtype
+        if dtype == torch.float16:
+            dtype = torch.float32
         rows = (inputs.scale * upcast(rows)).to(dtype)
         rows_per_tile = _rows_per_tile(len(columns))
         if len(rows) <= rows_per_tile:
@@ -244,15 +252,19 @@ class _ContrastiveLoss(nn.Module, ABC):
         requires_grad = any(x is not None and x.requires_grad for x in inputs)
         # Under vmap, a tensor does not tell whether it requires grad.
         may_require_grad = requires_grad or transforms_active()
+        own_negatives = 0
+        if inputs.negatives is not None:
+            own_negatives = len(inputs.negatives)
         own_row = [
             len(inputs.image),
-            0 if inputs.negatives is None else len(inputs.negatives),
+            own_negatives,
             inputs.labels is not None,
             grad_enabled,
             grad_enabled and may_require_grad,
         ]
         features = format_arguments(dim=inputs.image.size(1), dtype=inputs.image.dtype)
-        subject = Subject(self._name, join_arguments(self.extra_repr(), features))
+        arguments = join_arguments(self.extra_repr(), features)
+        subject = Subject(self._name, arguments)
         table = gather_sizes(self.exchange, group, subject, own_row)
         num_pairs, num_negatives, has_labels, grad_modes, wants_grad = zip(*table, strict=True)
 
@@ -265,10 +277,10 @@ class _ContrastiveLoss(nn.Module, ABC):
                 kind=ExchangeMismatch,
             )
         if any(wants_grad) and not all(grad_modes):
-            debtor = group.ranks[grad_modes.index(False)]
-            creditor = group.ranks[wants_grad.index(True)]
+            under_no_grad = group.ranks[grad_modes.index(False)]
+            needs_gradient = group.ranks[wants_grad.index(True)]
             raise self._error(
-                describe_lost_gradient(f"rank {debtor}", f"rank {creditor}"),
+                describe_lost_gradient(f"rank {under_no_grad}", f"rank {needs_gradient}"),
                 "use the same grad mode on all ranks, or detach all inputs",
                 kind=ExchangeMismatch,
             )
@@ -290,18 +302,23 @@ class _ContrastiveLoss(nn.Module, ABC):
         features = [image, text]
         if negatives is not None:
             features.append(negatives)
-        kinds = {(x.shape[1:], x.dtype, x.device) for x in features}
+        row_shapes = {x.shape[1:] for x in features}
+        dtypes_and_devices = {(x.dtype, x.device) for x in features}
+        needs_conversion = len(dtypes_and_devices) > 1
         is_paired = image.dim() == 2 and image.shape == text.shape
-        if len(kinds) > 1 or not is_paired or not image.is_floating_point():
-            actual = ", ".join(map(_describe_tensor, features))
-            remedy = "pass unpaired texts as hard_negatives= with shape (num_negatives, dim)"
-            if len({(x.dtype, x.device) for x in features}) > 1:
-                remedy = "convert them with to()"
-            raise self._error(
-                "expected image and text features of the same shape (batch_size, dim),"
-                f" floating-point dtype and device, got {actual}",
-                remedy,
-            )
+        has_valid_shapes = is_paired and len(row_shapes) == 1
+        if has_valid_shapes and not needs_conversion and image.is_floating_point():
+            return
+
+        actual = ", ".join(map(_describe_tensor, features))
+        remedy = "pass unpaired texts as hard_negatives= with shape (num_negatives, dim)"
+        if needs_conversion:
+            remedy = "convert them with to()"
+        raise self._error(
+            "expected image and text features of the same shape (batch_size, dim),"
+            f" floating-point dtype and device, got {actual}",
+            remedy,
+        )
 
     def _prepare_labels(self, labels: object, image: Tensor) -> Tensor:
         """Check the labels, and convert them to int64 so that their dtype may differ by rank."""
@@ -425,7 +442,8 @@ class ClipLoss(_ContrastiveLoss):
             return logits.sum()
         own = logits.diagonal(offset)
         # With -inf, a row that has no other column would give NaN.
-        lowest = torch.full_like(own, torch.finfo(own.dtype).min)
+        lowest_number = torch.finfo(own.dtype).min
+        lowest = torch.full_like(own, lowest_number)
         rest = logits.diagonal_scatter(lowest, offset)
         log_probabilities = logsigmoid(own - _logsumexp_in_place(rest))
         if other_positives is not None:

@@ -63,13 +63,24 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     state = upcast(state)
     initial = upcast(initial)
     # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`.
+    # Rank 7, for example, receives the effect of shard 6, then of 4 and 5, and then of 0 to 3.
     gain = torch.ones_like(decay)
     distance = 1
     while distance < len(ranks):
-        source = ranks[position - distance] if position >= distance else None
-        target = ranks[position + distance] if position + distance < len(ranks) else None
-        arguments = with_dtypes(format_arguments(distance=distance, axis=group.axis_name), inputs)
-        plan = Plan("scan_states", (Transfer(target),), (Transfer(source),), arguments)
+        source = None
+        if position >= distance:
+            source = ranks[position - distance]
+        destination = None
+        if position + distance < len(ranks):
+            destination = ranks[position + distance]
+        arguments = format_arguments(distance=distance, axis=group.axis_name)
+        plan = Plan(
+            name="scan_states",
+            sends=(Transfer(destination),),
+            receives=(Transfer(source),),
+            arguments=with_dtypes(arguments, inputs),
+        )
+        # Appending this rank's shard gives the gain and the state of `distance` shards.
         outgoing = (decay * gain, decay * initial + state)
         ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])
         if source is None:
