@@ -55,7 +55,8 @@ class TokenRows(NamedTuple):
     def write_back(self, x: Tensor, rows: Tensor) -> None:
         """Update ``x`` after a result of :meth:`read` has been modified in place."""
         if not isinstance(self.tokens, slice):
-            x[self.samples, :, self.tokens] = rows[0].transpose(0, 1)
+            tokens_first = rows[0].transpose(0, 1)
+            x[self.samples, :, self.tokens] = tokens_first
 
     def add(self, x: Tensor, summand: Tensor) -> None:
         """Add to the rows of ``x``."""

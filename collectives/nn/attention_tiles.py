@@ -302,7 +302,8 @@ def _append_joined(tiles: list[Tile], tile: Tile) -> None:
         joined = _join_rectangles(tiles[-1], tile)
         absorbed = 1
         if joined is None and len(tiles) >= 2:
-            joined = _join_triangles(tiles[-2], tiles[-1], tile)
+            top, corner = tiles[-2:]
+            joined = _join_triangles(top, corner, bottom=tile)
             absorbed = 2
         if joined is None:
             break

@@ -156,11 +156,13 @@ class Steps:
             receives += self._transfers(source, channel=distance)
             expected += specs
 
-        results = iter(self._run(tuple(sends), tuple(receives), tensors, expected))
+        received = self._run(tuple(sends), tuple(receives), tensors, expected)
         blocks = []
+        start = 0
         for _, specs in incoming:
-            block = [next(results) for _ in specs]
-            blocks.append(block)
+            stop = start + len(specs)
+            blocks.append(received[start:stop])
+            start = stop
         return blocks
 
     def _transfers(self, position: int | None, *, channel: int) -> list[Transfer]:

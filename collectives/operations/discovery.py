@@ -76,8 +76,11 @@ def encode_tree(tree: object, flat: FlatTree) -> bytes:
     tensors = []
     for x in flat.tensors:
         dtype = str(x.dtype).removeprefix("torch.")
-        tensors.append([dtype, list(x.shape), "cpu" if x.is_cpu else "accelerator"])
-    return _dump({"structure": structure, "tensors": tensors, "values": _encode_data(flat.values)})
+        device = "cpu" if x.is_cpu else "accelerator"
+        tensors.append([dtype, list(x.shape), device])
+    values = _encode_data(flat.values)
+    description = {"structure": structure, "tensors": tensors, "values": values}
+    return _dump(description)
 
 
 def decode_tree(
@@ -104,10 +107,11 @@ def decode_tree(
             case structure:
                 spec = flatten(_decode_structure(structure), exchange, operation).spec
                 signature = spec.signature
+        tensors = description["tensors"]
         incoming = IncomingTree(
             spec=spec,
-            tensors=[_decode_spec(dtype, shape) for dtype, shape, _ in description["tensors"]],
-            devices=[devices[device] for _, _, device in description["tensors"]],
+            tensors=[_decode_spec(dtype, shape) for dtype, shape, _ in tensors],
+            devices=[devices[device] for _, _, device in tensors],
             values=_decode_values(description["values"]),
         )
     except _MALFORMED as error:
@@ -121,10 +125,11 @@ def decode_tree(
             "pass a placeholder with the sender's structure, or send only tuples, lists and dicts"
             " whose keys are strings or numbers",
         )
-    if (len(incoming.tensors), len(incoming.values)) != (spec.num_tensors, spec.num_values):
-        raise reject_metadata(
-            exchange, operation, _malformed("its leaves do not fit its structure")
-        )
+    tensors_fit = len(incoming.tensors) == spec.num_tensors
+    values_fit = len(incoming.values) == spec.num_values
+    if not tensors_fit or not values_fit:
+        problem = _malformed("its leaves do not fit its structure")
+        raise reject_metadata(exchange, operation, problem)
     check_allocation(exchange, operation, incoming.tensors, incoming.devices)
     return incoming
 
@@ -174,10 +179,16 @@ def _encode_structure(node: Any) -> Any:
         return "value"
     kind = type(node)
     if kind in _SEQUENCES.values():
-        return [kind.__name__, [_encode_structure(child) for child in node]]
-    if kind in _DICTIONARIES.values() and all(type(key) in _KEY_TYPES for key in node):
-        return [kind.__name__, list(node), [_encode_structure(child) for child in node.values()]]
-    raise _CustomContainerError
+        children = [_encode_structure(child) for child in node]
+        return [kind.__name__, children]
+    if kind not in _DICTIONARIES.values():
+        raise _CustomContainerError
+
+    keys = list(node)
+    if any(type(key) not in _KEY_TYPES for key in keys):
+        raise _CustomContainerError
+    children = [_encode_structure(child) for child in node.values()]
+    return [kind.__name__, keys, children]
 
 
 def _decode_structure(structure: object) -> object:
@@ -190,10 +201,13 @@ def _decode_structure(structure: object) -> object:
         case "value":
             return 0  # Unlike a string, this does not turn its tuple into a single value.
         case [str(kind), list(children)]:
-            return _SEQUENCES[kind]([_decode_structure(child) for child in children])
+            sequence_type = _SEQUENCES[kind]
+            decoded = [_decode_structure(child) for child in children]
+            return sequence_type(decoded)
         case [str(kind), list(keys), list(children)]:
             decoded = [_decode_structure(child) for child in children]
-            return _DICTIONARIES[kind](zip(keys, decoded, strict=True))
+            dictionary_type = _DICTIONARIES[kind]
+            return dictionary_type(zip(keys, decoded, strict=True))
         case _:
             raise ValueError("unknown structure")
 
@@ -210,8 +224,11 @@ def _encode_data(data: Any) -> Any:
     if type(data) is tuple:
         return {"tuple": _encode_data(list(data))}
     if type(data) is dict:
-        return {"dict": _encode_data([list(pair) for pair in data.items()])}
-    return data.item() if isinstance(data, np.generic) else data
+        pairs = [list(pair) for pair in data.items()]
+        return {"dict": _encode_data(pairs)}
+    if isinstance(data, np.generic):
+        return data.item()
+    return data
 
 
 def _decode_data(data: object) -> Any:

@@ -200,7 +200,8 @@ def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.
     front, shard, back = padded.split([before, size, after], dim)
     total = shard.to(dtype, copy=True)
     if before or after:
-        from_left, from_right = communicate(exchange, halo.plan.reverse(), [back, front])
+        plan = halo.plan.reverse()
+        from_left, from_right = communicate(exchange, plan, [back, front])
         total.narrow(dim, 0, after).add_(from_left)
         total.narrow(dim, size - before, before).add_(from_right)
 
@@ -219,7 +220,9 @@ def _pad_differentiably(exchange: Exchange, x: Tensor, halos: Sequence[_Halo]) -
     dtype = x.dtype
     *earlier, last = halos
     # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
-    in_several_halos = earlier or last.mirrors or last.before + last.after > x.shape[last.dim]
+    has_corners = len(halos) > 1
+    edges_overlap = last.before + last.after > x.shape[last.dim]
+    in_several_halos = has_corners or last.mirrors or edges_overlap
     if in_several_halos and torch.is_grad_enabled():
         x = upcast(x)
     for halo in earlier:
@@ -446,6 +449,7 @@ def _nested_views(x: Tensor, halos: Sequence[_Halo], padded: Tensor) -> list[Ten
     view = padded
     views = [view]
     for halo in reversed(halos):
-        view = view.narrow(halo.dim, start=halo.before, length=x.shape[halo.dim])
+        size = x.shape[halo.dim]
+        view = view.narrow(halo.dim, halo.before, size)
         views.insert(0, view)
     return views

@@ -432,7 +432,8 @@ def _named_tensors(module: Module) -> dict[str, Tensor]:
 
 def _check_writable(self: Exchange, operation: str, x: Tensor) -> None:
     """Raise if a tensor cannot safely be updated in place."""
-    if self.size > 1 and x.device.type == "cpu" and x.is_shared():
+    is_in_shared_memory = x.device.type == "cpu" and x.is_shared()
+    if self.size > 1 and is_in_shared_memory:
         raise rank_error(
             self,
             operation,

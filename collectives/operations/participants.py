@@ -66,7 +66,8 @@ class CollectiveCall:
         else:
             self._group = find_group(exchange.topology, exchange.rank, axis, name)
             self._options["axis"] = self._group.axis_name
-        self._operation = f"{name}({format_arguments(**self._options)})"
+        arguments = format_arguments(**self._options)
+        self._operation = f"{name}({arguments})"
         self.size = len(self._group.ranks)
         self.position = self._group.position
         flat = flatten_checked(exchange, self._operation, tree)
@@ -100,8 +101,10 @@ class CollectiveCall:
                 arguments.append(selected)
 
             steps = Steps(self._exchange, self._group, subject, indices, device, leaves)
-            for i, result in enumerate(algorithm(steps, leaves, *arguments)):
-                results[indices[i]] = result.to(leaves[i].dtype)
+            # Outside of its destination, gather returns no tensors.
+            for index, result in zip(indices, algorithm(steps, leaves, *arguments), strict=False):
+                dtype = self.tensors[index].dtype
+                results[index] = result.to(dtype)
         in_order = [results[index] for index in range(len(results))]
         return accept_sparse_gradients(in_order)
 
@@ -114,9 +117,10 @@ class CollectiveCall:
 
         A rank that only sends cannot tell whether the destination's loss requires grad.
         """
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or inside_backward():
+        if torch.compiler.is_compiling():
             return
-        self._exchange._communicator.order.expects_backward = True
+        if torch.is_grad_enabled() and not inside_backward():
+            self._exchange._communicator.order.expects_backward = True
 
     def _subject(self, extra_arguments: str = "") -> Subject:
         """Return what the ranks compare about this call."""
@@ -143,7 +147,8 @@ class CollectiveCall:
     def gather_rows(self, row: list[int], shapes: Shapes, arguments: str = "") -> list[list[int]]:
         """Return the sizes of each participant, which are ``row`` unless they are discovered."""
         check_shapes_option(self._exchange, self._operation, shapes)
-        if shapes == "same" or self.size == 1 or not self.tensors:
+        nothing_to_discover = self.size == 1 or not self.tensors
+        if shapes == "same" or nothing_to_discover:
             return [row] * self.size
         arguments = join_arguments(arguments, format_arguments(shapes=shapes))
         subject = self._subject(arguments)

@@ -30,6 +30,10 @@ class Pending(Generic[T]):
 
     The inputs must not be modified before :meth:`wait` returns. Users do not construct this class.
 
+    Only the transfer is asynchronous. The start blocks until the peers have reached the same call,
+    except on an accelerator with ``verify=False``. Between CPU ranks on one host, the calling
+    thread copies the data, so the transfer does not overlap with computation there.
+
     Args:
         communicator: The communicator of the group.
         operation: The name of the operation, for error messages.
@@ -56,7 +60,7 @@ class Pending(Generic[T]):
         self._may_be_dropped = inside_backward()
         self._number = communicator.progress.count
         self._grad = torch.is_grad_enabled()
-        self._result: list[T] = []
+        self._result: list[T] = []  # It stays empty until wait() succeeds. T may be None.
         self._stream: Stream | None = None  # The stream that waited first.
         self._received: Sequence[Tensor] = ()
 
@@ -74,6 +78,7 @@ class Pending(Generic[T]):
         On an accelerator, this makes the current stream wait and does not block the host. The
         stream may differ from the one that started the exchange, and from those of earlier calls.
         The grad mode at the start of the exchange decides whether the result is differentiable.
+        Call this inside a non-reentrant checkpoint only if the exchange was started inside it.
 
         Raises:
             ExchangeError: The exchange failed, or an input was modified while it was in flight.
@@ -109,7 +114,8 @@ class Pending(Generic[T]):
 
     def __del__(self) -> None:
         if getattr(self, "_wait", None) is not None:
-            expected = self._may_be_dropped or self._number <= self._communicator.forgotten
+            is_forgotten = self._number <= self._communicator.forgotten
+            expected = self._may_be_dropped or is_forgotten
             label = "" if expected else self._label
             self._communicator.defer(cast("Any", self._wait), dropped=label)
 

@@ -150,7 +150,8 @@ class _EvenSteps:
         self._when = when
         self._num_steps: int | None = None
         self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        # Whether len() may differ from the number of batches; after an agreement, on any rank.
+        # Whether len() may differ from the number of batches. Once the ranks have agreed on a
+        # length, this tells whether that is so on any of them.
         self._inexact = self._is_stream or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
@@ -229,7 +230,10 @@ class _EvenSteps:
     def _agree_on_length(self) -> int:
         # Lightning stops after len() batches, which must not drop samples if that is an estimate.
         hide_length = self._is_stream and self._when == "last"
-        return self._agree("lengths", _UNSIZED if hide_length else loader_length(self.__wrapped__))
+        length = _UNSIZED
+        if not hide_length:
+            length = loader_length(self.__wrapped__)
+        return self._agree("lengths", length)
 
     @disable_compile
     def _agree(self, topic: str, count: int) -> int:
@@ -242,6 +246,7 @@ class _EvenSteps:
         group = whole_group(exchange.topology, exchange.rank)
         subject = Subject("even_steps", f"when={self._when!r}, {topic}")
         try:
+            # The maximum of the negated counts gives their minimum in the same exchange.
             own = np.array([count, -count, self._inexact], dtype=np.int64)
             largest, negated_smallest, inexact = all_reduce_max(exchange, group, subject, own)
         except ExchangeError as error:

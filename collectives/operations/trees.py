@@ -336,13 +336,14 @@ def _cannot_flatten(
 def _open_container(node: Any) -> _Node | None:
     """Return the contents of a container, or ``None`` if ``node`` is not one."""
     kind = type(node)
-    is_registered = kind in pytree.SUPPORTED_NODES
-    is_namedtuple = isinstance(node, tuple) and not is_registered and hasattr(node, "_fields")
-    if not is_registered and not is_namedtuple:
-        return _open_unregistered(node)
+    registry_key: Any = kind
+    is_namedtuple = False
+    if kind not in pytree.SUPPORTED_NODES:
+        is_namedtuple = isinstance(node, tuple) and hasattr(node, "_fields")
+        if not is_namedtuple:
+            return _open_unregistered(node)
+        registry_key = namedtuple  # The registry has one entry for all named tuples.
 
-    # The registry has one entry for all named tuples.
-    registry_key: Any = namedtuple if is_namedtuple else kind
     registered = pytree.SUPPORTED_NODES[registry_key]
     children, context = registered.flatten_fn(node)
     keys = []
