@@ -198,7 +198,7 @@ def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.
     after = halo.after
     size = padded.shape[dim] - before - after
     front, shard, back = padded.split([before, size, after], dim)
-    total = shard.to(dtype, copy=True)
+    total: Tensor = shard.to(dtype, copy=True)
     if before or after:
         plan = halo.plan.reverse()
         from_left, from_right = communicate(exchange, plan, [back, front])

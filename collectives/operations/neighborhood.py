@@ -395,7 +395,7 @@ def _average_into(bucket: Tensor, neighbors: Sequence[Tensor], weights: _Weights
         own_chunk.copy_(_weighted_sum(nonzero_weights, summands, bucket.dtype))
 
 
-def _group_by_dtype(self: Exchange, operation: str, params: _Params) -> _Groups:
+def _group_by_dtype(self: Exchange, operation: str, params: _Params | Tensor) -> _Groups:
     """Validate the parameters, detach them and group them by dtype."""
     items: Iterable[object]
     if isinstance(params, Module):
