@@ -135,7 +135,7 @@ def check_rows(
     """
     # The recursive function below is a reference cycle, so it must not refer to the tensors.
     root = flat.spec
-    has_tensors = bool(flat.tensors)
+    has_tensors = len(flat.tensors) > 0  # In torch 2.9, Dynamo cannot trace bool() of a list.
     values = flat.values
 
     def check(node: Any, spec: TreeSpec, path: str) -> None:
