@@ -95,7 +95,8 @@ class _ContrastiveLoss(nn.Module, ABC):
         and it supports double backward.
 
         This call causes a graph break under ``torch.compile``. Under ``torch.func`` and
-        forward-mode AD, it saves all tiles of the logits instead of recomputing them.
+        forward-mode AD, it saves all tiles of the logits instead of recomputing them. With fp16
+        features, the matrix multiplications run in float32. With bf16 features, they stay in bf16.
 
         Args:
             image_features: L2-normalized image or query embeddings of shape ``(batch_size, dim)``.

@@ -47,7 +47,7 @@ def all_gather(
 
     All ranks must call this with the same arguments. The backward pass is a reduce-scatter, so each
     input receives the gradient of the **sum over ranks** of the losses. A result requires grad only
-    if that tensor does on some rank.
+    if that tensor does on some rank. Like all collectives, this has no asynchronous form.
 
     Args:
         tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks. A
@@ -265,7 +265,8 @@ def all_reduce(
     All ranks must call this with the same arguments and shapes. Each input receives the gradient of
     the **sum over ranks** of the losses. If every rank computes the same loss from the result,
     divide by the world size, as DDP does. For "max" and "min", tied ranks share the gradient
-    equally. A result requires grad only if that tensor does on some rank.
+    equally. A result requires grad only if that tensor does on some rank. Like all collectives,
+    this has no asynchronous form.
 
     Args:
         tree: A tensor or pytree of tensors. fp16 and bf16 tensors are communicated in float32.
