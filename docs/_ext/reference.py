@@ -53,10 +53,7 @@ def _names_for_annotations(module_name: str) -> dict[str, object]:
     for statement in ast.parse(inspect.getsource(module)).body:
         if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
             for line in statement.body:
-                try:
-                    exec(ast.unparse(line), names)
-                except ImportError:
-                    names.update(_import_for_annotations(line, module.__package__))
+                _execute(line, names, module.__package__)
 
     # Module says more to a reader than a type variable M that is bound to it.
     for name, value in names.items():
@@ -65,13 +62,16 @@ def _names_for_annotations(module_name: str) -> dict[str, object]:
     return names
 
 
-def _import_for_annotations(line: ast.stmt, package: str | None) -> dict[str, object]:
-    """Return the names of a relative import that the other module hides in the same way."""
-    if not isinstance(line, ast.ImportFrom) or line.level == 0:  # An optional package is missing.
-        return {}
-    other_module = resolve_name("." * line.level + (line.module or ""), package)
-    available = _names_for_annotations(other_module)
-    return {alias.name: available[alias.name] for alias in line.names}
+def _execute(line: ast.stmt, names: dict[str, object], package: str | None) -> None:
+    """Run a line from under ``TYPE_CHECKING``, unless it needs a package that is not installed."""
+    try:
+        exec(ast.unparse(line), names)
+    except ImportError:
+        if isinstance(line, ast.ImportFrom) and line.level > 0:
+            # Our other module also defines these names only for type checkers.
+            other_module = resolve_name("." * line.level + (line.module or ""), package)
+            for alias in line.names:
+                names[alias.name] = _names_for_annotations(other_module)[alias.name]
 
 
 def _format_type(annotation: object, module_name: str) -> str:
