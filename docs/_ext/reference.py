@@ -36,6 +36,7 @@ SPELLINGS = {
     r"~torch\.device": "torch.device",
     r"~networkx\.[a-z.]+": "networkx.",  # It also has a class Graph.
     r"~?numpy\.ndarray\[.*\]": "numpy.ndarray",
+    r"_LightningTrainer": "_Trainer",
     r"~adapters\.\w+\._": "",  # A protocol such as _Fabric stands for the class of that name.
     r"~[\w.]+\.([A-Z])\b": r"\1",  # This is a type variable.
 }
