@@ -15,6 +15,7 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from tests.support.docs import ROOT
+from tests.support.reference import documented_objects
 
 PUBLIC_NAMES = {
     "adapters.fabric": "FabricAdapter",
@@ -69,6 +70,14 @@ def public_names(module: ModuleType) -> set[str]:
 @pytest.mark.parametrize("module", PUBLIC_NAMES)
 def test_public_names(module: str) -> None:
     assert public_names(importlib.import_module(module)) == set(PUBLIC_NAMES[module].split())
+
+
+@pytest.mark.parametrize("module_name", PUBLIC_NAMES)
+def test_every_public_name_has_one_entry_in_the_reference(module_name: str) -> None:
+    module = importlib.import_module(module_name)
+    documented = documented_objects()
+    for name in PUBLIC_NAMES[module_name].split():
+        assert documented.count(getattr(module, name)) == 1, name
 
 
 def test_public_members_of_exchange() -> None:

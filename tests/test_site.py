@@ -1,9 +1,7 @@
-"""Tests for the reference and the Sphinx extensions. ``make docs`` checks the built site."""
+"""Tests for the links from inline code to the reference. ``make docs`` checks the built site."""
 
 from __future__ import annotations
 
-import importlib
-import pkgutil
 import re
 from typing import TYPE_CHECKING
 
@@ -11,13 +9,9 @@ import pytest
 from sphinx.application import Sphinx
 
 from docs._ext.links import find_entry
-from tests.support.docs import ROOT
-from tests.test_interface import PUBLIC_NAMES, public_names
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-DIRECTIVE = re.compile(r"\.\. auto(?P<kind>\w+):: (?P<name>[\w.]+).*(?P<options>(?:\n +:.*)*)")
 
 ENTRIES = [
     "collectives",
@@ -38,35 +32,6 @@ ENTRIES = [
     "collectives.rank_local",
     "collectives.topology.Mesh.shift",
 ]
-
-
-def documented_objects() -> list[object]:
-    """Return the classes and functions for which the reference has an entry."""
-    text = "\n".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
-    objects = []
-    for directive in DIRECTIVE.finditer(text):
-        target = pkgutil.resolve_name(directive["name"])
-        if directive["kind"] != "module":
-            objects.append(target)
-        elif ":members:" in directive["options"]:
-            _, _, excluded = directive["options"].partition(":exclude-members:")
-            # Without __all__, autodoc shows only what the module itself defines.
-            defined = [
-                name
-                for name in public_names(target)
-                if getattr(target, name).__module__ == target.__name__
-            ]
-            names = set(getattr(target, "__all__", defined)) - set(re.findall(r"\w+", excluded))
-            objects += [getattr(target, name) for name in names]
-    return objects
-
-
-@pytest.mark.parametrize("module_name", PUBLIC_NAMES)
-def test_every_public_name_has_one_entry(module_name: str) -> None:
-    module = importlib.import_module(module_name)
-    documented = documented_objects()
-    for name in PUBLIC_NAMES[module_name].split():
-        assert documented.count(getattr(module, name)) == 1, name
 
 
 @pytest.mark.parametrize(
