@@ -187,6 +187,9 @@ class Exchange(Generic[TopologyT_co]):
         does not use the result. Without this, the ranks that do use it would wait. With several
         losses, join each one where it is computed. Under a Lightning Trainer this is automatic.
 
+        This covers all Exchange objects on the same process group. If you use several groups, join
+        once for each. :meth:`mark_step` drops the exchanges that have not been joined.
+
         All ranks must call this. The gradient passes through unchanged.
 
         Args:
@@ -216,10 +219,10 @@ class Exchange(Generic[TopologyT_co]):
         exchange that does not lead to the inputs on this rank, even if it does on another.
 
         All ranks must call this. Like a joined ``backward()``, it runs the backward of every
-        exchange since the last :meth:`join`, on all process groups that this thread uses. That
-        includes the exchanges from which the inputs were computed, so pass ``retain_graph=True``
-        if a later backward pass needs those. In that case, join the output first, and use the
-        joined tensor in both passes.
+        exchange since the last :meth:`join`, but it does so on all process groups that this thread
+        uses. That includes the exchanges from which the inputs were computed, so pass
+        ``retain_graph=True`` if a later backward pass needs those. In that case, join the output
+        first, and use the joined tensor in both passes.
 
         Args:
             outputs: The tensors to differentiate. On a rank that has none, they may be constants

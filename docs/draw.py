@@ -146,36 +146,30 @@ def draw_exchange() -> None:
 
 
 def draw_call() -> None:
-    """Draw the sequence of messages with which two ranks shift a small and a large tensor."""
-    left, right = 190, 530
+    """Draw the messages that the middle one of three ranks trades in a shift and its backward."""
+    columns = (170, 360, 550)
     parts = []
-    for x, name in ((left, "rank 0"), (right, "rank 1")):
-        parts.append(f'<path d="M{x} 44V452" stroke="{GRAY}" stroke-width="2"/>')
-        parts.append(f'<rect x="{x - 45}" y="14" width="90" height="30" rx="8" fill="{DARK}"/>')
-        parts.append(label(x, 29, name, "white", 'font-weight="bold"'))
+    for rank, x in enumerate(columns):
+        parts.append(f'<path d="M{x} 44V340" stroke="{GRAY}" stroke-width="2"/>')
+        parts.append(card(x, 30, 80, f"rank {rank}", DARK))
 
-    def both_ways(y: int, text: str, color: str) -> None:
-        parts.append(label((left + right) / 2, y - 14, text, color))
-        parts.append(arrow(f"M{left} {y}H{right - 2}", color))
-        parts.append(arrow(f"M{right} {y + 14}H{left + 2}", color))
+    heading = 'text-anchor="end" font-weight="bold"'
+    parts.append(label(150, 92, "shift", BLUE, heading))
+    parts.append(label(150, 236, "backward", ORANGE, heading))
+    for y in (120, 264):
+        parts.append(label(150, y, "compare the keys", DARK, 'text-anchor="end"'))
 
-    def note(y: int, text: str, *, bold: bool = False) -> None:
-        weight = 'font-weight="bold"' if bold else ""
-        parts.append(label(left - 14, y, text, DARK, f'text-anchor="end" {weight}'))
-
-    note(84, "shift(small)", bold=True)
-    both_ways(84, "envelope 1: key, description, payload", BLUE)
-    note(118, "compare keys, copy out")
-    note(176, "shift(large)", bold=True)
-    both_ways(176, "envelope 2: key, description", BLUE)
-    note(210, "compare keys")
-    both_ways(242, "payload, matched by order", BLUE)
-    note(276, "wait")
-    note(334, "backward", bold=True)
-    both_ways(334, "envelope 3: backward of 2, absent gradients", ORANGE)
-    both_ways(384, "gradients", ORANGE)
-    both_ways(432, "envelope 4: backward of 1, with its gradients", ORANGE)
-    write_svg("call.svg", 600, 468, *parts)
+    for left, right in pairwise(columns):
+        middle = (left + right) / 2
+        for y, color in ((88, BLUE), (232, ORANGE)):
+            parts.append(label(middle, y - 14, "envelopes", color))
+            parts.append(arrow(f"M{left} {y}H{right - 2}", color))
+            parts.append(arrow(f"M{right} {y + 14}H{left + 2}", color))
+        parts.append(label(middle, 146, "tensor", BLUE))
+        parts.append(arrow(f"M{left} 160H{right - 2}", BLUE))
+        parts.append(label(middle, 290, "gradient", ORANGE))
+        parts.append(arrow(f"M{right} 304H{left + 2}", ORANGE))
+    write_svg("call.svg", 610, 354, *parts)
 
 
 def draw_context_parallel() -> None:

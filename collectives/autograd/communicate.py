@@ -7,9 +7,11 @@ An exchange runs first, outside of autograd, and is recorded afterward, because 
 only from the envelopes whether it has a backward. The ``forward`` methods below therefore do not
 communicate. They connect results that already exist to the inputs.
 
-Whatever a neighbor operation receives in grad mode requires grad, because the ranks of an open ring
-could not otherwise be sure to reach each other's exchanges. In a collective, only the tensors that
-require grad on some rank have a backward (see ``engine/flow.py``).
+In grad mode, every floating-point tensor that a neighbor operation such as ``shift`` receives
+requires grad, even if the sender's does not. A rank knows only its neighbors' calls, so a finer
+rule could let one end of a pair record a backward exchange that the other never reaches. All ranks
+take part in a collective, so there only the tensors that require grad on some rank have a backward
+(see ``engine/flow.py``).
 """
 
 from __future__ import annotations
@@ -176,7 +178,7 @@ def _run_recorded(
         return results
     backward = _Backward(call, label, tensors, flow)
     outputs = apply_ordered(
-        _Communicate,
+        _ExchangeNode,
         call.communicator,
         backward,
         results,
@@ -184,7 +186,7 @@ def _run_recorded(
         *tensors,
         is_gradient=forward_token is not None,
     )
-    return outputs[: len(results)]  # An anchor may follow them.
+    return outputs[: len(results)]  # An empty output from device_anchor may follow them.
 
 
 class _Backward:
@@ -219,8 +221,8 @@ class _Backward:
             self._receives = sorted(flow.receives)
             self._constants = flow.constants()
 
-    def attach(self, ctx: Any, link: Link, results: Sequence[Any]) -> Any:
-        """Put the node that starts this backward on the token chain, and return its outputs."""
+    def record_forward(self, ctx: Any, link: Link, results: Sequence[Any]) -> Any:
+        """In the forward pass, put the node on the token chain, and return its outputs."""
         ctx.backward_pass = self
         constants = [results[j] for j in self._constants]
         # Autograd runs a node on the thread of the device that its differentiable outputs are on.
@@ -235,7 +237,7 @@ class _Backward:
     def start(self, token: Tensor, grad_outputs: Sequence[Tensor | None]) -> None:
         """Start sending the gradients of the received tensors back to their source ranks."""
         call = self.call.gradient_of(self._sends, self._receives)
-        options = Options(forward=self._label)
+        options = Options(forward_label=self._label)
         gradients = [to_dense(grad_outputs[j]) for j in self._receives]
         check_not_vectorized(call.communicator, call.plan, gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
@@ -258,7 +260,7 @@ class _Backward:
         return gradients
 
 
-class _Communicate(torch.autograd.Function):
+class _ExchangeNode(torch.autograd.Function):
     """Connects the results of a synchronous exchange to its inputs."""
 
     @staticmethod
@@ -271,14 +273,15 @@ class _Communicate(torch.autograd.Function):
         forward_token: Tensor | None,
         *tensors: Tensor,
     ) -> Any:
-        return backward.attach(ctx, link, results)
+        return backward.record_forward(ctx, link, results)
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         token, _ = ctx.link.begin_backward_with_token(ctx)
         ctx.backward_pass.start(token, grad_outputs)
         gradients = ctx.backward_pass.finish(ctx)
-        # The previous token gets None, which is enough for autograd to run its node next.
+        # Of the inputs, only `tensors` get gradients. For the previous token, None is enough to
+        # make autograd run its node next.
         return None, None, None, None, None, *gradients
 
     @staticmethod
@@ -319,7 +322,7 @@ class _FinishExchange(torch.autograd.Function):
     ) -> Any:
         ctx.start_node = anchor.grad_fn
         ctx.mark_dirty(*buffers)
-        return backward.attach(ctx, link, buffers)
+        return backward.record_forward(ctx, link, buffers)
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:

@@ -49,7 +49,7 @@ class Call:
         sent: The spec of each input.
         expected: The spec of each result.
         device: The device of the inputs and results.
-        grad: Whether grad mode is enabled.
+        grad: Whether grad mode is enabled or, for a backward call, was enabled in its forward.
         phase: "forward", "backward", "backward of backward", "tangent" for forward-mode AD, or
             "metadata" for sizes, descriptions and Python values.
 

@@ -61,9 +61,9 @@ class State(Enum):
 class Communicator:
     """Owns the transports of one process group, its progress, and its failure.
 
-    An exchange that goes well calls only :meth:`check_ready`, :attr:`control` and
-    :meth:`payload_transport`, and the first one also :meth:`connect`. The rest handles failure and
-    shutdown. A communicator stops exchanging in one of three ways:
+    An exchange calls :meth:`check_ready`, and then uses :attr:`host_transport` and
+    :meth:`payload_transport`. The first one creates those in :meth:`connect`. The second half of
+    the class handles failure and shutdown. A communicator stops exchanging in one of three ways:
 
     ====================== ====== =================================================================
     Method                 State  What the other ranks learn
@@ -92,9 +92,9 @@ class Communicator:
         profiler: A framework's profiler, to which exchanges are reported.
         thread: The user thread that issues the exchanges. It is never an autograd thread.
         busy_with: The exchange whose messages are being posted or waited for.
-        turn: Held while an exchange is posted or waited for. The start of an asynchronous exchange
-            is not on the token chain, so in a backward pass the CPU's autograd thread may reach it
-            while the accelerator's runs another exchange. Either order is valid.
+        exchange_lock: Held while an exchange is posted or waited for. The start of an asynchronous
+            exchange is not on the token chain, so in a backward pass the CPU's autograd thread may
+            reach it while the accelerator's runs another exchange. Either order is valid.
     """
 
     _longest_user_timeout: ClassVar[float] = 0.0  # Over all groups of the process.
@@ -118,7 +118,7 @@ class Communicator:
         self.profiler: Profiler | None = None
         self.thread: threading.Thread | None = None
         self.busy_with: Label | None = None
-        self.turn = threading.RLock()  # A signal handler enters it again, and is then refused.
+        self.exchange_lock = threading.RLock()  # A signal handler enters it, and is then refused.
         self._transport = transport
         self._host: HostTransport | None = None  # None in a single process and in the simulator.
         self.global_ranks = list(range(self.size))
@@ -224,7 +224,7 @@ class Communicator:
     # ---- transports ------------------------------------------------------------------------------
 
     @property
-    def control(self) -> Transport:
+    def host_transport(self) -> Transport:
         """The transport for envelopes and CPU tensors."""
         assert self._transport is not None
         return self._transport
@@ -232,12 +232,12 @@ class Communicator:
     def payload_transport(self, device: torch.device) -> PayloadTransport:
         """Return the transport for tensors on ``device``."""
         if self._device_transport is None or device != self.device:
-            return self.control
+            return self.host_transport
         return self._device_transport
 
     @property
     def is_connected(self) -> bool:
-        """Whether all transports exist."""
+        """Whether the host transport is open. Exchanges without envelopes never open it."""
         return self._host is None or self._host.is_open
 
     @property

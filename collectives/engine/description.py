@@ -1,4 +1,7 @@
-"""Describes exchanges and failures for error messages. Tensor values are never included."""
+"""Describes exchanges, for the digests that ranks compare and for error messages.
+
+A description never includes the values of tensors.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _MAX_LISTED_RANKS = 4
 
 
 class Description(NamedTuple):
-    """The properties of an exchange that all ranks must agree on.
+    """The properties of an exchange, as text. Ranks must agree on them, with two exceptions.
 
     Args:
         operation: The operation and its arguments, such as ``shift(offset=1, axis='ring')``.

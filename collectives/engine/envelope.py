@@ -9,13 +9,14 @@ Both ranks therefore compare the same two keys, and reach the same verdict. The 
 numbers, and they are all that is compared:
 
 ========= =========================================================================================
-forward   In a backward pass, the sequence number of the forward exchange. Otherwise 0.
+forward   In a backward pass, the sequence number of the forward exchange. Otherwise, a pass marker.
 sequence  The number of this envelope among those that the rank has sent to this peer.
-step      A digest of the position in the training loop.
-sends     A digest of the call, and of the tensors that the rank sends to this peer.
-receives  The same for the tensors that it expects. It must equal the peer's ``sends``.
+step      A digest of the position in the training loop. It is 0 in a backward pass.
+sends     A digest of the call and of the tensors that the rank sends to this peer, or 0 for none.
+receives  The same for the tensors that the rank expects from this peer.
 ========= =========================================================================================
 
+The first three must be equal, and the ``sends`` of each rank must equal the other's ``receives``.
 The description has the same facts as text. Only an error message uses it.
 
 In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
@@ -58,7 +59,7 @@ NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
 _MAX_BIT_BYTES = MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES
 MAX_GRADIENTS = 8 * _MAX_BIT_BYTES - NUM_FLAGS
 
-# The special values of the key's first number.
+# The pass markers, which are special values of the key's first number.
 NO_FORWARD = 0  # An ordinary forward exchange.
 REPEATED = 2**63 - 2  # A forward exchange that a checkpoint repeats.
 ANY_FORWARD = 2**63 - 1  # A backward exchange that does not know its forward. It matches any.
@@ -70,54 +71,54 @@ class Envelopes:
     Args:
         rank: The rank of this process.
         label: The exchange.
-        forward: In a backward pass, the sequence numbers that identify the forward exchange.
-        default: What takes the place of such a number for other peers: ``NO_FORWARD`` or
-            ``REPEATED``.
+        forward_numbers: In a backward pass, the sequence number that the forward exchange had with
+            each peer.
+        pass_marker: What takes the place of such a number otherwise.
         compares_step: ``False`` if the step is that of the forward exchange, which has compared it.
     """
 
-    __slots__ = ("_default", "_forward", "_label", "_rank", "_step", "_text")
+    __slots__ = ("_forward_numbers", "_label", "_pass_marker", "_rank", "_step", "_text")
 
     def __init__(
         self,
         rank: int,
         label: Label,
-        forward: Mapping[int, int],
+        forward_numbers: Mapping[int, int],
         *,
-        default: int = NO_FORWARD,
+        pass_marker: int = NO_FORWARD,
         compares_step: bool = True,
     ) -> None:
         self._rank = rank
         self._label = label
-        self._forward = forward
-        self._default = default
+        self._forward_numbers = forward_numbers
+        self._pass_marker = pass_marker
         self._text, step = _encode(label.description)
         self._step = step if compares_step else 0
 
-    def header(self, peer: int, sends: int, receives: int, bits: int) -> bytes:
+    def header(self, peer: int, send_digest: int, receive_digest: int, bits: int) -> bytes:
         """Return everything in the envelope for ``peer`` that precedes the payload.
 
         Args:
             peer: The receiver.
-            sends: The digest of the tensors that are sent to it.
-            receives: The digest of the tensors that are received from it.
+            send_digest: The digest of the tensors that are sent to it.
+            receive_digest: The digest of the tensors that are received from it.
             bits: The bits of the tensors that are sent to it.
         """
-        forward = self._forward.get(peer, self._default)
+        forward = self._forward_numbers.get(peer, self._pass_marker)
         sequence_number = self._label.sequence_numbers[peer]
-        key = _KEY.pack(forward, sequence_number, self._step, sends, receives)
+        key = _KEY.pack(forward, sequence_number, self._step, send_digest, receive_digest)
 
         bit_bytes = (bits.bit_length() + 7) // 8
         packed_bits = bits.to_bytes(bit_bytes, "little")
         lengths = _LENGTHS.pack(self._label.number, len(self._text), bit_bytes)
         return key + lengths + self._text + packed_bits
 
-    def verify(self, peer: int, sends: int, incoming: Payload, envelope: bytes) -> int:
+    def verify(self, peer: int, send_digest: int, incoming: Payload, envelope: bytes) -> int:
         """Check the envelope from ``peer``, and return its bits.
 
         Args:
             peer: The sender.
-            sends: The digest of the tensors that are sent to it.
+            send_digest: The digest of the tensors that are sent to it.
             incoming: The tensors that are received from it. If they are inline, they are the last
                 ``incoming.nbytes`` bytes of an envelope that passes this check.
             envelope: What has arrived.
@@ -139,14 +140,14 @@ class Envelopes:
         # Compare the keys.
         peer_key = _KEY.unpack_from(envelope)
         peer_forward, peer_sequence, peer_step, peer_sends, peer_receives = peer_key
-        forward = self._forward.get(peer, self._default)
+        forward = self._forward_numbers.get(peer, self._pass_marker)
         same_forward = peer_forward == forward or ANY_FORWARD in (peer_forward, forward)
         is_match = (
             same_forward
             and peer_sequence == self._label.sequence_numbers[peer]
             and peer_step == self._step
             and peer_sends == incoming.digest
-            and peer_receives == sends
+            and peer_receives == send_digest
         )
         if not is_match:
             description = _decode(envelope[_TEXT_START:text_end])
@@ -189,7 +190,7 @@ class Envelopes:
         peer_sends_wrongly: bool,
     ) -> ExchangeMismatch:
         local = _decode(self._text)  # Both descriptions must be truncated in the same way.
-        own_forward = self._forward.get(peer, self._default)
+        own_forward = self._forward_numbers.get(peer, self._pass_marker)
         here = _side(self._rank, local, own_forward)
         there = _side(peer, remote.description, remote_forward)
         both_in_backward = here.description.is_backward and there.description.is_backward

@@ -138,7 +138,7 @@ def payloads_by_peer(
 def _indices_by_peer(transfers: Sequence[Transfer], rank: int) -> dict[int, list[int]]:
     """Return the transfers with each other rank, in an order on which both ends agree."""
     by_peer = defaultdict(list)
-    for i in sorted(range(len(transfers)), key=lambda i: transfers[i].tag):
+    for i in sorted(range(len(transfers)), key=lambda i: transfers[i].sort_key):
         peer = transfers[i].peer
         if peer is not None and peer != rank:
             by_peer[peer].append(i)
@@ -185,14 +185,14 @@ def _buckets(
 
 def local_copies(plan: Plan, rank: int) -> list[tuple[int, int]]:
     """Return the (send index, receive index) pairs of the tensors that a rank sends to itself."""
-    send_of_tag = {}
+    send_of_key = {}
     for i, send in enumerate(plan.sends):
         if send.peer == rank:
-            send_of_tag[send.tag] = i
+            send_of_key[send.sort_key] = i
     copies = []
     for j, receive in enumerate(plan.receives):
         if receive.peer == rank:
-            copies.append((send_of_tag[receive.tag], j))
+            copies.append((send_of_key[receive.sort_key], j))
     return copies
 
 

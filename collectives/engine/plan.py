@@ -53,8 +53,8 @@ class Transfer(NamedTuple):
     tree: str = ""
 
     @property
-    def tag(self) -> tuple[int, int]:
-        """What a send and its receive have in common. No other transfer of their ranks has it."""
+    def sort_key(self) -> tuple[int, int]:
+        """The position among the transfers between two ranks, which is equal on both ends."""
         return self.channel, self.leaf
 
 

@@ -146,9 +146,9 @@ class Progress:
         count: The number of exchanges so far, without those that return their gradients.
         latest: The exchange that was started last.
         wait: What the rank is blocked on.
-        envelopes: For each peer, the sequence number of the last envelope sent to it.
-        payloads: For each peer, the sequence number of the last exchange that has received all its
-            envelopes, and can therefore post its payloads.
+        last_sent: For each peer, the sequence number of the last envelope sent to it.
+        last_matched: For each peer, the sequence number of the last exchange that has received all
+            its envelopes, and can therefore post its payloads.
         closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
             counterpart of an Exchange is the one that has the same number.
         signal: The name of the last signal that the process has received, and ``count`` then.
@@ -161,8 +161,8 @@ class Progress:
         self.count = 0
         self.latest: Label | None = None
         self.wait: Wait | None = None
-        self.envelopes: dict[int, int] = {}
-        self.payloads: dict[int, int] = {}
+        self.last_sent: dict[int, int] = {}
+        self.last_matched: dict[int, int] = {}
         self.closed: deque[Mapping[int, int]] = deque(maxlen=_MAX_CLOSED)
         self.signal = ("", 0)
         self.exit_reason = ""

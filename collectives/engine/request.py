@@ -1,11 +1,13 @@
 """One exchange in flight: trade envelopes with the peers, post the payload, and wait for it.
 
-:func:`run` creates a :class:`Request`, whose constructor takes steps 1 to 3, and finishes it:
+A :class:`Request` goes through three methods:
 
-1. Allocate the results.
-2. Send an envelope to each peer, and verify theirs. Small CPU tensors travel inside it.
-3. Post the other tensors, the *payload*, to a transport.
-4. Wait for the payload.
+- The constructor allocates the results.
+- ``post`` sends an envelope to each peer, waits for theirs and verifies them. Small CPU tensors
+  travel inside the envelope. It hands the others to a transport, as separate messages.
+- ``finish`` waits for those messages.
+
+:func:`run` calls all three. :func:`start` leaves the last one to :meth:`Request.wait`.
 
 In the backward pass a gradient may be absent (``None``), which differs from zero. It is sent as
 zeros, so that message sizes stay fixed, and the envelope says that it is absent. The receiver thus
@@ -63,16 +65,16 @@ _NULL_CONTEXT = nullcontext()
 
 
 class Options(NamedTuple):
-    """The arguments of a call that do not affect its messages.
+    """What varies between the runs of one cached call.
 
     Args:
-        forward: The forward exchange, if this one returns its gradients.
+        forward_label: The forward exchange, if this one returns its gradients.
         fill: The value of results that have no sender.
         flow: Learns from the envelopes of a collective which transfers have a gradient. Without it,
             all differentiable ones do in grad mode.
     """
 
-    forward: Label | None = None
+    forward_label: Label | None = None
     fill: float = 0
     flow: GradientFlow | None = None
 
@@ -87,19 +89,22 @@ def run(
     Raises:
         ExchangeError: This exchange or an earlier one failed.
     """
-    with call.communicator.turn, _profiling_context(call, ""):
+    with call.communicator.exchange_lock, _profiling_context(call, ""):
         request = Request(call, tensors, options)
+        request.post(tensors)
         return request.label, request.finish()
 
 
 def start(call: Call, tensors: Sequence[Tensor | None], options: Options) -> Request:
     """Like :func:`run`, but return as soon as the payload has been posted."""
-    with call.communicator.turn, _profiling_context(call, "post"):
-        return Request(call, tensors, options)
+    with call.communicator.exchange_lock, _profiling_context(call, "post"):
+        request = Request(call, tensors, options)
+        request.post(tensors)
+        return request
 
 
 class Request:
-    """An exchange whose envelopes have matched, and whose payload has been posted.
+    """One run of a call. Use :func:`run` or :func:`start` to create it.
 
     Attributes:
         label: Identifies this exchange in error messages, and to its backward exchange.
@@ -126,6 +131,7 @@ class Request:
         self._unverified: list[int] = []  # The peers whose envelope has yet to be received.
         self._matched: set[int] = set()  # The peers whose envelope has passed the check.
         self._has_posted = False
+        self._posting_seconds = 0.0
         self._unpack: list[tuple[Bucket, Tensor]] = []  # The buffers that hold several results.
         self._absent: list[int] = []  # The indices of the results that are absent gradients.
 
@@ -138,6 +144,10 @@ class Request:
                 communicator.leave(f"raised {describe(error)}", failed=True)
             raise
 
+    def post(self, tensors: Sequence[Tensor | None]) -> None:
+        """Block until the peers are in the same call, and start the transfer of ``tensors``."""
+        call = self._call
+        communicator = self._communicator
         try:
             communicator.busy_with = self.label
             if call.peers and call.plan.native:
@@ -171,7 +181,7 @@ class Request:
         """Number the exchange and note its step. A backward inherits both from its forward."""
         communicator = self._communicator
         description = self._call.description
-        forward = self._options.forward
+        forward = self._options.forward_label
         unjoined = communicator.order.has_unjoined
         if forward is None:
             step = communicator.step
@@ -192,7 +202,7 @@ class Request:
         return Label(number, description, call_site, sequence_numbers={})
 
     def _make_envelopes(self) -> Envelopes:
-        forward = self._options.forward
+        forward = self._options.forward_label
         if forward is None:
             forward_numbers = self._communicator.backward_of  # Empty outside a BackwardScope.
         else:
@@ -201,7 +211,7 @@ class Request:
             self._communicator.rank,
             self.label,
             forward_numbers,
-            default=_pass_marker(self._call),
+            pass_marker=_pass_marker(self._call),
             compares_step=forward is None,
         )
 
@@ -294,7 +304,7 @@ class Request:
     def _post_payload(self, messages: Sequence[Message]) -> None:
         if messages:
             transport = self._communicator.payload_transport(self._call.device)
-            self._post(partial(transport.post, messages, self.label))
+            self._call_transport(partial(transport.post, messages, self.label))
 
     def _post_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
         """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
@@ -313,7 +323,7 @@ class Request:
                 works += transport.post_collective(plan.native, x, result, root)
             return works
 
-        self._post(post_all)
+        self._call_transport(post_all)
 
     def _verify_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
         """Trade envelopes with a few peers at a time, until the bits are those of all ranks."""
@@ -373,11 +383,11 @@ class Request:
         progress.envelopes[peer] = sequence_number
         if sequence_number == 1:  # In a large group, a pair connects at its first envelope.
             self._begin_wait(peer, self._started, is_connecting=True)
-            communicator.control.connect(peer, self._started + self._timeout)
+            communicator.host_transport.connect(peer, self._started + self._timeout)
             progress.wait = None
         header = self._envelopes.header(peer, outgoing.digest, incoming.digest, bits)
         inline = [self._inputs[i] for i in outgoing.inline]
-        communicator.control.send_envelope(peer, header, inline, label)
+        communicator.host_transport.send_envelope(peer, header, inline, label)
         self._unverified.append(peer)
 
     def _receive_envelopes(self) -> dict[int, int]:
@@ -386,7 +396,7 @@ class Request:
         waited_by_peer = self._call.statistics.waited_by_peer
         global_ranks = self._communicator.global_ranks
         deadline = self._started + self._timeout
-        for peer in self._communicator.control.waiting_order(self._unverified):
+        for peer in self._communicator.host_transport.waiting_order(self._unverified):
             self._begin_wait(peer, self._started)
             since = time.monotonic()
             bits = self._receive_envelope(peer, deadline)
@@ -406,7 +416,7 @@ class Request:
         """Wait for the envelope of ``peer``, verify it, unpack its tensors and return its bits."""
         call = self._call
         outgoing, incoming = call.peers[peer]
-        envelope = self._communicator.control.receive_envelope(peer, deadline, self.label)
+        envelope = self._communicator.host_transport.receive_envelope(peer, deadline, self.label)
         self._unverified.remove(peer)
         bits = self._envelopes.verify(peer, outgoing.digest, incoming, envelope)
         if call.plan.collective and not call.plan.native and not call.is_backward:
@@ -416,7 +426,7 @@ class Request:
             self._copy_from_envelope(incoming, envelope)
         return bits
 
-    def _post(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
+    def _call_transport(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
         """Call ``post``, which can block until NCCL has connected if this call is new."""
         call = self._call
         communicator = self._communicator
@@ -470,7 +480,7 @@ class Request:
                 " started before it",
                 "call wait() before the capture, or start the exchange inside it",
             )
-        with self._communicator.turn, _profiling_context(self._call, "wait"):
+        with self._communicator.exchange_lock, _profiling_context(self._call, "wait"):
             self._communicator.check_not_busy()
             if self._stream is not None:
                 buffers = [message.tensor for message in self._messages]
@@ -485,7 +495,7 @@ class Request:
         return results
 
     def finish(self) -> list[Tensor]:
-        """Do the same as :meth:`wait`, inside the caller's profiler range."""
+        """Wait for the messages, unpack the buckets, and put ``None`` for absent gradients."""
         results = self.results
         # The timeout covers the time in which the host is blocked, and not computation in between.
         since = time.monotonic() - self._posting_seconds
@@ -549,7 +559,7 @@ class Request:
         if messages:
             post = partial(transport.post_last, messages, self.label)
             with suppress(RuntimeError):
-                self._post(post, timeout=_LAST_POST_TIMEOUT)
+                self._call_transport(post, timeout=_LAST_POST_TIMEOUT)
 
 
 def _pass_marker(call: Call) -> int:

@@ -95,8 +95,8 @@ def shift(
     """Shift a pytree along an axis, so that rank ``r`` receives from rank ``r - offset``.
 
     Every rank must call this with the same offset and axis. Gradients flow back to the sender.
-    In grad mode, a tensor from a neighbor always requires grad, so exchange constants under
-    ``torch.no_grad()`` on all ranks.
+    In grad mode, a floating-point tensor from a neighbor always requires grad, so exchange
+    constants under ``torch.no_grad()`` on all ranks.
 
     Args:
         tree: A tensor, or a tuple, list, dict, dataclass or registered pytree class that contains
@@ -110,7 +110,7 @@ def shift(
         like: A pytree with the structure, shapes, dtypes and devices to receive, if they differ
             from those of ``tree``. A meta tensor stands for the device of the sent tensors.
         shapes: With ``"same"``, the incoming pytree must resemble ``like`` or ``tree``. With
-            ``"discover"``, the sender first describes it in a small message between hosts, which
+            ``"discover"``, the sender first describes it in a small message on the CPU, which
             breaks a compiled graph. The receiver then needs a pytree of the same structure only
             for containers other than tuples, lists and dicts. All ranks must pass the same value.
 
@@ -245,7 +245,9 @@ def start_shift(
     Do not modify ``tree`` before ``wait()`` returns. All ranks must wait for their
     pending exchanges in the same order. Communication also overlaps with computation in the
     backward pass. This call blocks the host until the peers have reached the same call, unless the
-    tensors are on an accelerator and the Exchange has ``verify=False``.
+    tensors are on an accelerator and the Exchange has ``verify=False``. CPU tensors that are small,
+    or that stay on one Linux host, have arrived by then, so nothing overlaps for them.
+    :class:`~collectives.Pending` has the rules for the handle.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
     expected = None if like is None else [like]

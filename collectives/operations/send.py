@@ -1,6 +1,6 @@
 """Sends pytrees along a plan that has one transfer per pytree. All neighbor operations use this.
 
-Plain tensors on one device go straight to ``communicate``. Any other call has up to three parts,
+Bare tensors on one device go straight to ``communicate``. Any other call has up to three parts,
 and every rank runs them in the same order:
 
 1. The Python values travel on the host. With ``shapes="discover"``, whole descriptions do.
@@ -58,7 +58,7 @@ def send_trees(
         shapes: See :func:`~collectives.operations.p2p.shift`.
     """
     endpoint = exchange.endpoint
-    if _are_plain_tensors(trees, like, default_like, shapes):
+    if _are_bare_tensors(trees, like, default_like, shapes):
         return communicate(endpoint, plan, trees, fill=fill)  # type: ignore[arg-type]
     if shapes != "same" and torch.compiler.is_dynamo_compiling():
         # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
@@ -88,7 +88,7 @@ def start_trees(
 ) -> Pending[list[Any]]:
     """Start an asynchronous :func:`send_trees`."""
     endpoint = exchange.endpoint
-    if _are_plain_tensors(trees, like, default_like, shapes):
+    if _are_bare_tensors(trees, like, default_like, shapes):
         tensors = cast("Sequence[Tensor]", trees)
         wait = start_communicate(endpoint, plan, tensors, fill=fill)
         return Pending(endpoint.communicator, plan.operation, tensors, wait, list)
@@ -179,7 +179,7 @@ class _PreparedCall(NamedTuple):
         return [unflatten(tree.spec, remaining, tree.values) for tree in self.incoming]
 
 
-def _are_plain_tensors(
+def _are_bare_tensors(
     trees: Sequence[Any], like: object, default_like: object, shapes: Shapes
 ) -> bool:
     """Return whether there is nothing to flatten or to describe, and only one device."""

@@ -6,13 +6,13 @@ checkpoint after a failure.
 
 An exchange uses the transport in this order:
 
-1. ``connect`` makes sure that there is a connection to each peer.
-2. ``send_envelope`` sends an envelope to each peer, without blocking.
-3. ``receive_envelope`` waits for the envelope of each peer.
-4. ``post`` starts the payloads that did not fit into the envelopes, and returns handles to wait on.
-   The engine may post the receives before step 3.
+- ``connect`` makes sure that there is a connection to each peer.
+- ``send_envelope`` sends an envelope to each peer, without blocking.
+- ``receive_envelope`` waits for the envelope of each peer.
+- ``post`` starts the payloads that did not fit into the envelopes, and returns handles to wait on.
+  The engine posts the receives before ``receive_envelope``, and the sends after it.
 
-Steps 2 to 4 bypass gloo for a peer on the same Linux host (see ``same_host.py``).
+The last three bypass gloo for a peer on the same Linux host (see ``same_host.py``).
 """
 
 from __future__ import annotations
