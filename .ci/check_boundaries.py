@@ -4,6 +4,8 @@
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
    except for the test hosts and the CUDA emulator.
 3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
+4. Adapters import only the names of the documented interface, even for type checking, and use no
+   private member of the library's objects.
 """
 
 from __future__ import annotations
@@ -17,6 +19,10 @@ from pathlib import Path
 TORCH_INTERNALS = Path("collectives/utils/torch_internals.py")
 REPORTING = Path("collectives/utils/reporting.py")
 EMULATORS = (["tests", "support", "hosts"], ["tests", "support", "cuda_emulator"])
+ADAPTER_INTERFACE = ("collectives", "collectives.errors", "collectives.integration")
+# Importing this module loads all of collectives.parallel, which only one adapter needs.
+PARALLEL_INTERFACE = "collectives.parallel.integration"
+HF_TRAINER_ADAPTER = Path("adapters/hf_trainer.py")
 # The rank in an f-string whose replacement fields are written as {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 # Public standard-library API that starts with an underscore.
@@ -63,6 +69,21 @@ def defined_names(tree: ast.Module) -> Iterator[str]:
                 yield name
 
 
+def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
+    """Yield the expression, object and name of each private attribute that no comment excuses."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    for node in ast.walk(tree):
+        match node:
+            case (
+                ast.Attribute(value=owner, attr=name)
+                | ast.Call(
+                    func=ast.Name(id="getattr" | "hasattr" | "setattr"),
+                    args=[owner, ast.Constant(value=str(name)), *_],
+                )
+            ) if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
+                yield node, owner, name
+
+
 def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, str]]:
     """Yield private torch imports, and private attributes that the library does not define.
 
@@ -70,21 +91,42 @@ def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, s
     """
     known = STANDARD_NAMES.union(*map(defined_names, library.values()))
     for path, tree in library.items():
-        lines = path.read_text(encoding="utf-8").splitlines()
         for line, parts in imports(path, tree):
             if parts[0] == "torch" and any(map(is_private, parts)):
                 yield path, line, ".".join(parts)
-        for node in ast.walk(tree):
-            match node:
-                case (
-                    ast.Attribute(attr=name)
-                    | ast.Call(
-                        func=ast.Name(id="getattr" | "hasattr" | "setattr"),
-                        args=[_, ast.Constant(value=str(name)), *_],
-                    )
-                ) if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
-                    if name not in known or ast.unparse(node).startswith(("torch.", "dist.")):
-                        yield path, node.lineno, name
+        for node, _, name in private_attributes(path, tree):
+            if name not in known or ast.unparse(node).startswith(("torch.", "dist.")):
+                yield path, node.lineno, name
+
+
+def is_exported(module: str, name: str, library: dict[Path, ast.Module]) -> bool:
+    """Return whether ``name`` is public in a module of the library, and is not a submodule."""
+    location = Path(*module.split("."))
+    is_submodule = (location / name).is_dir() or (location / f"{name}.py").exists()
+    if is_submodule or is_private(name):
+        return False
+    tree = library.get(location / "__init__.py") or library[location.with_suffix(".py")]
+    for statement in tree.body:
+        match statement:
+            case ast.Assign(targets=[ast.Name(id="__all__")], value=names):
+                return name in ast.literal_eval(names)
+    return True
+
+
+def adapter_violations(path: Path, library: dict[Path, ast.Module]) -> Iterator[str]:
+    """Yield a message for each place where a module of ``adapters`` bypasses the interface."""
+    allowed = list(ADAPTER_INTERFACE)
+    if path == HF_TRAINER_ADAPTER:
+        allowed.append(PARALLEL_INTERFACE)
+    for line, parts in imports(path, library[path]):
+        if parts[0] != "collectives":
+            continue
+        module = ".".join(parts[:-1])
+        if module not in allowed or not is_exported(module, parts[-1], library):
+            yield f"{path}:{line}: imports {'.'.join(parts)}; import a public name from {allowed}"
+    for node, owner, name in private_attributes(path, library[path]):
+        if ast.unparse(owner) != "self" and name not in STANDARD_NAMES:
+            yield f"{path}:{node.lineno}: {name} is private; extend collectives.integration instead"
 
 
 def formatted_ranks(tree: ast.Module) -> Iterator[int]:
@@ -112,6 +154,9 @@ def violations() -> Iterator[str]:
         if path != REPORTING:
             for line in formatted_ranks(tree):
                 yield f"{path}:{line}: formats the rank; use rank_error or at_rank of {REPORTING}"
+    for path in library:
+        if path.parts[0] == "adapters":
+            yield from adapter_violations(path, library)
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):

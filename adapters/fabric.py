@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from torch import distributed as dist
+
+from adapters.duck_typing import has_attributes
+from adapters.lightning_state import read_context
 from adapters.lightning_strategy import extend_fabric
 from collectives.errors import ArgumentError, ContextError
-from collectives.runtime.bind import (
-    GroupChoice,
-    GroupOrFunction,
-    bind_runtime,
-    bind_torch,
-    default_group,
-    has_attributes,
-)
+from collectives.integration import GroupChoice, find_context
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
+    from torch.distributed import ProcessGroup
 
     from collectives import Context, LocalParts
 
@@ -66,7 +66,7 @@ class FabricAdapter:
         self,
         fabric: _Fabric,
         *,
-        group: GroupOrFunction | None = None,
+        group: ProcessGroup | Callable[[], ProcessGroup | None] | None = None,
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
@@ -92,13 +92,13 @@ class FabricAdapter:
                 with ``torch.distributed`` or the launcher.
         """
         if self._fabric is not None:
-            return bind_runtime(self._fabric, self._choice, "Fabric", _HINT)
-        if default_group() is None and not self._choice.alone:
+            return read_context(self._fabric, self._choice, source="Fabric", hint=_HINT)
+        if not dist.is_initialized() and not self._choice.alone:
             raise ContextError(
                 "FabricAdapter: expected a default process group, because an unpickled adapter has"
                 " no Fabric. Create a new FabricAdapter(fabric) in this process"
             )
-        return bind_torch(self._choice, "process group", _HINT)
+        return find_context(self._choice, source="process group", hint=_HINT)
 
     def adopt(self, parts: LocalParts) -> None:
         """Make Fabric wrap, clip and save a model with rank-local parts.

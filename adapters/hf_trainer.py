@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import torch
 
+from adapters.duck_typing import has_attributes
 from collectives.errors import ArgumentError, ContextError
-from collectives.parallel.data import as_axes
-from collectives.parallel.huggingface.trainer import replicate_accelerator, replicate_trainer
-from collectives.runtime.bind import GroupChoice, bind_torch, has_attributes
-from collectives.utils.reporting import RankAndSize
+from collectives.integration import GroupChoice, find_context
+from collectives.parallel.integration import replicate_batches
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from torch import nn
 
     from collectives import Context, LocalParts
-    from collectives.engine.plan import Axis
 
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
@@ -89,28 +87,19 @@ class HFTrainerAdapter:
         self,
         trainer: _Trainer | _Accelerator,
         *,
-        replicate: Axis | Sequence[Axis] = (),
+        replicate: str | int | Sequence[str | int | None] | None = (),
         model: nn.Module | None = None,
     ) -> None:
         accelerator = _find_accelerator(trainer)
         state = accelerator.state
         # Without an index, a copy of the adapter in another process uses that process's device.
         self._device = torch.device(state.device.type)
-        reported = RankAndSize(rank=state.process_index, size=state.num_processes)
-        bind_torch(GroupChoice(), "Trainer", _HINT, device=self._device, rank_and_size=reported)
-
-        axes = as_axes(replicate)
-        if not axes:
-            return
-        if accelerator is trainer:
-            replicate_accelerator(accelerator, model, axes)
-        elif model is None:
-            replicate_trainer(trainer, axes)
+        # This raises if the Trainer and torch.distributed disagree.
+        self._find_context(rank_and_size=(state.process_index, state.num_processes))
+        if trainer is accelerator:
+            replicate_batches(accelerator, replicate, model=model)
         else:
-            raise ArgumentError(
-                "HFTrainerAdapter: expected model= only with an Accelerator, got it with a"
-                f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
-            )
+            replicate_batches(accelerator, replicate, trainer=trainer, model=model)
 
     def adopt(self, parts: LocalParts) -> NoReturn:
         """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
@@ -125,7 +114,16 @@ class HFTrainerAdapter:
         Raises:
             ContextError: If a multi-process job has no process group, as after ``trainer.end()``.
         """
-        return bind_torch(GroupChoice(), "Trainer", _HINT, device=self._device)
+        return self._find_context(rank_and_size=None)
+
+    def _find_context(self, *, rank_and_size: tuple[int, int] | None) -> Context:
+        return find_context(
+            GroupChoice(),
+            source="Trainer",
+            hint=_HINT,
+            device=self._device,
+            rank_and_size=rank_and_size,
+        )
 
 
 def _find_accelerator(trainer: Any) -> Any:

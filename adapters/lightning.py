@@ -8,8 +8,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
+from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from adapters.duck_typing import has_attributes
 from adapters.lightning_callback import (
     configure_callbacks,
     connect,
@@ -17,23 +19,16 @@ from adapters.lightning_callback import (
     find_trainer,
     install_callback,
 )
+from adapters.lightning_state import count_evaluation_batches, read_context, running_loaders
 from adapters.lightning_strategy import extend_trainer, is_spawned
 from collectives.errors import ArgumentError, ContextError
-from collectives.runtime.bind import (
-    GroupChoice,
-    GroupOrFunction,
-    bind_runtime,
-    bind_torch,
-    default_group,
-    has_attributes,
-    is_lightning_module,
-)
-from collectives.training.parts import find_parts
-from collectives.utils.overrides import override
-from collectives.utils.torch_internals import pytree
+from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
+    from torch.distributed import ProcessGroup
 
     from collectives import Context, Exchange, LocalParts
 
@@ -117,13 +112,13 @@ class LightningAdapter:
         self,
         module_or_trainer: _LightningModule | _LightningTrainer,
         *,
-        group: GroupOrFunction | None = None,
+        group: ProcessGroup | Callable[[], ProcessGroup | None] | None = None,
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
         self._module: Any = None
         self._trainer: Any = None
-        if is_lightning_module(module_or_trainer):
+        if is_instance(module_or_trainer, "LightningModule"):
             self._module = module_or_trainer
         elif has_attributes(module_or_trainer, "strategy", "global_rank", "current_epoch"):
             self._trainer = module_or_trainer
@@ -145,10 +140,11 @@ class LightningAdapter:
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LightningAdapter:
         """Share the Trainer, and refer to the module's copy if the module is being copied too."""
+        state = self.__getstate__()
+        state["_module"] = memo.get(id(self._module), self._module)
+        state["_trainer"] = self._trainer
         copy = LightningAdapter.__new__(LightningAdapter)
-        copy.__setstate__(self.__getstate__())
-        copy._module = memo.get(id(self._module), self._module)
-        copy._trainer = self._trainer
+        copy.__setstate__(state)
         return copy
 
     def __getstate__(self) -> dict[str, Any]:
@@ -168,18 +164,20 @@ class LightningAdapter:
         """
         # Under Fabric, module.global_rank is 0 on every rank, so query Fabric itself.
         if self._module is not None and self._module.fabric is not None:
-            return bind_runtime(self._module.fabric, self._choice, "Fabric", _FABRIC_HINT)
+            return read_context(
+                self._module.fabric, self._choice, source="Fabric", hint=_FABRIC_HINT
+            )
         trainer = self._find_trainer()
         if trainer is not None:
-            return bind_runtime(trainer, self._choice, "Trainer", _TRAINER_HINT)
-        if default_group() is None and not self._choice.alone:
+            return read_context(trainer, self._choice, source="Trainer", hint=_TRAINER_HINT)
+        if not dist.is_initialized() and not self._choice.alone:
             raise ContextError(
                 "LightningAdapter: no Trainer: expected a module that is attached to a Trainer, or"
                 f" a default process group. {_TRAINER_HINT}. In a unit test without a Trainer, use"
                 " LightningAdapter(module, alone=True)"
             )
         device = None if self._module is None else self._module.device
-        return bind_torch(self._choice, "process group", _TRAINER_HINT, device=device)
+        return find_context(self._choice, source="process group", hint=_TRAINER_HINT, device=device)
 
     def attach(self, exchange: Exchange) -> None:
         """Register an exchange with the Trainer. The exchange calls this when it binds."""
@@ -229,7 +227,7 @@ class LightningAdapter:
         trainer = self._running_trainer()
         if trainer is None:
             # The next run finds the parts. After a run, a loop of the user's may come first.
-            if self._find_trainer() is not None and default_group() is not None:
+            if self._find_trainer() is not None and dist.is_initialized():
                 parts.prepare(is_final=False)
             return
         if current_hook(trainer) not in ("setup", "configure_model"):
@@ -256,41 +254,14 @@ class LightningAdapter:
         trainer = self._running_trainer()
         if trainer is None:
             return []
-        if trainer.training:
-            loaders = trainer.train_dataloader
-        elif trainer.testing:
-            loaders = trainer.test_dataloaders
-        elif trainer.predicting:
-            loaders = trainer.predict_dataloaders
-        else:
-            loaders = trainer.val_dataloaders
-        return [loader for loader in pytree.tree_leaves(loaders) if loader is not None]
+        return running_loaders(trainer)
 
     def count_batches(self, loader: object) -> int | None:
         """Return how many batches the Trainer takes from an evaluation loader, if it is its own."""
         trainer = self._find_trainer()
         if trainer is None:
             return None
-        if trainer.state.fn == "predict":
-            loaders = trainer.predict_dataloaders
-            counts = trainer.num_predict_batches
-        elif trainer.state.fn == "test":
-            loaders = trainer.test_dataloaders
-            counts = trainer.num_test_batches
-        elif trainer.sanity_checking:
-            loaders = trainer.val_dataloaders
-            counts = trainer.num_sanity_val_batches
-        else:
-            loaders = trainer.val_dataloaders
-            counts = trainer.num_val_batches
-        if isinstance(loaders, dict):
-            loaders = list(loaders.values())
-        elif not isinstance(loaders, (list, tuple)):
-            loaders = [loaders]
-        for own, count in zip(loaders, counts, strict=False):
-            if own is loader and isinstance(count, int):
-                return count
-        return None
+        return count_evaluation_batches(trainer, loader)
 
     def _find_trainer(self) -> Any:
         return self._trainer if self._module is None else find_trainer(self._module)

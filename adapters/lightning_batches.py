@@ -24,16 +24,14 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from adapters.lightning_state import flatten_loaders
 from collectives.errors import ExchangeMismatch
-from collectives.training.agreement import gather_integers
-from collectives.utils.classes import is_instance
-from collectives.utils.reporting import rank_error
-from collectives.utils.torch_internals import pytree
+from collectives.integration import is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from collectives import Exchange
+    from collectives.integration import Coordinator
 
 NO_VALIDATION = 0
 UNKNOWN_VALIDATION = 1
@@ -57,12 +55,12 @@ class EvenBatches:
 
     Args:
         trainer: The Trainer.
-        world: An Exchange over all of its ranks, each of which must make the same calls.
+        coordinator: The coordinator of all of its ranks, each of which must make the same calls.
     """
 
-    def __init__(self, trainer: Any, world: Exchange) -> None:
+    def __init__(self, trainer: Any, coordinator: Coordinator) -> None:
         self._trainer = trainer
-        self._world = world
+        self._coordinator = coordinator
         self._lengths: list[int] = []  # Each rank's, once they have been compared in this epoch.
         self._compares_batches = False
         self._has_started_batch = False
@@ -117,7 +115,7 @@ class EvenBatches:
         if self._lengths:
             return
         trainer = self._trainer
-        is_exact = all(map(_has_exact_length, pytree.tree_leaves(trainer.train_dataloader)))
+        is_exact = all(map(_has_exact_length, flatten_loaders(trainer.train_dataloader)))
         self._lengths = self._gather(
             _finite(trainer.num_training_batches) if is_exact else _UNKNOWN
         )
@@ -134,12 +132,12 @@ class EvenBatches:
     def _compare_positions(self, own: _Position) -> list[int]:
         # A fractional val_check_interval makes the ranks validate after different batches.
         interval = _finite(self._trainer.val_check_batch)
-        rows = gather_integers(self._world, _OPERATION, own, interval)
+        rows = self._coordinator.gather_integers(_OPERATION, own, interval)
         self._may_part = any(row != rows[0] for row in rows)
         return [position for position, _ in rows]
 
     def _gather(self, value: int) -> list[int]:
-        return [other for (other,) in gather_integers(self._world, _OPERATION, value)]
+        return [other for (other,) in self._coordinator.gather_integers(_OPERATION, value)]
 
     def _raise_unless_equal(self, progress: Sequence[int]) -> None:
         if len(set(progress)) == 1:
@@ -151,7 +149,7 @@ class EvenBatches:
         else:
             problem = self._describe_lengths()
         problem = f"{problem}, so the Trainer would hang"
-        raise rank_error(self._world, "fit", problem, _REMEDY, kind=ExchangeMismatch)
+        raise self._coordinator.error("fit", problem, _REMEDY, kind=ExchangeMismatch)
 
     def _describe_lengths(self) -> str:
         fewest = min(self._lengths)
@@ -180,11 +178,11 @@ def ignores_epochs(trainer: Any) -> bool:
     return not any(getattr(x, "every_n_epochs", 0) for x in trainer.checkpoint_callbacks)
 
 
-def check_epoch_was_not_empty(trainer: Any, world: Exchange) -> None:
+def check_epoch_was_not_empty(trainer: Any, coordinator: Coordinator) -> None:
     """Raise on a rank without batches, which would start one epoch after another forever."""
     if trainer.fit_loop.batch_idx < 0:
         remedy = "give every rank data, for example at least one shard of a stream"
-        raise rank_error(world, "fit", "this rank has no training batch", remedy)
+        raise coordinator.error("fit", "this rank has no training batch", remedy)
 
 
 def describe_validation(loop: Any, fetcher: object) -> int:

@@ -15,11 +15,7 @@ from adapters.lightning_safeguards import Safeguards, optimizes_something
 from adapters.lightning_signals import DeferredSignals
 from adapters.lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
 from collectives.errors import ExchangeError
-from collectives.integration import Tracker
-from collectives.training.parts import find_parts
-from collectives.utils.classes import is_instance
-from collectives.utils.overrides import override, restore
-from collectives.utils.torch_internals import is_view, preserve_version_counter, swap_tensors
+from collectives.integration import Tracker, find_parts, is_instance, override, restore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -167,7 +163,6 @@ class ExchangeHooks:
         self._package = package
         # The number of evaluation batches so far, and the position of the last one.
         self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
-        self._swapped_leaf: tuple[Tensor, Tensor] | None = None
         # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
         excluded = (
             package.profilers.PassThroughProfiler,
@@ -213,9 +208,10 @@ class ExchangeHooks:
 
     def setup(self, trainer: Any, *_: object, **__: object) -> None:
         """Take part in the safeguards. The process group exists by now, but DDP does not."""
-        world = self.safeguards.make_world()
-        if world is not None:
-            self.tracker.track(world, counted=False)  # The other ranks may wait for this one in it.
+        coordinator = self.safeguards.make_coordinator()
+        if coordinator is not None:
+            # Other ranks may wait for this one there, so they must learn of its exceptions.
+            self.tracker.track(coordinator.exchange, counted=False)
         if trainer.state.fn != "fit":
             return
         self.safeguards.answer_roll_call()
@@ -229,7 +225,7 @@ class ExchangeHooks:
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Start the safeguards, if the strategy has not yet done so for DDP."""
-        self.safeguards.find_world()
+        self.safeguards.find_coordinator()
         self._parts = find_parts(module)  # The module may have been marked in setup().
         if self._parts is not None:
             self._parts.check_optimizers(trainer.optimizers)
@@ -239,10 +235,10 @@ class ExchangeHooks:
 
     def defer_signals(self, trainer: Any) -> None:
         """Take over the signal handlers that Lightning has installed, if all ranks take part."""
-        world = self.safeguards.world
-        if world is None:
+        coordinator = self.safeguards.coordinator
+        if coordinator is None:
             return
-        self.signals = DeferredSignals(trainer, world, self._package)
+        self.signals = DeferredSignals(trainer, coordinator, self._package)
         epoch_loop = trainer.fit_loop.epoch_loop
         self._override(trainer.fit_loop, "on_advance_end", _end_epoch)
         # private Lightning API
@@ -257,9 +253,9 @@ class ExchangeHooks:
 
     def start_late(self, trainer: Any) -> None:
         """Start the checks of the batches in mid-run. All ranks call this in the same batch."""
-        if self.safeguards.world is None and trainer.state.fn == "fit":
+        if self.safeguards.coordinator is None and trainer.state.fn == "fit":
             self.setup(trainer)
-            self.safeguards.find_world(on_all_ranks=True)
+            self.safeguards.find_coordinator(on_all_ranks=True)
             self.safeguards.start_training()
             self.defer_signals(trainer)
 
@@ -310,24 +306,14 @@ class ExchangeHooks:
 
     def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
-        self.safeguards.start_backward()
+        self.safeguards.ddp.start_backward()
         if self._parts is not None:
             self._parts.start_backward()
-        joined = self.tracker.join(loss)
-        self._has_joined = joined is not loss
+        self._has_joined = self.tracker.join_in_place(loss)
         if not self._has_joined:
             if not loss.requires_grad and not optimizes_something(trainer):
                 loss.requires_grad_()  # There is nothing to compute, but backward would raise.
             return
-        is_leaf = loss.is_leaf and loss.requires_grad
-        # Autograd forbids in-place operations on leaves and on many views. Swapping is not possible
-        # after retain_grad().
-        if is_leaf or (is_view(loss) and not loss.retains_grad):
-            swap_tensors(loss, joined)
-            self._swapped_leaf = (loss, joined) if is_leaf else None
-        else:
-            with preserve_version_counter(loss):
-                loss.copy_(joined)
         model = trainer.strategy.model
         if (
             isinstance(model, DistributedDataParallel)
@@ -339,25 +325,19 @@ class ExchangeHooks:
 
     def on_after_backward(self, trainer: Any, module: Any) -> None:
         """Complete the gradients: first DDP's, for which other ranks may wait, then the parts'."""
-        self._restore_leaf()
+        self.tracker.restore_loss()
         # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
         on_all_ranks = module.automatic_optimization or self._has_joined
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
         if self._parts is not None:
             if module.automatic_optimization and self._parts.has_copies:
-                self.safeguards.check_reduction()
+                self.safeguards.ddp.check_complete()
             is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
             self._parts.finish_backward(is_accumulating=not is_synced)
 
     def on_before_optimizer_step(self, *_: object) -> None:
         """Raise if DDP has not averaged the gradients."""
         self.safeguards.check_gradients()
-
-    def _restore_leaf(self) -> None:
-        """Restore a loss that was a leaf, because it may be a parameter or be used again."""
-        if self._swapped_leaf is not None:
-            swap_tensors(*self._swapped_leaf)
-            self._swapped_leaf = None
 
     # ---- the end of a run ------------------------------------------------------------------------
 
@@ -369,7 +349,7 @@ class ExchangeHooks:
 
     def on_fit_end(self, *_: object) -> None:
         """Print the table of the operations."""
-        self._figures.print_table(self.safeguards.world)
+        self._figures.print_table(self.safeguards.coordinator)
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
         """Report the exception to the other ranks, which would otherwise wait for this one."""
@@ -381,7 +361,7 @@ class ExchangeHooks:
 
     def teardown(self, trainer: Any, *_: object, **__: object) -> None:
         """Remove the callback and its overrides. The next run installs a new one."""
-        self._restore_leaf()  # The backward pass may have raised.
+        self.tracker.restore_loss()  # The backward pass may have raised.
         self.safeguards.close()
         self.tracker.close()
         for target, name in self._overridden:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from collectives.training.agreement import max_integers
-
 if TYPE_CHECKING:
-    from collectives import Exchange
-    from collectives.integration import Tracker
+    from collectives.integration import Coordinator, Tracker
 
 
 class Figures:
@@ -54,19 +51,21 @@ class Figures:
         """Stop counting until the next batch. Call this before validation and after each epoch."""
         self._tracker.pause()
 
-    def print_table(self, world: Exchange | None) -> None:
+    def print_table(self, coordinator: Coordinator | None) -> None:
         """Print the table on rank 0 if it has a profiler. Call this before closing the tracker.
 
         Args:
-            world: An Exchange over all of the Trainer's ranks, all of which must then call this.
+            coordinator: That of the Trainer's ranks, all of which must then call this.
                 With ``None``, nothing is communicated, and the table covers only rank 0.
         """
         trainer = self._trainer
         has_profiler = type(trainer.profiler).__name__ != "PassThroughProfiler"
-        if world is not None:
+        world = None
+        if coordinator is not None:
+            world = coordinator.exchange
             # It is common to profile only one rank, but the table needs all of them.
             prints = has_profiler and trainer.is_global_zero
-            has_profiler = max_integers(world, "print_table", prints) == [1]
+            has_profiler = coordinator.max_integers("print_table", prints) == [1]
         if not has_profiler:
             return
         table = self._tracker.report(world)

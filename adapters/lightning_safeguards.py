@@ -3,35 +3,18 @@
 from __future__ import annotations
 
 import warnings
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
 from torch import distributed as dist
+from torch import nn
 
 from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
-from collectives import Exchange, Ring
-from collectives.errors import MalformedRecord
-from collectives.runtime.bind import GroupAdapter, default_group
-from collectives.training.agreement import PATIENCE, counters, gather_integers, make_patient
-from collectives.training.ddp import (
-    ReductionGuard,
-    check_same_tensors,
-    needs_ddp,
-    replace_ddp,
-    shared_parameters,
-)
-from collectives.training.parts import find_parts
-from collectives.utils.records import add_to_counter
-from collectives.utils.settings import MAX_TIMEOUT
+from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from torch.utils.hooks import RemovableHandle
-
-_ROLL_CALL = "safeguards"
 _GRADIENT_CHECK_BATCH = 10  # A warm-up may leave the very first batches without gradients.
 
 
@@ -43,19 +26,19 @@ class Safeguards:
     start only if all ranks have.
 
     Attributes:
-        world: An Exchange over all ranks, once it is known that all of them take part.
+        ddp: The guard of the DDP wrapper.
+        coordinator: The coordinator of all ranks, once it is known that all of them take part.
         batches: The check for uneven batches, under the same condition.
         ignores_epochs: Whether that check is off because the ranks may be in different epochs.
     """
 
     def __init__(self, trainer: Any) -> None:
-        self.world: Exchange | None = None
+        self.ddp = DDPGuard()
+        self.coordinator: Coordinator | None = None
         self.batches: EvenBatches | None = None
         self.ignores_epochs = False
         self._trainer = trainer
-        self._has_answered = False
-        self._guard: ReductionGuard | None = None
-        self._handles: list[RemovableHandle] = []
+        self._roll_call = RollCall("Trainers")
         self._batch_count = 0
         self._has_run_backward = False
         self._has_seen_gradient = False
@@ -63,109 +46,75 @@ class Safeguards:
 
     # ---- before training -------------------------------------------------------------------------
 
-    def make_world(self) -> Exchange | None:
-        """Return a new Exchange over the Trainer's ranks, if there are several."""
-        group = default_group()
+    def make_coordinator(self) -> Coordinator | None:
+        """Return a new coordinator of the Trainer's ranks, if there are several."""
         trainer = self._trainer
-        if group is None or not 1 < trainer.world_size == group.size():
+        if trainer.world_size == 1 or not dist.is_initialized():
             return None
-        adapter = GroupAdapter(default_group, trainer.strategy.root_device)
+        if trainer.world_size != dist.get_world_size():
+            return None
         # Without the safeguards, the ranks would wait in a collective with the strategy's timeout.
         timeout = getattr(trainer.strategy, "_timeout", None)  # private Lightning API
         seconds = 0.0 if timeout is None else timeout.total_seconds()
-        seconds = min(max(seconds, PATIENCE), MAX_TIMEOUT)
-        return make_patient(Exchange(Ring, adapter, timeout=seconds))
+        return Coordinator(trainer.strategy.root_device, timeout=seconds)
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""
-        if not self._has_answered and self.make_world() is not None:
-            self._has_answered = True
-            _count(1)
+        if not self._roll_call.has_answered and self.make_coordinator() is not None:
+            self._roll_call.answer()
 
-    def end_roll_call(self) -> None:
-        """Reset the count for the next run."""
-        if self._has_answered:
-            self._has_answered = False
-            # The run may be ending because of the store.
-            with suppress(dist.DistError, MalformedRecord):
-                _count(-1)
-
-    def find_world(self, *, on_all_ranks: bool = False) -> None:
+    def find_coordinator(self, *, on_all_ranks: bool = False) -> None:
         """Find out whether all ranks take part, unless the caller knows. This may be repeated."""
-        trainer = self._trainer
-        if self.world is not None:
+        if self.coordinator is not None:
             return
-        on_all_ranks = on_all_ranks or find_parts(trainer.lightning_module) is not None
-        if on_all_ranks or (self._has_answered and _count(0) >= trainer.world_size):
-            self.world = self.make_world()
+        # rank_local must be called on all ranks, so a marked module needs no roll call.
+        is_marked = find_parts(self._trainer.lightning_module) is not None
+        if on_all_ranks or is_marked or self._roll_call.is_complete():
+            self.coordinator = self.make_coordinator()
 
     def start_training(self) -> None:
         """Start to compare the batches, if all ranks take part. This may be repeated."""
-        self.end_roll_call()
-        if self.world is not None and self.batches is None:
+        self._roll_call.withdraw()
+        if self.coordinator is not None and self.batches is None:
             self.ignores_epochs = ignores_epochs(self._trainer)
             if not self.ignores_epochs:
-                self.batches = EvenBatches(self._trainer, self.world)
+                self.batches = EvenBatches(self._trainer, self.coordinator)
 
-    def configure_ddp(self, wrap: Callable[[], None]) -> None:
-        """Wrap the module in DDP by calling ``wrap``, unless it has nothing to average."""
-        self.find_world()
+    def configure_ddp(self, configure: Callable[[], None]) -> None:
+        """Call the strategy's method of this name, unless DDP would have nothing to average."""
+        self.find_coordinator()
         trainer = self._trainer
         module = trainer.lightning_module
-        is_marked = find_parts(module) is not None  # The parts have then been checked already.
+
+        def wrap_in_ddp() -> nn.Module:
+            configure()
+            wrapped: nn.Module = trainer.strategy.model
+            return wrapped
+
+        is_marked = find_parts(module) is not None
         if not is_marked and _wraps_in_its_own_way(trainer.strategy):
-            wrap()
-            return
-        if self.world is None:
-            if trainer.world_size > 1 or needs_ddp(module):
-                wrap()
-            return
-        if not is_marked:
-            check_same_tensors(shared_parameters(module), self.world)
-        if needs_ddp(module):
-            wrap()
-            if isinstance(trainer.strategy.model, nn.parallel.DistributedDataParallel):
-                self._guard = ReductionGuard(trainer.strategy.model, self.world)
-        elif not is_marked:
-            self._handles = replace_ddp(module, self.world)
+            configure()
+        elif self.coordinator is not None:
+            self.ddp.wrap(module, wrap_in_ddp, self.coordinator)
+        elif trainer.world_size > 1 or needs_ddp(module):
+            configure()
 
     # ---- a batch ---------------------------------------------------------------------------------
 
-    def start_backward(self) -> None:
-        """Call this before each backward pass."""
-        if self._guard is not None:
-            self._guard.start_backward()
-
     def finish_backward(self, *, on_all_ranks: bool) -> None:
-        """Call this after each backward pass. See :meth:`ReductionGuard.finish_backward`."""
+        """Call this after each backward pass. See :meth:`DDPGuard.finish_backward`."""
         self._has_run_backward = True
         self._look_for_gradient()
-        if self._guard is not None:
-            self._guard.finish_backward(on_all_ranks=on_all_ranks)
+        self.ddp.finish_backward(on_all_ranks=on_all_ranks)
 
     def check_gradients(self) -> None:
         """Call this before the gradients are used."""
         self._look_for_gradient()
-        if self._guard is not None:
-            self._guard.end_step()
-
-    def check_reduction(self) -> None:
-        """Call this before an exchange with ranks that may be waiting in DDP for this one."""
-        if self._guard is not None:
-            self._guard.check_complete()
+        self.ddp.end_step()
 
     def _look_for_gradient(self) -> None:
         if not self._has_seen_gradient and self._batch_count < _GRADIENT_CHECK_BATCH:
-            self._has_seen_gradient = self._has_gradient()
-
-    def _has_gradient(self) -> bool:
-        module = self._trainer.lightning_module
-        parameters: set[Tensor] = set(module.parameters())
-        if self._guard is not None:
-            if self._guard.has_seen_gradient:
-                return True
-            parameters -= set(shared_parameters(module).values())  # DDP may have written zeros.
-        return any(x.grad is not None for x in parameters)
+            self._has_seen_gradient = self.ddp.has_gradient(self._trainer.lightning_module)
 
     def end_batch(self, index: int) -> None:
         """Call this after each training batch, before the checkpoint callbacks."""
@@ -175,8 +124,11 @@ class Safeguards:
         self._batch_count += 1
         if self._batch_count == _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
-        if self.world is not None and not self._trainer.lightning_module.automatic_optimization:
-            self._agree_on_global_step(self.world)
+        if (
+            self.coordinator is not None
+            and not self._trainer.lightning_module.automatic_optimization
+        ):
+            self._agree_on_global_step(self.coordinator)
 
     def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
         """Run the validation that may follow a batch, after all hooks of that batch."""
@@ -185,14 +137,14 @@ class Safeguards:
         else:
             self.batches.advance(loop, validate, fetcher)
 
-    def _agree_on_global_step(self, world: Exchange) -> None:
+    def _agree_on_global_step(self, coordinator: Coordinator) -> None:
         """Count the optimizer steps of the rank that has taken most, on all ranks.
 
         Otherwise, only some ranks would reach ``max_steps`` or enter ``ModelCheckpoint``.
         """
         trainer = self._trainer
         own = trainer.global_step - self._borrowed_steps
-        (most,) = max(gather_integers(world, "count_steps", own))
+        (most,) = max(coordinator.gather_integers("count_steps", own))
         progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
         difference = most - trainer.global_step
         progress.ready += difference
@@ -205,8 +157,8 @@ class Safeguards:
         """Call this after each training epoch, before the checkpoint callbacks."""
         if self.batches is not None:
             self.batches.end_epoch()
-        elif self.world is not None:
-            check_epoch_was_not_empty(self._trainer, self.world)
+        elif self.coordinator is not None:
+            check_epoch_was_not_empty(self._trainer, self.coordinator)
 
     def end_training(self) -> None:
         """Call this when training has ended without an exception."""
@@ -217,8 +169,8 @@ class Safeguards:
         trainer = self._trainer
         expects_gradient = self._has_run_backward and optimizes_something(trainer)
         rows = [[int(expects_gradient), int(self._has_seen_gradient)]]
-        if self.world is not None:
-            rows = gather_integers(self.world, "count_gradients", *rows[0])
+        if self.coordinator is not None:
+            rows = self.coordinator.gather_integers("count_gradients", *rows[0])
         elif trainer.world_size > 1:
             return
         is_expected = any(expected for expected, _ in rows)
@@ -234,18 +186,8 @@ class Safeguards:
 
     def close(self) -> None:
         """Remove all hooks."""
-        self.end_roll_call()
-        if self._guard is not None:
-            self._guard.close()
-        for handle in self._handles:
-            handle.remove()
-
-
-def _count(increment: int) -> int:
-    group = default_group()
-    assert group is not None
-    what = f"the count of Trainers that rank {group.rank()} read from the store"
-    return add_to_counter(counters(group), _ROLL_CALL, increment, what)
+        self._roll_call.withdraw()
+        self.ddp.close()
 
 
 def _wraps_in_its_own_way(strategy: object) -> bool:

@@ -21,14 +21,13 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from adapters.lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
-from collectives.training.agreement import max_integers
-from collectives.utils.classes import is_instance
+from collectives.integration import is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from types import ModuleType
 
-    from collectives import Exchange
+    from collectives.integration import Coordinator
 
     Handler = Callable[[int, Any], object]
 
@@ -45,13 +44,13 @@ class DeferredSignals:
 
     Args:
         trainer: The Trainer.
-        world: An Exchange over all of its ranks, each of which must make the same calls.
+        coordinator: The coordinator of all of its ranks, each of which must make the same calls.
         package: ``lightning.pytorch`` or ``pytorch_lightning``.
     """
 
-    def __init__(self, trainer: Any, world: Exchange, package: ModuleType) -> None:
+    def __init__(self, trainer: Any, coordinator: Coordinator, package: ModuleType) -> None:
         self._trainer = trainer
-        self._world = world
+        self._coordinator = coordinator
         self._connector = trainer._signal_connector  # private Lightning API
         self._exception_type = package.utilities.exceptions.SIGTERMException
         self._handlers: dict[int, list[Handler]] = {}
@@ -195,8 +194,8 @@ class DeferredSignals:
         """Serve any rank's signals, and plan the meetings for the validation ``own`` describes."""
         noted = [number in self._noted for number in self._numbers]
         own_ms = int(1000 * (time.monotonic() - self._met_at))
-        highest, negated, elapsed_ms, any_may_stop, *noted_anywhere = max_integers(
-            self._world, name, own, -own, own_ms, may_stop, *noted
+        highest, negated, elapsed_ms, any_may_stop, *noted_anywhere = (
+            self._coordinator.max_integers(name, own, -own, own_ms, may_stop, *noted)
         )
         lowest = -negated
         batches_per_period = self._stride * _PERIOD_MS // max(elapsed_ms, 1)

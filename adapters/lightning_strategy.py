@@ -13,16 +13,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives.errors import ContextError
-from collectives.runtime.bind import default_group
-from collectives.training.ddp import needs_ddp
-from collectives.training.gradients import share_overflows
-from collectives.training.parts import find_parts
-from collectives.utils.classes import is_instance
-from collectives.utils.overrides import override, restore
-from collectives.utils.torch_internals import ignored_by_ddp
+from collectives.integration import (
+    find_parts,
+    is_all_local,
+    is_instance,
+    override,
+    restore,
+    unsync_scaler,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,7 +80,7 @@ def continue_alone(strategy: Any) -> None:
 
     Rank 0 can then still save a model of which it has all weights. A new process group ends this.
     """
-    group = default_group()
+    group = dist.group.WORLD
     if group is not None and is_plain_ddp(strategy):
         broken = weakref.ref(group)
         for name in ("barrier", "broadcast", "reduce_boolean_decision"):
@@ -88,7 +90,7 @@ def continue_alone(strategy: Any) -> None:
 def _unless_broken(
     broken: Callable[[], object], _strategy: Any, collective: Method, *args: Any, **kwargs: Any
 ) -> Any:
-    group = default_group()
+    group = dist.group.WORLD
     if group is None or group is not broken():
         return collective(*args, **kwargs)
     return args[0] if args else kwargs.get("obj", kwargs.get("decision"))  # This rank's own value.
@@ -101,8 +103,12 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
     if parts is not None:
         parts.prepare()
     scaler = getattr(strategy.precision_plugin, "scaler", None)
-    if scaler is not None:
-        share_overflows(scaler, None if parts is None else parts.exchange)
+    if scaler is None:
+        return
+    if parts is None:
+        unsync_scaler(scaler)  # The Trainer may have run a marked module before.
+    else:
+        parts.sync_scaler(scaler)
 
 
 def _clip_grad_by_norm(
@@ -171,7 +177,7 @@ def extend_fabric(fabric: Any, parts: LocalParts) -> None:
     """Prepare the parts, and extend Fabric's strategy for them."""
     strategy = fabric.strategy
     _check_supported(strategy, parts)
-    is_launched = default_group() is not None or fabric.world_size == 1
+    is_launched = dist.is_initialized() or fabric.world_size == 1
     if is_launched:  # The model may never be set up as a whole.
         parts.prepare(is_final=False)
     scaler = getattr(strategy.precision, "scaler", None)
@@ -187,12 +193,6 @@ def extend_fabric(fabric: Any, parts: LocalParts) -> None:
         override(strategy, "clip_gradients_norm", partial(_clip_gradients_norm, parts))
 
 
-def _is_all_local(module: nn.Module) -> bool:
-    """Return whether DDP would refuse a module that is marked, or belongs to one that is."""
-    is_marked = find_parts(module) is not None or bool(ignored_by_ddp(module))
-    return is_marked and not needs_ddp(module)
-
-
 def _setup_module(
     latest: LocalParts, _strategy: Any, setup_module: Method, module: nn.Module
 ) -> Any:
@@ -201,7 +201,7 @@ def _setup_module(
         parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
     elif not latest.is_prepared or module in latest.module.modules():
         latest.prepare()
-    if _is_all_local(module):
+    if is_all_local(module):
         return module
     wrapped = setup_module(module)
     if parts is not None and isinstance(wrapped, DistributedDataParallel):
@@ -219,7 +219,7 @@ def _setup_optimizer(
 
 
 def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **kwargs: Any) -> Any:
-    if _is_all_local(getattr(module, "module", module)):
+    if is_all_local(getattr(module, "module", module)):
         return nullcontext()  # Fabric would miss the wrapper.
     return no_sync(module, *args, **kwargs)
 

@@ -6,39 +6,26 @@ Accelerate and DeepSpeed.
 
 from __future__ import annotations
 
+import copy
 import os
 import weakref
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed as dist
 
-# These names are public, although they are missing from __all__.
-from torch.distributed import (  # type: ignore[attr-defined]
-    HashStore,
-    PrefixStore,
-    Store,
-)
-
-from collectives import integration
-from collectives.errors import ArgumentError, CollectivesError, ContextError
-from collectives.runtime.bind import (
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import (
     GroupChoice,
-    GroupOrFunction,
-    bind_torch,
+    Job,
     check_not_in_dataloader_worker,
-    default_group,
-    is_lightning_module,
+    find_context,
+    is_instance,
+    leave_groups,
 )
-from collectives.runtime.device import pick_device
-from collectives.runtime.launch import Launch, address_of, find_launch, unfinished_launch
-from collectives.runtime.store import connect_store
-from collectives.utils.reporting import at_rank
-from collectives.utils.settings import check_timeout
-from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import TracebackType
 
     from torch.distributed import ProcessGroup
@@ -86,7 +73,7 @@ class RawDDPAdapter:
 
     def __init__(
         self,
-        group: GroupOrFunction | None = None,
+        group: ProcessGroup | Callable[[], ProcessGroup | None] | None = None,
         *,
         device: torch.device | str | None = None,
         backend: str | None = None,
@@ -95,12 +82,10 @@ class RawDDPAdapter:
         size: int | None = None,
         alone: bool = False,
     ) -> None:
-        check_timeout(timeout)
-        self._choice = GroupChoice(group, alone=alone)
         self._device = None if device is None else torch.device(device)
-        self._backend, self._timeout = backend, timeout
-        self._explicit_launch = _as_launch(rank, size)
-        self._owned_group: ProcessGroup | None = None
+        self._job = Job("RawDDPAdapter", device=self._device, backend=backend, timeout=timeout)
+        self._choice = GroupChoice(group, alone=alone)
+        self._rank_and_size = _check_rank_and_size(rank, size)
         self._last_group: weakref.ref[ProcessGroup] | None = None
         self._last_size = 1
         self._pickling_pid: int | None = None
@@ -109,8 +94,8 @@ class RawDDPAdapter:
         """Exclude the process group and the rank, which are only valid in this process."""
         return {
             **self.__dict__,
-            "_owned_group": None,
-            "_explicit_launch": None,
+            "_job": copy.copy(self._job),  # The copy owns no group.
+            "_rank_and_size": None,
             "_last_group": None,
             "_last_size": 1,
             "_pickling_pid": os.getpid(),
@@ -123,11 +108,9 @@ class RawDDPAdapter:
             ContextError: If the rendezvous or ``init_process_group`` fails.
         """
         check_not_in_dataloader_worker()
-        if default_group() is None and not self._choice.alone:
-            launch = self._find_launch()
-            if launch is not None:
-                self._init_process_group(launch)
-                self._owned_group = default_group()
+        if self._lacks_group():
+            self._check_not_pickled()
+            self._job.start(rank_and_size=self._rank_and_size)
         return self
 
     def __exit__(
@@ -144,16 +127,13 @@ class RawDDPAdapter:
         Raises:
             PeerLost: If another rank does not reach the end of its ``with`` block.
         """
-        group, self._owned_group = self._owned_group, None
-        if error is not None and group is not None:
-            integration.leave_all_groups(error)  # The end of this block is the end of every group.
-        elif error is not None:
-            integration.leave_groups(self._borrowed_groups(), error)
-        if group is None or error is not None or default_group() is not group:
-            return
-        reason = "reached the end of its block"
-        del group  # This reference would keep the group's threads and sockets alive.
-        integration.destroy_default_group(reason, self._timeout)
+        if not self._job.owns_group:
+            if error is not None:
+                leave_groups(self._borrowed_groups(), error)
+        elif error is None:
+            self._job.end("reached the end of its block")
+        else:
+            self._job.abort(error)  # The end of this block is the end of every group.
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.
@@ -163,17 +143,21 @@ class RawDDPAdapter:
                 usable process group.
         """
         check_not_in_dataloader_worker()
-        if default_group() is None and not self._choice.alone:
+        if self._lacks_group():
             if self._last_size > 1:
                 raise ContextError(
                     f"RawDDPAdapter: the process group of {self._last_size} ranks was destroyed."
                     f" {_HINT}. To continue as a single process, create a new adapter"
                 )
-            self._find_launch()  # This validates the launcher's variables.
-        launch = self._explicit_launch
-        explicit = None if launch is None else (launch.rank, launch.size)
-        context = bind_torch(
-            self._choice, "script", _HINT, device=self._device, rank_and_size=explicit
+            self._check_not_pickled()
+            if self._rank_and_size is None:
+                self._job.check_launcher()
+        context = find_context(
+            self._choice,
+            source="script",
+            hint=_HINT,
+            device=self._device,
+            rank_and_size=self._rank_and_size,
         )
         self._last_group = None if context.group is None else weakref.ref(context.group)
         self._last_size = context.size
@@ -181,7 +165,7 @@ class RawDDPAdapter:
 
     def adopt(self, parts: LocalParts) -> None:
         """Prepare a model with rank-local parts. :func:`~collectives.rank_local` calls this."""
-        if is_lightning_module(parts.module):
+        if is_instance(parts.module, "LightningModule"):
             raise ContextError(
                 f"{parts.operation}: a RawDDPAdapter cannot make Lightning clip and save the parts"
                 " of a LightningModule; use LightningAdapter(self), or FabricAdapter(fabric)"
@@ -194,85 +178,25 @@ class RawDDPAdapter:
             return []
         group = self._choice.group
         if group is None:
-            group = default_group()
+            group = dist.group.WORLD
         elif callable(group):
             # The function may create the group, which would block until all ranks do the same.
             group = None if self._last_group is None else self._last_group()
         return [] if group is None else [group]
 
-    def _find_launch(self) -> Launch | None:
-        if self._explicit_launch is not None:
-            return self._explicit_launch
+    def _lacks_group(self) -> bool:
+        return not dist.is_initialized() and not self._choice.alone
+
+    def _check_not_pickled(self) -> None:
+        """Raise in another process, where the launcher's variables may be those of its parent."""
         if self._pickling_pid not in (None, os.getpid()):
             raise ContextError(
                 "RawDDPAdapter: expected a default process group, because the adapter was"
                 f" pickled in another process. {_HINT}. For a single process, pass alone=True"
             )
-        if problem := unfinished_launch(os.environ):
-            raise ContextError(
-                f"RawDDPAdapter: {problem}. Launch the script with torchrun, or set RANK,"
-                " WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
-            )
-        return find_launch(os.environ)
-
-    def _init_process_group(self, launch: Launch) -> None:
-        """Initialize the default group in a helper thread, because its waits ignore Ctrl-C."""
-        cpu_only = self._device is None and self._backend in ("gloo", "mpi")
-        device = torch.device("cpu") if cpu_only else pick_device(launch.local_rank, self._device)
-
-        def initialize() -> None:
-            store = HashStore() if launch.size == 1 else _rendezvous(launch, self._timeout)
-            _set_device(device)  # The current device is thread-local.
-            dist.init_process_group(
-                self._backend or ("gloo" if device.type == "cpu" else None),
-                store=store,
-                rank=launch.rank,
-                world_size=launch.size,
-                timeout=timedelta(seconds=self._timeout),
-                device_id=None if device.type == "cpu" else device,
-            )
-
-        here = at_rank(launch)
-        try:
-            # The margin lets the rendezvous raise first, since its error names the missing ranks.
-            call_with_timeout(initialize, self._timeout + 2)
-        except CallTimeoutError:
-            host, port = address_of(launch, os.environ)
-            raise ContextError(
-                f"RawDDPAdapter: expected all ranks to connect at {host}:{port} within"
-                f" {self._timeout:g} s {here}. Check the logs of the other ranks, or change"
-                " MASTER_PORT if another program is using it"
-            ) from None
-        except (CollectivesError, RuntimeError, ValueError, AssertionError) as error:
-            message = f"RawDDPAdapter: cannot initialize the process group {here}: {error}"
-            if "connectFullMesh" in str(error):
-                message += (
-                    ". To find the cause, run `python -m collectives doctor` in place of the script"
-                )
-            raise ContextError(message) from error
-        _set_device(device)
 
 
-def _rendezvous(launch: Launch, timeout: float) -> Store:
-    """Wait for all ranks, and return a store whose keys are private to this attempt."""
-
-    def attempt() -> Store:
-        store = PrefixStore("RawDDPAdapter", connect_store(launch, timeout))
-        return integration.rendezvous(store, launch.rank, launch.size, timeout)
-
-    try:
-        return attempt()
-    except dist.DistNetworkError:
-        # This rank may have reached the store of the previous group just before rank 0 closed it.
-        return attempt()
-
-
-def _set_device(device: torch.device) -> None:
-    if device.type != "cpu":
-        torch.get_device_module(device).set_device(device)
-
-
-def _as_launch(rank: int | None, size: int | None) -> Launch | None:
+def _check_rank_and_size(rank: int | None, size: int | None) -> tuple[int, int] | None:
     if rank is None and size is None:
         return None
     if rank is None or size is None or not 0 <= rank < size:
@@ -280,4 +204,4 @@ def _as_launch(rank: int | None, size: int | None) -> Launch | None:
             f"RawDDPAdapter: expected both rank= and size= with 0 <= rank < size, got {rank=} and"
             f" {size=}. Under a launcher, omit both"
         )
-    return Launch("the script", rank, size, rank, 0, one_host=True, job="")
+    return rank, size

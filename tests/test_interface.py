@@ -35,13 +35,17 @@ PUBLIC_NAMES = {
         PendingDropped
         TopologyError
     """,
-    "collectives.integration": "Tracker destroy_default_group leave_all_groups leave_groups"
-    " rendezvous",
+    "collectives.integration": """
+        Coordinator DDPGuard GroupChoice Job RollCall Tracker check_not_in_dataloader_worker
+        complete_context find_context find_parts is_all_local is_instance leave_groups needs_ddp
+        override restore unsync_scaler
+    """,
     "collectives.nn": "ClipLoss SigLipLoss gradient_cache ring_attention scan_states zigzag",
     "collectives.parallel": """
         ShardedTensor context_parallel distributed_sampler domain_parallel from_local full_tensor
         local_map metric_sync_fn remove_parallelism set_gather_debug_mode shard to_local
     """,
+    "collectives.parallel.integration": "replicate_batches",
     "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",
     "collectives.topology": "Cartesian Graph Mesh Ring Schedule Shift Topology",
 }

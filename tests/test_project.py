@@ -98,6 +98,11 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "collectives/utils/reporting.py": "f'(rank {rank} of {size})'",
         "collectives/peer.py": "f'rank {peer} of {size} did not report'",
         "collectives/own.py": "self._cache = {}; other._cache.clear()",
+        "collectives/__init__.py": "from .own import Exchange",
+        "collectives/integration/__init__.py": "__all__ = ['Tracker']",
+        "collectives/parallel/integration.py": "__all__ = ['replicate_batches']",
+        "adapters/good.py": "from collectives.integration import Tracker; self._cache.clear()",
+        "adapters/hf_trainer.py": "from collectives.parallel.integration import replicate_batches",
         "tests/test_good.py": "from tests.support import docs",
     }
     forbidden = {
@@ -109,6 +114,12 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "benchmarks/f.py": "from tests.support import docs",
         "collectives/g.py": "f'failed (rank {rank} of {size})'",
         "adapters/h.py": "('failed (rank'\n f' {dist.get_rank()} of'\n f' {size})')",
+        "adapters/i.py": "if TYPE_CHECKING:\n    from collectives.new_package import Axis",
+        "adapters/j.py": "from collectives import own",
+        "adapters/k.py": "import collectives",
+        "adapters/l.py": "from collectives.integration import registry",
+        "adapters/m.py": "from collectives.parallel.integration import replicate_batches",
+        "adapters/n.py": "exchange._cache.clear()",
     }
     for name, source in (allowed | forbidden).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

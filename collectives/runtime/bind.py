@@ -6,11 +6,10 @@ wrong, such as launched processes that each run as an independent job.
 
 from __future__ import annotations
 
-import inspect
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Union, cast
+from typing import TYPE_CHECKING, Union, cast
 
 import torch
 from torch import distributed as dist
@@ -145,27 +144,9 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
     )
 
 
-_MISSING = object()
-
-
-def has_attributes(candidate: object, *names: str) -> bool:
-    """Return whether an instance has all the given attributes, without evaluating properties."""
-    if isinstance(candidate, type):
-        return False
-    return all(inspect.getattr_static(candidate, name, _MISSING) is not _MISSING for name in names)
-
-
 def is_lightning_module(candidate: object) -> bool:
     """Return whether an object is a LightningModule of either package."""
     return is_instance(candidate, "LightningModule")
-
-
-def bind_runtime(runtime: Any, choice: GroupChoice, source: str, hint: str) -> Context:
-    """Return the validated context of a Trainer or Fabric. See :func:`bind`."""
-    ranks = runtime.global_rank, runtime.world_size, runtime.local_rank, runtime.node_rank
-    strategy = runtime.strategy
-    reported = Context(*ranks, with_index(strategy.root_device), None, source)
-    return bind(reported, choice, hint, strategy)
 
 
 def bind_torch(

@@ -42,7 +42,11 @@ def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
 
 
 def needs_ddp(module: nn.Module) -> bool:
-    """Return whether DDP has a gradient to average. Otherwise, it refuses the module."""
+    """Return whether a module has a trainable parameter that DDP does not ignore.
+
+    Otherwise, ``DistributedDataParallel`` refuses the module. It ignores rank-local parts once they
+    have been prepared.
+    """
     return any(x.requires_grad for x in shared_parameters(module).values())
 
 

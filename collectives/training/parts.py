@@ -153,7 +153,38 @@ def independent_replicas(
 
 
 def find_parts(module: object) -> LocalParts | None:
-    """Return the mark of a module, or of the module that it wraps with DDP."""
+    """Return the rank-local parts of a module, or of the module that it wraps with DDP.
+
+    The result is ``None`` unless :func:`~collectives.rank_local` or
+    :func:`~collectives.independent_replicas` has marked that module. Besides the methods for plain
+    loops, :class:`~collectives.LocalParts` has the following ones for adapters. A run calls them in
+    this order, on all ranks:
+
+    ``prepare()``
+        Starts a run. Call it once the model is on its device, and before DDP wraps it. Pass
+        ``is_final=False`` if the weights may still be initialized before a further call.
+        ``is_prepared`` tells whether a run has started.
+    ``watch(ddp)``
+        Checks the DDP wrapper, if the model needs one.
+    ``check_optimizers(optimizers)``
+        Raises for an optimizer that needs the same parameters on all ranks.
+    ``start_backward()`` and ``finish_backward(is_accumulating=...)``
+        Optionally surround a backward pass, to decide when ranks that hold the same part average
+        their gradients. ``has_copies`` tells whether there are such ranks.
+    ``write_checkpoint(path, checkpoint, optimizers, write)``
+        Saves a directory with the framework's function ``write(checkpoint, file)``. If the
+        framework may have rebuilt the state dict, pass it through ``label(state_dict)`` first.
+        ``read_own_checkpoint(path, read)`` returns this rank's checkpoint again.
+    ``warn_if_drifted()``
+        Warns if the shared parameters differ between ranks.
+    ``carry_all_parts()``
+        Adds all parts to the state dict of rank 0, for a launcher that keeps only that one.
+    ``end_run()``
+        Removes the hooks from the parameters.
+
+    Its attributes ``module``, ``exchange`` and ``independent`` describe the marking call, and
+    ``operation`` is the name of that call for error messages.
+    """
     if isinstance(module, DistributedDataParallel):
         module = module.module
     parts = getattr(module, _ATTRIBUTE, None)

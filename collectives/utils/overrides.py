@@ -31,7 +31,22 @@ class _InterceptedMethod:
 def override(target: object, name: str, function: Callable[..., Any]) -> None:
     """Make ``target.name(*args)`` call ``function(target, original_method, *args)``.
 
-    This replaces an earlier override of the same method.
+    Other objects of the same class are not affected. The override follows its object through
+    ``copy.deepcopy`` and ``pickle``. It replaces an earlier override of the same method.
+
+    Args:
+        target: The object.
+        name: The name of one of its methods.
+        function: The replacement. It must be importable if ``target`` will be pickled.
+
+    Example:
+        >>> layer = torch.nn.Identity()
+        >>> override(layer, "forward", lambda _layer, forward, x: 2 * forward(x))
+        >>> layer(3)
+        6
+        >>> restore(layer, "forward")
+        >>> layer(3)
+        3
     """
     restore(target, name)
     vars(target)[name] = _InterceptedMethod(target, name, function, vars(target).get(name))

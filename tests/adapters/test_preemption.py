@@ -31,7 +31,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
 
-from adapters import lightning_safeguards, lightning_signals
+from adapters import lightning_signals
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring, compat, rank_local, read_checkpoint
@@ -495,7 +495,7 @@ def test_uneven_validation_with_other_collectives(rank: int, case: str, tmp_path
 def test_meetings_wait_as_long_as_the_strategy(
     rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lightning_safeguards, "PATIENCE", 0.1)
+    monkeypatch.setattr("collectives.integration.coordination.PATIENCE", 0.1)
     model = Preemptible()
     if rank == 0:
         call_at(model, "epoch end", lambda: time.sleep(2))

@@ -24,7 +24,6 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     TCPStore,
 )
 
-from adapters import lightning_safeguards
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, errors
 from collectives.autograd import fsdp
@@ -38,6 +37,7 @@ from collectives.errors import (
     MalformedRecord,
     PeerLost,
 )
+from collectives.integration import RollCall
 from collectives.runtime.launch import Launch
 from collectives.testing import simulate
 from collectives.tools.doctor import Checkup
@@ -394,9 +394,9 @@ def test_forged_endpoints_open_only_a_few_sockets() -> None:
 @pytest.mark.ranks(2)
 def test_roll_call_of_the_trainers_checks_its_counter() -> None:
     assert dist.group.WORLD is not None
-    agreement.counters(dist.group.WORLD).set(lightning_safeguards._ROLL_CALL, "garbage")
+    agreement.counters(dist.group.WORLD).set("Trainers", "garbage")
     with pytest.raises(MalformedRecord, match="count of Trainers"):
-        lightning_safeguards._count(1)
+        RollCall("Trainers").answer()
     dist.barrier()
 
 

@@ -1,32 +1,22 @@
-"""The interface for authors of adapters.
-
-An adapter needs only a ``context()`` method (see :class:`~collectives.Adapter`). This module serves
-adapters that do more. One that hooks into a training loop uses a :class:`Tracker`. One that creates
-the process group uses the functions.
-"""
+"""Applies the events of a training loop to the Exchange objects that the loop uses."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
-
-from .autograd.join import join
-from .engine.registry import registry
-from .engine.rendezvous import Rendezvous
-from .errors import ContextError, ExchangeClosed, ExchangeError
-from .runtime.bind import default_group
-from .training.report import Meter, report
+from ..autograd.join import join
+from ..errors import ContextError, ExchangeClosed, ExchangeError
+from ..training.report import Meter, report
+from ..utils.torch_internals import is_view, preserve_version_counter, swap_tensors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
     from torch import Tensor
-    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
-    from .engine.communicator import Communicator
-    from .exchange import Exchange
+    from ..engine.communicator import Communicator
+    from ..exchange import Exchange
 
 
 class Tracker:
@@ -41,7 +31,8 @@ class Tracker:
 
     Example:
         >>> def program(adapter):
-        ...     tracker, weight = Tracker(), torch.ones(1, requires_grad=True)
+        ...     tracker = Tracker()
+        ...     weight = torch.ones(1, requires_grad=True)
         ...     exchange = Exchange(Ring, adapter)
         ...     tracker.track(exchange)
         ...     for _ in range(3):
@@ -58,6 +49,7 @@ class Tracker:
         self._profiler = profiler
         self._communicators: list[Communicator] = []
         self._meter = Meter()
+        self._swapped_leaf: tuple[Tensor, Tensor] | None = None
 
     def track(self, exchange: Exchange, *, counted: bool = True) -> None:
         """Start tracking ``exchange``, unless it is closed or has no process group.
@@ -87,6 +79,37 @@ class Tracker:
         for communicator in self._usable_communicators():
             loss = join(communicator, loss)
         return loss
+
+    def join_in_place(self, loss: Tensor) -> bool:
+        """Like :meth:`join`, for a hook that sees the loss but cannot replace it.
+
+        The value of ``loss`` stays the same. Call :meth:`restore_loss` after the backward pass,
+        even if it raises.
+
+        Returns:
+            Whether there was anything to join.
+        """
+        joined = self.join(loss)
+        if joined is loss:
+            return False
+        # Autograd forbids in-place operations on leaves and on many views, so these are swapped.
+        # That is not possible after retain_grad().
+        if loss.is_leaf and loss.requires_grad:
+            swap_tensors(loss, joined)
+            self._swapped_leaf = (loss, joined)
+        elif is_view(loss) and not loss.retains_grad:
+            swap_tensors(loss, joined)
+            self._swapped_leaf = None
+        else:
+            with preserve_version_counter(loss):
+                loss.copy_(joined)
+        return True
+
+    def restore_loss(self) -> None:
+        """Undo :meth:`join_in_place` if the loss was a leaf, which may be used again."""
+        if self._swapped_leaf is not None:
+            swap_tensors(*self._swapped_leaf)
+            self._swapped_leaf = None
 
     def end_step(self) -> None:
         """Drop the exchanges that were never joined, which frees their autograd graphs."""
@@ -167,70 +190,3 @@ class Tracker:
 
     def _usable_communicators(self) -> list[Communicator]:
         return [communicator for communicator in self._communicators if communicator.usable()]
-
-
-def rendezvous(store: Store, rank: int, size: int, timeout: float) -> Store:
-    """Wait for all ranks, and return a store for ``init_process_group``.
-
-    Unlike PyTorch's ``env://`` rendezvous, this names the ranks that are missing. The keys of the
-    returned store are private to this attempt, so gloo cannot read the addresses from before a
-    torchrun restart (pytorch/pytorch#135712).
-
-    Args:
-        store: A store that all ranks are connected to.
-        rank: The global rank.
-        size: The world size.
-        timeout: The timeout in seconds.
-
-    Raises:
-        CollectivesError: If a rank does not arrive in time.
-    """
-    return PrefixStore(Rendezvous(store, rank, size).run(timeout).run, store)
-
-
-def leave_all_groups(exception: BaseException) -> None:
-    """Tell the other ranks of every process group that ``exception`` is ending this process.
-
-    Their exchanges raise ``PeerLost``. After ``sys.exit(0)``, only those that wait for this rank
-    do. This process cannot exchange afterward.
-    """
-    reason, failed = _reason_to_leave(exception)
-    registry.leave_all(reason, failed=failed)
-
-
-def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> None:
-    """Like :func:`leave_all_groups`, for an exception that concerns only some groups, or none.
-
-    The other groups remain usable if the exception is caught. If it is not, their ranks learn of it
-    when this process exits.
-    """
-    reason, failed = _reason_to_leave(exception)
-    registry.leave(groups, reason, failed=failed)
-
-
-def _reason_to_leave(exception: BaseException) -> tuple[str, bool]:
-    if isinstance(exception, SystemExit) and not exception.code:
-        return "exited", False
-    return f"raised {type(exception).__name__}: {exception}", True
-
-
-def destroy_default_group(reason: str, timeout: float) -> None:
-    """Wait until all ranks have called this, and then destroy the default process group.
-
-    The caller must hold no reference to the group, which would keep its threads and sockets alive.
-
-    Args:
-        reason: What to report to ranks that still exchange with this one, as the predicate of a
-            sentence, such as "finished training".
-        timeout: The timeout in seconds.
-
-    Raises:
-        ContextError: If there is no default process group.
-        PeerLost: If another rank has failed or does not arrive in time.
-    """
-    group = default_group()
-    if group is None:
-        raise ContextError("destroy_default_group: expected a default process group, got none")
-    registry.shut_down(group, reason, timeout)
-    del group  # This reference would keep the group alive as well.
-    registry.destroy_default_group()

@@ -1,0 +1,76 @@
+"""Reads the ranks and the data loaders of a Trainer or Fabric, and changes nothing."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, deque
+from typing import Any
+
+from collectives import Context
+from collectives.integration import GroupChoice, complete_context
+
+
+def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -> Context:
+    """Return the validated context of a Trainer or Fabric, which have the same attributes."""
+    reported = Context(
+        rank=runtime.global_rank,
+        size=runtime.world_size,
+        local_rank=runtime.local_rank,
+        node_rank=runtime.node_rank,
+        device=runtime.strategy.root_device,
+        group=None,
+        source=source,
+    )
+    return complete_context(reported, choice, hint=hint, strategy=runtime.strategy)
+
+
+def running_loaders(trainer: Any) -> list[object]:
+    """Return the data loaders of the loop that a Trainer is running."""
+    if trainer.training:
+        loaders = trainer.train_dataloader
+    elif trainer.testing:
+        loaders = trainer.test_dataloaders
+    elif trainer.predicting:
+        loaders = trainer.predict_dataloaders
+    else:
+        loaders = trainer.val_dataloaders
+    return [loader for loader in flatten_loaders(loaders) if loader is not None]
+
+
+def flatten_loaders(loaders: Any) -> list[object]:
+    """Return the loaders in nested containers. A subclass of a container may itself be a loader."""
+    is_named_tuple = isinstance(loaders, tuple) and hasattr(loaders, "_fields")
+    if type(loaders) in (dict, OrderedDict, defaultdict):
+        children = loaders.values()
+    elif type(loaders) in (list, tuple, deque) or is_named_tuple:
+        children = loaders
+    else:
+        return [loaders]
+    flat = []
+    for child in children:
+        flat += flatten_loaders(child)
+    return flat
+
+
+def count_evaluation_batches(trainer: Any, loader: object) -> int | None:
+    """Return how many batches a Trainer takes from one of its evaluation loaders, if it knows."""
+    if trainer.state.fn == "predict":
+        loaders = trainer.predict_dataloaders
+        counts = trainer.num_predict_batches
+    elif trainer.state.fn == "test":
+        loaders = trainer.test_dataloaders
+        counts = trainer.num_test_batches
+    elif trainer.sanity_checking:
+        loaders = trainer.val_dataloaders
+        counts = trainer.num_sanity_val_batches
+    else:
+        loaders = trainer.val_dataloaders
+        counts = trainer.num_val_batches
+
+    if isinstance(loaders, dict):
+        loaders = list(loaders.values())
+    elif not isinstance(loaders, (list, tuple)):
+        loaders = [loaders]
+    for candidate, count in zip(loaders, counts, strict=False):
+        if candidate is loader and isinstance(count, int):  # An unknown count is infinite.
+            return count
+    return None

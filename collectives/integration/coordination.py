@@ -1,0 +1,131 @@
+"""Lets the ranks of a training loop find each other, and compare their progress between steps."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from torch import distributed as dist
+
+from ..errors import ArgumentError, CollectivesError, ContextError, MalformedRecord
+from ..exchange import Exchange
+from ..runtime.bind import GroupAdapter, default_group
+from ..topology import Ring
+from ..training.agreement import PATIENCE, counters, gather_integers, make_patient, max_integers
+from ..utils.records import add_to_counter
+from ..utils.reporting import rank_error
+from ..utils.settings import MAX_TIMEOUT
+
+if TYPE_CHECKING:
+    import torch
+
+
+class Coordinator:
+    """Compares a few integers among all ranks of the default process group, between two steps.
+
+    A framework's own collectives hang if only some ranks reach them. With a coordinator, the ranks
+    can find that out first, and raise. Its calls run on the host, so they do not synchronize a
+    device. All ranks must make the same calls, but creating the object communicates nothing.
+
+    Between steps, a rank may be writing a checkpoint, so a slow rank gets at least 30 minutes. A
+    rank that has failed is noticed as in any other exchange.
+
+    Args:
+        device: The device of this rank.
+        timeout: The seconds to wait for a slow rank, if that should be longer than 30 minutes.
+
+    Attributes:
+        exchange: The Exchange that carries the calls. Pass it to :meth:`Tracker.track` with
+            ``counted=False``, so that ranks that wait in it learn of an exception on this one.
+
+    Example:
+        >>> coordinator = Coordinator(torch.device("cpu"))
+        >>> coordinator.gather_integers("count_batches", 7, 2)  # There is one row per rank.
+        [[7, 2]]
+    """
+
+    def __init__(self, device: torch.device, *, timeout: float = 0.0) -> None:
+        seconds = min(max(timeout, PATIENCE), MAX_TIMEOUT)
+        adapter = GroupAdapter(default_group, device)
+        self.exchange = make_patient(Exchange(Ring, adapter, timeout=seconds))
+
+    def gather_integers(self, operation: str, *values: int) -> list[list[int]]:
+        """Return the values of each rank, in the order of the ranks.
+
+        Args:
+            operation: The name of this call in error messages. It must be the same on all ranks.
+            values: Integers that are not negative, and equally many on all ranks.
+
+        Raises:
+            ExchangeError: Communication failed, or another rank made a different call.
+        """
+        return gather_integers(self.exchange, operation, *values)
+
+    def max_integers(self, operation: str, *values: int) -> list[int]:
+        """Return the maximum of each value over the ranks.
+
+        Unlike in :meth:`gather_integers`, the values may be negative, and the messages do not grow
+        with the number of ranks.
+        """
+        return max_integers(self.exchange, operation, *values)
+
+    def error(
+        self,
+        operation: str,
+        problem: str,
+        remedy: str,
+        *,
+        kind: type[CollectivesError] = ArgumentError,
+    ) -> CollectivesError:
+        """Return an exception whose message is ``operation: problem (rank r of n); remedy``."""
+        return rank_error(self.exchange, operation, problem, remedy, kind=kind)
+
+
+class RollCall:
+    """Counts the ranks that take part in something, without waiting for those that do not.
+
+    A program may create its adapter on only some ranks, and a :class:`Coordinator` would wait for
+    the others in vain. So each rank calls :meth:`answer` before a barrier that the framework runs
+    anyway, and :meth:`is_complete` after it. After a further barrier, it calls :meth:`withdraw`.
+
+    Args:
+        name: What is counted, such as ``"Trainers"``. Roll calls of the same name share one count
+            in the store of the default process group.
+
+    Attributes:
+        has_answered: Whether this rank has answered and not withdrawn.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.has_answered = False
+        self._name = name
+
+    def answer(self) -> None:
+        """Count this rank, unless it has answered already.
+
+        Raises:
+            ContextError: If there is no default process group.
+            MalformedRecord: If another program has overwritten the count.
+        """
+        if not self.has_answered:
+            self.has_answered = True
+            self._add(1)
+
+    def is_complete(self) -> bool:
+        """Return whether all ranks of the default process group have answered."""
+        return self.has_answered and self._add(0) >= dist.get_world_size()
+
+    def withdraw(self) -> None:
+        """Take this rank's answer back, if it has given one, so that the next count starts at 0."""
+        if self.has_answered:
+            self.has_answered = False
+            # The run may be ending because the store or the group is gone.
+            with suppress(dist.DistError, MalformedRecord, ContextError):
+                self._add(-1)
+
+    def _add(self, increment: int) -> int:
+        group = default_group()
+        if group is None:
+            raise ContextError("RollCall: expected a default process group, got none")
+        what = f"the count of {self._name} that rank {group.rank()} read from the store"
+        return add_to_counter(counters(group), self._name, increment, what)
