@@ -1,6 +1,18 @@
 """The adapter for a LightningModule that runs under a Trainer or Fabric.
 
 It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports neither.
+
+An Exchange calls the methods of :class:`LightningAdapter` (see :class:`~collectives.Adapter`):
+``context`` and ``attach`` when it is first used, and ``step`` in every exchange. The other
+direction, in which the Trainer's events reach the Exchange, starts in ``lightning_callback.py``::
+
+    lightning_callback     the callback that joins the loss, and drives the next four modules
+    lightning_safeguards   keeps fit from hanging when the ranks differ
+    lightning_batches      compares the ranks' numbers of batches
+    lightning_signals      defers SIGTERM and SLURM's requeue signal to the end of a batch
+    lightning_figures      logs the traffic
+    lightning_strategy     wraps, clips and saves a model with rank-local parts
+    lightning_state        reads the ranks and the data loaders of a Trainer
 """
 
 from __future__ import annotations
@@ -116,6 +128,7 @@ class LightningAdapter:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
+        # One of these two is set. They are Any because Lightning is not imported.
         self._module: Any = None
         self._trainer: Any = None
         if is_instance(module_or_trainer, "LightningModule"):
@@ -130,9 +143,14 @@ class LightningAdapter:
             )
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
         self._exchanges: WeakSet[Exchange] = WeakSet()
+        self._request_callback()
+
+    def _request_callback(self) -> None:
+        """Have the callback added to every later run of the Trainer, and to the current one."""
         if self._module is not None:
             override(self._module, "configure_callbacks", configure_callbacks)
         else:
+            # The module is unknown until the Trainer connects it to its strategy.
             override(self._trainer.strategy, "connect", connect)
         trainer = self._running_trainer()
         if trainer is not None:
@@ -162,25 +180,32 @@ class LightningAdapter:
             ContextError: If there is neither a Trainer nor a process group, or if the Trainer is
                 inconsistent with ``torch.distributed`` or the launcher.
         """
-        # Under Fabric, module.global_rank is 0 on every rank, so query Fabric itself.
-        if self._module is not None and self._module.fabric is not None:
-            return read_context(
-                self._module.fabric, self._choice, source="Fabric", hint=_FABRIC_HINT
-            )
+        fabric = self._find_fabric()
+        if fabric is not None:
+            # Under Fabric, module.global_rank is 0 on every rank, so query Fabric itself.
+            return read_context(fabric, self._choice, source="Fabric", hint=_FABRIC_HINT)
         trainer = self._find_trainer()
         if trainer is not None:
             return read_context(trainer, self._choice, source="Trainer", hint=_TRAINER_HINT)
+
+        # The module is used without Lightning, as in a unit test or a plain loop.
         if not dist.is_initialized() and not self._choice.alone:
             raise ContextError(
                 "LightningAdapter: no Trainer: expected a module that is attached to a Trainer, or"
                 f" a default process group. {_TRAINER_HINT}. In a unit test without a Trainer, use"
                 " LightningAdapter(module, alone=True)"
             )
-        device = None if self._module is None else self._module.device
+        device = None
+        if self._module is not None:
+            device = self._module.device
         return find_context(self._choice, source="process group", hint=_TRAINER_HINT, device=device)
 
     def attach(self, exchange: Exchange) -> None:
-        """Register an exchange with the Trainer. The exchange calls this when it binds."""
+        """Register an Exchange with the Trainer. It calls this when it binds to a process group.
+
+        Raises:
+            ContextError: If the module has rank-local parts, but is inside another LightningModule.
+        """
         self._exchanges.add(exchange)
         trainer = self._running_trainer()
         if trainer is None:
@@ -191,7 +216,8 @@ class LightningAdapter:
                 f"{parts.operation}: the marked module is not the one that the Trainer runs, so DDP"
                 " takes its parts for replicas; mark the outer LightningModule instead"
             )
-        install_callback(trainer).tracker.track(exchange)
+        callback = install_callback(trainer)
+        callback.tracker.track(exchange)
 
     def step(self) -> tuple[int, ...]:
         """Return the Trainer's progress, which ranks compare in every exchange.
@@ -200,23 +226,34 @@ class LightningAdapter:
             ``(current_epoch, batch_idx)`` of the training loop, followed by ``(dataloader_idx,
             batch_idx)`` inside a validation, test or prediction step. If the Trainer ignores
             epochs, the number of batches so far replaces the first two. The tuple is empty if no
-            Trainer is running.
+            Trainer is running. For example, it is ``(2, 99, 0, 5)`` in batch 5 of the validation
+            that follows batch 99 of epoch 2.
         """
         trainer = self._running_trainer()
         if trainer is None:
             return ()
-        callback = install_callback(trainer)  # The Tuner replaces all callbacks for a while.
+        # Each run has a new callback, and the Tuner replaces all callbacks for a while. So the
+        # current one may not yet know the Exchange objects that were attached earlier.
+        callback = install_callback(trainer)
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
-        progress: tuple[int, ...] = (trainer.current_epoch, trainer.fit_loop.batch_idx)
+
+        fit_loop = trainer.fit_loop
+        training_batch: tuple[int, ...]
         if callback.safeguards.ignores_epochs:
-            progress = (trainer.fit_loop.total_batch_idx,)
-        return progress + callback.evaluation_batch(trainer)
+            training_batch = (fit_loop.total_batch_idx,)
+        else:
+            training_batch = (trainer.current_epoch, fit_loop.batch_idx)
+        return training_batch + callback.evaluation_batch(trainer)
 
     def adopt(self, parts: LocalParts) -> None:
         """Make the Trainer wrap, clip and save a module with rank-local parts.
 
         :func:`~collectives.rank_local` calls this.
+
+        Raises:
+            ArgumentError: If the parts are those of another module.
+            ContextError: If it is too late in the Trainer's run, or its strategy is not DDP.
         """
         if parts.module is not self._module:
             raise ArgumentError(
@@ -225,29 +262,27 @@ class LightningAdapter:
                 ' path, such as "model.expert"'
             )
         trainer = self._running_trainer()
-        if trainer is None:
-            # The next run finds the parts. After a run, a loop of the user's may come first.
-            if self._find_trainer() is not None and dist.is_initialized():
-                parts.prepare(is_final=False)
+        if trainer is not None:
+            _check_not_too_late(trainer, parts)
+            extend_trainer(trainer, parts)
+            callback = install_callback(trainer)
+            callback.setup(trainer)
             return
-        if current_hook(trainer) not in ("setup", "configure_model"):
-            raise ContextError(
-                f"{parts.operation}: the Trainer has already overwritten the weights with those of"
-                f" rank 0; call {parts.operation} in __init__ or setup"
-            )
-        if is_spawned(trainer.strategy) and find_parts(parts.module) is None:
-            raise ContextError(
-                f"{parts.operation}: with ddp_spawn, the main process would keep only the part of"
-                f" rank 0; call {parts.operation} in __init__, even if setup creates the parts"
-            )
-        extend_trainer(trainer, parts)
-        install_callback(trainer).setup(trainer)
+        # The next run will find the parts and prepare them. But if an earlier run has left a
+        # process group, the user may train the module in a plain loop before that.
+        has_trainer = self._find_trainer() is not None
+        if has_trainer and dist.is_initialized():
+            parts.prepare(is_final=False)
 
     def ddp(self) -> DistributedDataParallel | None:
         """Return the DDP wrapper of the running Trainer, if it has one."""
         trainer = self._running_trainer()
-        model = None if trainer is None else trainer.strategy.model
-        return model if isinstance(model, DistributedDataParallel) else None
+        if trainer is None:
+            return None
+        model = trainer.strategy.model
+        if isinstance(model, DistributedDataParallel):
+            return model
+        return None
 
     def loaders(self) -> list[object]:
         """Return the data loaders of the loop that the Trainer is running, if it is running one."""
@@ -263,10 +298,36 @@ class LightningAdapter:
             return None
         return count_evaluation_batches(trainer, loader)
 
+    def _find_fabric(self) -> Any:
+        """Return the Fabric that has set up the module, or ``None``."""
+        if self._module is None:
+            return None
+        return self._module.fabric
+
     def _find_trainer(self) -> Any:
-        return self._trainer if self._module is None else find_trainer(self._module)
+        """Return the Trainer, or ``None`` if the module is not attached to one."""
+        if self._module is None:
+            return self._trainer
+        return find_trainer(self._module)
 
     def _running_trainer(self) -> Any:
+        """Return the Trainer if it is in ``fit``, ``validate``, ``test`` or ``predict``."""
         trainer = self._find_trainer()
-        is_running = trainer is not None and trainer.state.status == "running"
-        return trainer if is_running else None
+        if trainer is None or trainer.state.status != "running":
+            return None
+        return trainer
+
+
+def _check_not_too_late(trainer: Any, parts: LocalParts) -> None:
+    """Raise if a running Trainer can no longer keep the ranks' parts apart."""
+    if current_hook(trainer) not in ("setup", "configure_model"):
+        raise ContextError(
+            f"{parts.operation}: the Trainer has already overwritten the weights with those of"
+            f" rank 0; call {parts.operation} in __init__ or setup"
+        )
+    was_marked_before = find_parts(parts.module) is not None
+    if is_spawned(trainer.strategy) and not was_marked_before:
+        raise ContextError(
+            f"{parts.operation}: with ddp_spawn, the main process would keep only the part of"
+            f" rank 0; call {parts.operation} in __init__, even if setup creates the parts"
+        )

@@ -62,9 +62,9 @@ class EvenBatches:
         self._trainer = trainer
         self._coordinator = coordinator
         self._lengths: list[int] = []  # Each rank's, once they have been compared in this epoch.
-        self._compares_batches = False
+        self._compares_batches = False  # Whether the lengths differ or are unknown.
         self._has_started_batch = False
-        self._may_part = False
+        self._may_part = False  # Whether the ranks have differed in the latest comparison.
 
     def start_batch(self, index: int) -> None:
         """Raise if only some ranks have this batch, or would step their optimizers after it."""
@@ -115,10 +115,11 @@ class EvenBatches:
         if self._lengths:
             return
         trainer = self._trainer
-        is_exact = all(map(_has_exact_length, flatten_loaders(trainer.train_dataloader)))
-        self._lengths = self._gather(
-            _finite(trainer.num_training_batches) if is_exact else _UNKNOWN
-        )
+        loaders = flatten_loaders(trainer.train_dataloader)
+        own_length = _UNKNOWN
+        if all(_has_exact_length(loader) for loader in loaders):
+            own_length = _finite(trainer.num_training_batches)
+        self._lengths = self._gather(own_length)
         is_known = _UNKNOWN not in self._lengths
         is_uneven = len(set(self._lengths)) > 1
         self._compares_batches = is_uneven or not is_known
@@ -137,7 +138,8 @@ class EvenBatches:
         return [position for position, _ in rows]
 
     def _gather(self, value: int) -> list[int]:
-        return [other for (other,) in self._coordinator.gather_integers(_OPERATION, value)]
+        rows = self._coordinator.gather_integers(_OPERATION, value)
+        return [other for (other,) in rows]
 
     def _raise_unless_equal(self, progress: Sequence[int]) -> None:
         if len(set(progress)) == 1:
@@ -215,7 +217,9 @@ def _is_plain_loader(loader: Any) -> bool:
 
 
 def _finite(count: float | None) -> int:
-    return _UNKNOWN if count is None or math.isinf(count) else int(count)
+    if count is None or math.isinf(count):
+        return _UNKNOWN
+    return int(count)
 
 
 def _has_exact_length(loader: object) -> bool:

@@ -1,11 +1,17 @@
-"""The callback through which :class:`~adapters.lightning.LightningAdapter` follows a Trainer."""
+"""The callback through which :class:`~adapters.lightning.LightningAdapter` follows a Trainer.
+
+:func:`install_callback` adds :class:`ExchangeHooks` to a run, and that class has the hooks in the
+order in which Lightning calls them. Where Lightning has no hook, the callback overrides a method of
+a loop or of the strategy until the run ends. Each such function takes the object and its original
+method, followed by the arguments of that method.
+"""
 
 from __future__ import annotations
 
 import logging
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.nn.parallel import DistributedDataParallel
 
@@ -19,6 +25,7 @@ from collectives.integration import Tracker, find_parts, is_instance, override, 
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
     from types import ModuleType
 
     from torch import Tensor
@@ -47,7 +54,9 @@ def connect(_strategy: Any, connect_module: Callable[[Any], None], module: Any) 
 def find_trainer(module: Any) -> Any:
     """Return the Trainer of a LightningModule, or ``None`` if it has none or runs under Fabric."""
     try:
-        return module.trainer if module.fabric is None else None
+        if module.fabric is not None:
+            return None
+        return module.trainer
     except (RuntimeError, AttributeError):  # It is not attached, or not yet initialized.
         return None
 
@@ -66,13 +75,15 @@ def install_callback(trainer: Any) -> ExchangeHooks:
     package = sys.modules.get("pytorch_lightning")
     if package is None or not isinstance(trainer, package.Trainer):
         package = sys.modules["lightning.pytorch"]
+    # The base class is known only now, because each of the two packages has its own.
     callback_type = type("ExchangeCallback", (ExchangeHooks, package.Callback), {})
     callback: ExchangeHooks = callback_type(trainer, package)
     # It must report an exception before another callback saves a checkpoint, which ends in a
     # barrier. Only the learning rate finder insists on being first.
     callbacks = list(trainer.callbacks)  # The Trainer may be iterating over its list.
     is_tuning = bool(callbacks) and is_instance(callbacks[0], "_LRCallback")
-    callbacks.insert(1 if is_tuning else 0, callback)
+    position = 1 if is_tuning else 0
+    callbacks.insert(position, callback)
     trainer.callbacks = callbacks
     if current_hook(trainer) == "setup":
         callback.setup(trainer)
@@ -92,15 +103,21 @@ def _remove_callback(trainer: Any) -> None:
         callback.teardown(trainer)
 
 
-def _configure_ddp(strategy: Any, wrap: Callable[[], None]) -> None:
+# ---- overrides of Lightning's methods ------------------------------------------------------------
+
+
+def _configure_ddp(strategy: Any, configure: Callable[[], None]) -> None:
+    """Let the safeguards decide whether the module is wrapped, and check the wrapper."""
     module = strategy.lightning_module
-    install_callback(module.trainer).safeguards.configure_ddp(wrap)
+    callback = install_callback(module.trainer)
+    callback.safeguards.configure_ddp(configure)
     parts = find_parts(module)
     if parts is not None and isinstance(strategy.model, DistributedDataParallel):
         parts.watch(strategy.model)
 
 
 def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
+    """Surround the validation that may follow a batch with the checks that need all ranks."""
     callback = _find_callback(loop.trainer)
     if callback is None:
         validate(data_fetcher)
@@ -114,10 +131,13 @@ def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher:
 
 def _find_signals(trainer: Any) -> DeferredSignals | None:
     callback = _find_callback(trainer)
-    return None if callback is None else callback.signals
+    if callback is None:
+        return None
+    return callback.signals
 
 
 def _register_signal_handlers(connector: Any, register: Callable[[], None]) -> None:
+    """Take over the signal handlers as soon as Lightning has installed them."""
     register()
     callback = _find_callback(connector.trainer)
     if callback is not None:
@@ -134,6 +154,7 @@ def _broadcast_sigterm(loop: Any, broadcast: Callable[[], None]) -> None:
 
 
 def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Let the ranks meet before any hook of a validation batch."""
     signals = _find_signals(loop.trainer)
     if signals is not None:
         signals.start_validation_batch()
@@ -141,12 +162,16 @@ def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs:
 
 
 def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
+    """Let the ranks meet after all hooks of a training epoch."""
     run_hooks()
     callback = _find_callback(loop.trainer)
     if callback is None or callback.safeguards.ignores_epochs:
         return
     if callback.signals is not None:
         callback.signals.end_epoch()
+
+
+# ---- the callback --------------------------------------------------------------------------------
 
 
 def _evaluation_loop(trainer: Any) -> Any:
@@ -156,28 +181,44 @@ def _evaluation_loop(trainer: Any) -> Any:
     return getattr(trainer, f"{trainer.state.fn.value}_loop")
 
 
+def _find_profiler(
+    trainer: Any, package: ModuleType
+) -> Callable[[str], AbstractContextManager[object]] | None:
+    """Return the function with which the Trainer's profiler times an action, if that is of use."""
+    profilers = package.profilers
+    # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
+    excluded = (
+        profilers.PassThroughProfiler,
+        profilers.PyTorchProfiler,
+        profilers.AdvancedProfiler,
+        profilers.XLAProfiler,
+    )
+    if isinstance(trainer.profiler, excluded):
+        return None
+    profile: Callable[[str], AbstractContextManager[object]] = trainer.profiler.profile
+    return profile
+
+
+class _EvaluationBatch(NamedTuple):
+    """The latest evaluation batch: how many have started in all loaders, and its position."""
+
+    started: int
+    position: tuple[int, ...]
+
+
 class ExchangeHooks:
     """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._package = package
-        # The number of evaluation batches so far, and the position of the last one.
-        self._evaluation_batch: tuple[int, tuple[int, ...]] = (0, ())
-        # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
-        excluded = (
-            package.profilers.PassThroughProfiler,
-            package.profilers.PyTorchProfiler,
-            package.profilers.AdvancedProfiler,
-            package.profilers.XLAProfiler,
-        )
-        profiler = None if isinstance(trainer.profiler, excluded) else trainer.profiler.profile
-        self.tracker = Tracker(profiler)
+        self._latest_evaluation = _EvaluationBatch(started=0, position=())
+        self.tracker = Tracker(_find_profiler(trainer, package))
         self.safeguards = Safeguards(trainer)
         self.signals: DeferredSignals | None = None
         self._figures = Figures(trainer, self.tracker)
         self._overridden: list[tuple[object, str]] = []
         self._parts = find_parts(trainer.lightning_module)
-        self._has_joined = False
+        self._has_joined = False  # Whether the loss of the latest backward pass had exchanges.
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
@@ -192,9 +233,10 @@ class ExchangeHooks:
         progress = loop.batch_progress
         if progress.current.ready == progress.current.completed:
             return ()
-        if self._evaluation_batch[0] == progress.total.ready:
-            return self._evaluation_batch[1]
-        # This callback was installed after the batch had started. The loop counts across loaders.
+        if self._latest_evaluation.started == progress.total.ready:
+            return self._latest_evaluation.position
+        # This callback was installed after the batch had started. The loop counts across loaders,
+        # so with loaders of 3 and 4 batches, its batch 5 is batch 2 of loader 1.
         dataloader_idx = 0
         batch_idx = progress.current.ready - 1
         for length in loop.max_batches[:-1]:
@@ -229,9 +271,10 @@ class ExchangeHooks:
         self._parts = find_parts(module)  # The module may have been marked in setup().
         if self._parts is not None:
             self._parts.check_optimizers(trainer.optimizers)
-        is_automatic = module.automatic_optimization
-        if is_automatic and is_plain_ddp(trainer.strategy) and not optimizes_something(trainer):
-            self._override(trainer.strategy, "training_step", lightning_safeguards.training_step)
+        strategy = trainer.strategy
+        needs_loss = module.automatic_optimization and is_plain_ddp(strategy)
+        if needs_loss and not optimizes_something(trainer):
+            self._override(strategy, "training_step", lightning_safeguards.training_step)
 
     def defer_signals(self, trainer: Any) -> None:
         """Take over the signal handlers that Lightning has installed, if all ranks take part."""
@@ -297,8 +340,9 @@ class ExchangeHooks:
     ) -> None:
         """Free the graphs of the previous batch, and note the position of this one."""
         self.tracker.end_step()
-        count = _evaluation_loop(trainer).batch_progress.total.ready
-        self._evaluation_batch = count, (dataloader_idx, batch_idx)
+        progress = _evaluation_loop(trainer).batch_progress
+        position = (dataloader_idx, batch_idx)
+        self._latest_evaluation = _EvaluationBatch(progress.total.ready, position)
 
     on_test_batch_start = on_predict_batch_start = on_validation_batch_start
 
@@ -315,11 +359,9 @@ class ExchangeHooks:
                 loss.requires_grad_()  # There is nothing to compute, but backward would raise.
             return
         model = trainer.strategy.model
-        if (
-            isinstance(model, DistributedDataParallel)
-            and model.find_unused_parameters
-            and model.require_backward_grad_sync
-        ):
+        if not isinstance(model, DistributedDataParallel):
+            return
+        if model.find_unused_parameters and model.require_backward_grad_sync:
             # Joining extended the graph, so DDP must repeat its search for unused parameters.
             model.reducer.prepare_for_backward([loss])
 
@@ -329,11 +371,13 @@ class ExchangeHooks:
         # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
         on_all_ranks = module.automatic_optimization or self._has_joined
         self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
-        if self._parts is not None:
-            if module.automatic_optimization and self._parts.has_copies:
-                self.safeguards.ddp.check_complete()
-            is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
-            self._parts.finish_backward(is_accumulating=not is_synced)
+        parts = self._parts
+        if parts is None:
+            return
+        if module.automatic_optimization and parts.has_copies:
+            self.safeguards.ddp.check_complete()  # The copies may be waiting for this rank in DDP.
+        is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
+        parts.finish_backward(is_accumulating=not is_synced)
 
     def on_before_optimizer_step(self, *_: object) -> None:
         """Raise if DDP has not averaged the gradients."""

@@ -124,10 +124,8 @@ class Safeguards:
         self._batch_count += 1
         if self._batch_count == _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
-        if (
-            self.coordinator is not None
-            and not self._trainer.lightning_module.automatic_optimization
-        ):
+        is_manual = not self._trainer.lightning_module.automatic_optimization
+        if self.coordinator is not None and is_manual:
             self._agree_on_global_step(self.coordinator)
 
     def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
@@ -140,11 +138,13 @@ class Safeguards:
     def _agree_on_global_step(self, coordinator: Coordinator) -> None:
         """Count the optimizer steps of the rank that has taken most, on all ranks.
 
-        Otherwise, only some ranks would reach ``max_steps`` or enter ``ModelCheckpoint``.
+        Otherwise, only some ranks would reach ``max_steps`` or enter ``ModelCheckpoint``. If this
+        rank has taken 3 steps and another one 5, its ``global_step`` is 5, of which 2 are borrowed.
         """
         trainer = self._trainer
         own = trainer.global_step - self._borrowed_steps
-        (most,) = max(coordinator.gather_integers("count_steps", own))
+        rows = coordinator.gather_integers("count_steps", own)
+        most = max(steps for (steps,) in rows)
         progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
         difference = most - trainer.global_step
         progress.ready += difference
@@ -168,11 +168,13 @@ class Safeguards:
     def _warn_if_nothing_is_trained(self) -> None:
         trainer = self._trainer
         expects_gradient = self._has_run_backward and optimizes_something(trainer)
-        rows = [[int(expects_gradient), int(self._has_seen_gradient)]]
+        own_row = [int(expects_gradient), int(self._has_seen_gradient)]
         if self.coordinator is not None:
-            rows = self.coordinator.gather_integers("count_gradients", *rows[0])
-        elif trainer.world_size > 1:
-            return
+            rows = self.coordinator.gather_integers("count_gradients", *own_row)
+        elif trainer.world_size == 1:
+            rows = [own_row]
+        else:
+            return  # Another rank may have gradients, and cannot be asked.
         is_expected = any(expected for expected, _ in rows)
         is_seen = any(seen for _, seen in rows)
         if is_expected and not is_seen and trainer.is_global_zero:
@@ -200,8 +202,11 @@ def _wraps_in_its_own_way(strategy: object) -> bool:
 
 def optimizes_something(trainer: Any) -> bool:
     """Return whether an optimizer of this rank has a parameter that is not empty."""
-    groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
-    return any(x.numel() for group in groups for x in group["params"])
+    for optimizer in trainer.optimizers:
+        for group in optimizer.param_groups:
+            if any(x.numel() > 0 for x in group["params"]):
+                return True
+    return False
 
 
 def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) -> None:
@@ -220,4 +225,6 @@ def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) 
 def training_step(strategy: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Let a module that optimizes nothing return no loss, which Lightning refuses here."""
     output = step(*args, **kwargs)
-    return torch.zeros((), device=strategy.root_device) if output is None else output
+    if output is None:
+        return torch.zeros((), device=strategy.root_device)
+    return output

@@ -18,7 +18,7 @@ import threading
 import time
 import warnings
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from adapters.lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 from collectives.integration import is_instance
@@ -34,6 +34,24 @@ if TYPE_CHECKING:
 # Inside a validation, the ranks meet about this often. Its batches may become slower at any time.
 _PERIOD_MS = 1000
 _MAX_STRIDE = 64
+
+
+class _Meeting(NamedTuple):
+    """What all ranks know after they have met.
+
+    Args:
+        lowest_validation: The lowest of their results of ``describe_validation``.
+        highest_validation: The highest of them.
+        elapsed_ms: The longest time since the previous meeting.
+        may_stop: Whether any rank allows signals to be served now.
+        signals: The signals that any rank has noted.
+    """
+
+    lowest_validation: int
+    highest_validation: int
+    elapsed_ms: int
+    may_stop: bool
+    signals: list[int]
 
 
 class DeferredSignals:
@@ -162,16 +180,24 @@ class DeferredSignals:
             # must not carry the mark that has made it repeat the validation.
             loop.val_loop.batch_progress.total.reset_on_restart()
             validate(fetcher)
-        elif (own := describe_validation(loop, fetcher)) != NO_VALIDATION:
-            self._meet("end_batch", own)
-            validate(fetcher)
         else:
-            validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
-            # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
-            is_done = loop._is_training_done  # private Lightning API
-            self._meet("end_batch", may_stop=not (is_done and has_epochs), ends_epoch=is_done)
+            self._meet_after_batch(loop, validate, fetcher, has_epochs=has_epochs)
         self._is_after_batch = False
         self._stride = 0
+
+    def _meet_after_batch(
+        self, loop: Any, validate: Callable[[object], None], fetcher: object, *, has_epochs: bool
+    ) -> None:
+        own = describe_validation(loop, fetcher)
+        if own != NO_VALIDATION:
+            self._meet("end_batch", own)
+            validate(fetcher)
+            return
+        validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
+        # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
+        is_done = loop._is_training_done  # private Lightning API
+        must_finish_epoch = is_done and has_epochs
+        self._meet("end_batch", may_stop=not must_finish_epoch, ends_epoch=is_done)
 
     def start_validation_batch(self) -> None:
         """Call this before all hooks of a validation batch."""
@@ -191,26 +217,57 @@ class DeferredSignals:
         may_stop: bool = True,
         ends_epoch: bool = False,
     ) -> None:
-        """Serve any rank's signals, and plan the meetings for the validation ``own`` describes."""
-        noted = [number in self._noted for number in self._numbers]
-        own_ms = int(1000 * (time.monotonic() - self._met_at))
-        highest, negated, elapsed_ms, any_may_stop, *noted_anywhere = (
-            self._coordinator.max_integers(name, own, -own, own_ms, may_stop, *noted)
-        )
-        lowest = -negated
-        batches_per_period = self._stride * _PERIOD_MS // max(elapsed_ms, 1)
-        stride = max(1, min(batches_per_period, 2 * self._stride, _MAX_STRIDE))
-        self._stride = stride if lowest == highest > UNKNOWN_VALIDATION else 0
+        """Serve any rank's signals, and plan the meetings for the validation that follows.
+
+        Args:
+            name: The name of the meeting, which must be the same on all ranks.
+            own: What ``describe_validation`` says about this rank's next validation.
+            may_stop: Whether signals may be served now. It suffices that one rank says so.
+            ends_epoch: Whether the epoch has no batch left, so that only its hooks follow.
+        """
+        meeting = self._compare(name, own, may_stop=may_stop)
+        self._stride = self._next_stride(meeting)
         self._validation = own
         self._batches_since_meeting = 0
         self._met_at = time.monotonic()
-        any_validates = highest != NO_VALIDATION
+
+        all_validate = meeting.lowest_validation != NO_VALIDATION
+        any_validates = meeting.highest_validation != NO_VALIDATION
         # If only some ranks resume at a validation, they may end the epoch without another batch.
-        self._meets_before_batch = lowest != NO_VALIDATION or (any_validates and any_may_stop > 0)
-        if any_may_stop and any(noted_anywhere):
-            self._serve(compress(self._numbers, noted_anywhere), is_validating=own != NO_VALIDATION)
+        self._meets_before_batch = all_validate or (any_validates and meeting.may_stop)
+        if meeting.may_stop and meeting.signals:
+            self._serve(meeting.signals, is_validating=own != NO_VALIDATION)
         if self._trainer.received_sigterm and (any_validates or not ends_epoch):
             raise self._exception_type
+
+    def _compare(self, name: str, own: int, *, may_stop: bool) -> _Meeting:
+        """Combine what all ranks know, in one exchange."""
+        noted = [number in self._noted for number in self._numbers]
+        own_ms = int(1000 * (time.monotonic() - self._met_at))
+        # The maximum of the negated values is the negated minimum.
+        maxima = self._coordinator.max_integers(name, own, -own, own_ms, may_stop, *noted)
+        highest, negated_lowest, elapsed_ms, any_may_stop, *noted_anywhere = maxima
+        return _Meeting(
+            lowest_validation=-negated_lowest,
+            highest_validation=highest,
+            elapsed_ms=elapsed_ms,
+            may_stop=any_may_stop > 0,
+            signals=list(compress(self._numbers, noted_anywhere)),
+        )
+
+    def _next_stride(self, meeting: _Meeting) -> int:
+        """Return the number of validation batches until the next meeting, or 0 for no meeting.
+
+        If the latest 8 batches took 400 ms, 20 would fill a period. But the stride at most doubles,
+        so it becomes 16.
+        """
+        is_equal = meeting.lowest_validation == meeting.highest_validation
+        is_known = meeting.highest_validation > UNKNOWN_VALIDATION
+        if not (is_equal and is_known):
+            return 0
+        batches_per_period = self._stride * _PERIOD_MS // max(meeting.elapsed_ms, 1)
+        stride = min(batches_per_period, 2 * self._stride, _MAX_STRIDE)
+        return max(stride, 1)
 
     def _serve(self, numbers: Iterable[int], *, is_validating: bool) -> None:
         """Run the handlers, so that their checkpoint repeats a validation that it interrupts.
@@ -233,8 +290,13 @@ class DeferredSignals:
 def _flatten(handler: Any) -> list[Handler]:
     """Return the functions that a handler of Lightning calls, which include the user's."""
     if is_instance(handler, "_HandlersCompose"):
-        return [function for part in handler.signal_handlers for function in _flatten(part)]
-    return [handler] if callable(handler) else []
+        functions = []
+        for part in handler.signal_handlers:
+            functions += _flatten(part)
+        return functions
+    if callable(handler):
+        return [handler]
+    return []  # It is SIG_DFL, SIG_IGN or None.
 
 
 def _outlive_workers() -> None:

@@ -93,7 +93,10 @@ def _unless_broken(
     group = dist.group.WORLD
     if group is None or group is not broken():
         return collective(*args, **kwargs)
-    return args[0] if args else kwargs.get("obj", kwargs.get("decision"))  # This rank's own value.
+    # Return this rank's own value. That is "obj" for a broadcast, and "decision" for a reduction.
+    if args:
+        return args[0]
+    return kwargs.get("obj", kwargs.get("decision"))
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:
@@ -136,7 +139,9 @@ def _save_checkpoint(
     if "state_dict" in checkpoint:
         checkpoint = {**checkpoint, "state_dict": parts.label(checkpoint["state_dict"])}
     trainer = module.trainer
-    common_keys = [key for key in _PROGRESS_KEYS if trainer.interrupted and key in checkpoint]
+    common_keys = []
+    if trainer.interrupted:
+        common_keys = [key for key in _PROGRESS_KEYS if key in checkpoint]
     parts.write_checkpoint(
         filepath,
         checkpoint,
@@ -242,8 +247,14 @@ def _clip_gradients_norm(
 
 
 def _parts_in(state: object) -> LocalParts | None:
-    values = state.values() if isinstance(state, dict) else ()
-    return next(filter(None, map(find_parts, values)), None)
+    """Return the parts of the first marked module in a state that Fabric saves or loads."""
+    if not isinstance(state, dict):
+        return None
+    for value in state.values():
+        parts = find_parts(value)
+        if parts is not None:
+            return parts
+    return None
 
 
 def _save_state(

@@ -159,7 +159,9 @@ class RawDDPAdapter:
             device=self._device,
             rank_and_size=self._rank_and_size,
         )
-        self._last_group = None if context.group is None else weakref.ref(context.group)
+        self._last_group = None
+        if context.group is not None:
+            self._last_group = weakref.ref(context.group)
         self._last_size = context.size
         return context
 
@@ -182,7 +184,9 @@ class RawDDPAdapter:
         elif callable(group):
             # The function may create the group, which would block until all ranks do the same.
             group = None if self._last_group is None else self._last_group()
-        return [] if group is None else [group]
+        if group is None:
+            return []
+        return [group]
 
     def _lacks_group(self) -> bool:
         return not dist.is_initialized() and not self._choice.alone

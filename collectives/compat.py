@@ -69,8 +69,11 @@ def neighbour_exchange_with_grad(
     """Differentiable version of :func:`neighbour_exchange`. Pass the loss to :func:`join`."""
     exchange = _exchange_for(_weak(group or default_group()), tensor.device)
     _join_under_trainer(exchange)
-    to, source = (_group_rank(exchange, group, rank) for rank in (to_rank, from_rank))
-    plan = Plan("neighbour_exchange", (Transfer(to),), (Transfer(source),))
+    destination = _group_rank(exchange, group, to_rank)
+    source = _group_rank(exchange, group, from_rank)
+    sends = (Transfer(destination),)
+    receives = (Transfer(source),)
+    plan = Plan("neighbour_exchange", sends, receives)
     return communicate(exchange, plan, [tensor])[0]
 
 
@@ -110,9 +113,12 @@ def neighbour_exchange_bidir_with_grad(
     """Differentiable version of :func:`neighbour_exchange_bidir`. Pass the loss to :func:`join`."""
     exchange = _exchange_for(_weak(group or default_group()), tensor_to_left.device)
     _join_under_trainer(exchange)
-    left, right = (_group_rank(exchange, group, rank) for rank in (left_rank, right_rank))
-    sends = (Transfer(left, 0), Transfer(right, 1))
-    plan = Plan("neighbour_exchange_bidir", sends, (Transfer(right, 0), Transfer(left, 1)))
+    left = _group_rank(exchange, group, left_rank)
+    right = _group_rank(exchange, group, right_rank)
+    # What travels to the left is on channel 0, and arrives from the right.
+    sends = (Transfer(left, channel=0), Transfer(right, channel=1))
+    receives = (Transfer(right, channel=0), Transfer(left, channel=1))
+    plan = Plan("neighbour_exchange_bidir", sends, receives)
     from_right, from_left = communicate(exchange, plan, [tensor_to_left, tensor_to_right])
     return from_right, from_left
 

@@ -26,7 +26,7 @@ import zlib
 from collections import OrderedDict
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from fsspec.core import url_to_fs
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 _FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
 # This is where a single file ends up if Lightning saves it under the name of a directory.
 _STRAY_NAME = re.compile(r"/tmp[a-z0-9_]{8}$")
+_SAVE = "save_checkpoint"
 _HEADER = "rank_local"
 _REFERENCE = "in rank0.ckpt: "
 
@@ -97,8 +98,11 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         check_is_whole(path, checkpoint)
         return split_file(checkpoint)
     first, header = _read_first(path, read)
-    others = [_read_other(path, rank, first, header, read) for rank in range(1, header["ranks"])]
-    return [first, *others]
+    checkpoints = [first]
+    for rank in range(1, header["ranks"]):
+        checkpoint = _read_other(path, rank, first, header, read)
+        checkpoints.append(checkpoint)
+    return checkpoints
 
 
 def read_file(path: str, *, weights_only: bool = True, mmap: bool = False) -> Checkpoint:
@@ -133,17 +137,39 @@ def is_directory(path: Path) -> bool:
 def with_optimizer_state(
     parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer]
 ) -> dict[str, Tensor]:
-    """Name parameters and their optimizer state. An optimizer's own indices differ by rank."""
+    """Return parameters and their optimizer state, under names that are the same on all ranks.
+
+    An optimizer's own indices differ by rank. Here, Adam's first moment of ``head.weight`` is named
+    ``head.weight/0/exp_avg``, where 0 counts the optimizers that have state for that parameter.
+    """
     tensors = dict(parameters)
     optimizers = list(optimizers)
     for name, parameter in parameters.items():
         states = [x.state[parameter] for x in optimizers if parameter in x.state]
         for index, state in enumerate(states):
             for field, value in state.items():
-                # Other state may cover several parameters, and so differ between ranks.
-                if isinstance(value, Tensor) and value.shape in ((), parameter.shape):
+                if not isinstance(value, Tensor):
+                    continue
+                # State of another shape may cover several parameters, and so differ between ranks.
+                if value.dim() == 0 or value.shape == parameter.shape:
                     tensors[f"{name}/{index}/{field}"] = value
     return tensors
+
+
+class _SaveTarget(NamedTuple):
+    """What rank 0 decides about a save.
+
+    Args:
+        directory: The path or URL of the checkpoint.
+        exists: Whether that directory exists already.
+        stamp: The random stamp of this save.
+        shared_names: The tensors that are in rank 0's file, to which the other files refer.
+    """
+
+    directory: str
+    exists: bool
+    stamp: str
+    shared_names: list[str]
 
 
 def save_parts(
@@ -169,31 +195,52 @@ def save_parts(
         write: Writes one file.
         common_keys: The entries of the checkpoint of which only rank 0's are saved.
     """
-    operation = "save_checkpoint"
     rank = exchange.rank
-    proposal: tuple[str, bool, str, list[str]] = ("", False, "", [])  # Only that of rank 0 counts.
     if rank == 0:
         shared = _find_saved(checkpoint, shared)
-        proposal = str(path), is_directory(path), secrets.token_hex(8), list(shared)
-    kind = tuple[PathText, bool, str, list[str]]
-    directory, exists, stamp, shared_names = gather_json(exchange, operation, proposal, kind)[0]
-    header: dict[str, Any]
+    target = _agree_on_target(exchange, path, shared)
+
+    header: dict[str, Any] = {"stamp": target.stamp}
     if rank == 0:
-        # torch.save writes a storage only once, so the shared tensors take no space here.
-        header = {"stamp": stamp, "ranks": exchange.size, "layout": layout, "shared": shared}
+        header["ranks"] = exchange.size
+        header["layout"] = layout
+        header["shared"] = shared  # This takes no space, since torch.save writes a storage once.
     else:
-        header = {"stamp": stamp, "common_keys": list(common_keys)}
+        header["common_keys"] = list(common_keys)
         checkpoint = {key: x for key, x in checkpoint.items() if key not in common_keys}
-        checkpoint = _refer(checkpoint, {x: shared[x] for x in shared_names if x in shared})
+        in_first_file = {name: shared[name] for name in target.shared_names if name in shared}
+        checkpoint = _refer(checkpoint, in_first_file)
     header["local_names"] = list(local_names)
-    files = _Directory(directory, stamp, rank, exists=exists)
-    together = partial(run_on_all_ranks, exchange, operation, kind=CheckpointError)
+    _write_and_commit(exchange, target, write, {**checkpoint, _HEADER: header})
+
+
+def _agree_on_target(exchange: Exchange, path: Path, shared: Iterable[str]) -> _SaveTarget:
+    """Return the target of rank 0 on all ranks."""
+    proposal = _SaveTarget(directory="", exists=False, stamp="", shared_names=[])
+    if exchange.rank == 0:
+        proposal = _SaveTarget(
+            directory=str(path),
+            exists=is_directory(path),
+            stamp=secrets.token_hex(8),
+            shared_names=list(shared),
+        )
+    kind = tuple[PathText, bool, str, list[str]]
+    proposals = gather_json(exchange, _SAVE, proposal, kind)
+    return _SaveTarget(*proposals[0])
+
+
+def _write_and_commit(
+    exchange: Exchange, target: _SaveTarget, write: Writer, checkpoint: Checkpoint
+) -> None:
+    """Run the steps of a save. If one of them fails on any rank, all ranks raise."""
+    files = _Directory(target.directory, target.stamp, exchange.rank, exists=target.exists)
+    together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
     try:
-        together(partial(files.write, write, {**checkpoint, _HEADER: header}))
+        together(partial(files.write, write, checkpoint))
     except Exception:
         files.discard()
         raise
-    if not exists:
+    if not target.exists:
         together(files.move_file_aside)
         together(files.move_in)
     together(files.commit)
@@ -208,13 +255,16 @@ class _Directory:
         self._url = url
         parent, separator, name = url.rstrip("/").rpartition("/")
         # Lightning would mistake a name that contains that of the checkpoint for a checkpoint.
-        self._staging_url = f"{parent}{separator}.saving-{zlib.crc32(name.encode()):08x}"
-        self._staging_path = url_to_fs(self._staging_url)[1]
+        checksum = zlib.crc32(name.encode())
+        self._staging_url = f"{parent}{separator}.saving-{checksum:08x}"
+        _, self._staging_path = url_to_fs(self._staging_url)
         self._exists = exists
         self._filesystem, self._path = url_to_fs(url)
         self._stamp = stamp
         self._rank = rank
         self._previous_file = f"{self._path}.previous"
+        self._pending_file = _file(self._path, rank, stamp)
+        self._final_file = _file(self._path, rank)
 
     def move_file_aside(self) -> None:
         """Make room for the directory, if an ordinary checkpoint has its name."""
@@ -222,58 +272,62 @@ class _Directory:
             self._filesystem.mv(self._path, self._previous_file)
 
     def write(self, write: Writer, checkpoint: Checkpoint) -> None:
+        """Write this rank's file under a name that no reader takes for a part of a checkpoint."""
         if self._exists:
             self._filesystem.makedirs(self._path, exist_ok=True)  # This host may not have it.
-            write(checkpoint, _file(self._url, self._rank, self._stamp))
+            url = _file(self._url, self._rank, self._stamp)
         else:
             self._filesystem.makedirs(self._staging_path, exist_ok=True)
-            write(checkpoint, _file(self._staging_url, self._rank))
+            url = _file(self._staging_url, self._rank)
+        write(checkpoint, url)
 
     def discard(self) -> None:
         """Free the space of a save that has failed on some rank."""
         with suppress(OSError):
             if self._exists:
-                self._filesystem.rm(_file(self._path, self._rank, self._stamp))
+                self._filesystem.rm(self._pending_file)
             else:
                 self._filesystem.rm(self._staging_path, recursive=True)
 
     def move_in(self) -> None:
+        """Create the directory, and move this rank's file into it from the hidden one."""
         self._filesystem.makedirs(self._path, exist_ok=True)
         staged = _file(self._staging_path, self._rank)
-        self._filesystem.mv(staged, _file(self._path, self._rank, self._stamp))
+        self._filesystem.mv(staged, self._pending_file)
 
     def commit(self) -> None:
+        """Give rank 0's file its final name. From then on, readers find the new save."""
         if self._rank == 0:
-            self._rename()
+            self._filesystem.mv(self._pending_file, self._final_file)
 
     def rename(self) -> None:
+        """Give the files of the other ranks their final names."""
         if self._rank > 0:
-            self._rename()
-
-    def _rename(self) -> None:
-        pending = _file(self._path, self._rank, self._stamp)
-        self._filesystem.mv(pending, _file(self._path, self._rank))
+            self._filesystem.mv(self._pending_file, self._final_file)
 
     def clean_up(self, size: int) -> None:
         """Remove what earlier saves have left: interrupted ones, and those of more ranks."""
-        self._filesystem.invalidate_cache()
+        filesystem = self._filesystem
+        filesystem.invalidate_cache()
         with suppress(OSError):  # There may be none, or another rank of this host was faster.
-            self._filesystem.rm(self._staging_path, recursive=True)
+            filesystem.rm(self._staging_path, recursive=True)
         if self._rank > 0:
             return
         missing = set(range(size))
-        for file in self._filesystem.ls(self._path, detail=False):
-            match = _FILE_NAME.search(file)
+        for file in filesystem.ls(self._path, detail=False):
             if _STRAY_NAME.search(file):
-                self._filesystem.rm(file)
+                filesystem.rm(file)
+            match = _FILE_NAME.search(file)
             if match is None:
                 continue
-            if match["stamp"] or int(match["rank"]) >= size:
-                self._filesystem.rm(file)
+            rank = int(match["rank"])
+            was_interrupted = match["stamp"] is not None
+            if was_interrupted or rank >= size:
+                filesystem.rm(file)
             else:
-                missing.discard(int(match["rank"]))
-        if self._filesystem.isfile(self._previous_file):
-            self._filesystem.rm(self._previous_file)
+                missing.discard(rank)
+        if filesystem.isfile(self._previous_file):
+            filesystem.rm(self._previous_file)
         if missing:
             warnings.warn(
                 f"save_checkpoint: rank 0 does not see the files of {format_ranks(sorted(missing))}"
@@ -284,23 +338,25 @@ class _Directory:
 
 
 def _file(directory: Path, rank: int, stamp: str = "") -> str:
-    suffix = f".{stamp}" if stamp else ""
-    return f"{directory}/rank{rank}.ckpt{suffix}"
+    file = f"{directory}/rank{rank}.ckpt"
+    if stamp:
+        return f"{file}.{stamp}"
+    return file
 
 
 def _find_saved(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors that occur in a checkpoint, which may hold only some of the weights."""
     names = _names_by_memory(tensors)
-    found = {}
+    found: dict[str, Tensor] = {}
 
-    def visit(value: object) -> object:
+    def visit(value: Any) -> object:
         name = names.get(_memory(value))
         if name is not None:
             found[name] = value
         return value
 
     _map(visit, checkpoint)
-    return cast("dict[str, Tensor]", found)
+    return found
 
 
 def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
@@ -309,22 +365,28 @@ def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
 
     def replace(value: object) -> object:
         name = names.get(_memory(value))
-        return value if name is None else _REFERENCE + name
+        if name is None:
+            return value
+        return _REFERENCE + name
 
     referring: Checkpoint = _map(replace, checkpoint)
     return referring
 
 
 def _names_by_memory(tensors: Mapping[str, Tensor]) -> dict[object, str]:
-    names = {_memory(x): name for name, x in tensors.items()}
-    names.pop(None, None)
+    names = {}
+    for name, x in tensors.items():
+        memory = _memory(x)
+        if memory is not None:
+            names[memory] = name
     return names
 
 
-def _memory(x: object) -> object:
+def _memory(x: Any) -> object:
     """Return what a tensor has in common with its entry in a state dict, or ``None``."""
-    is_plain = type(x) in (Tensor, torch.nn.Parameter)
-    if not is_plain or not isinstance(x, Tensor) or x.layout != torch.strided or x.numel() == 0:
+    if type(x) not in (Tensor, torch.nn.Parameter):
+        return None  # A subclass may have no memory of its own.
+    if x.layout != torch.strided or x.numel() == 0:
         return None
     return x.device, x.data_ptr(), x.dtype, x.shape, x.stride()
 
@@ -386,7 +448,9 @@ def check_is_whole(path: Path, checkpoint: Mapping[str, Any]) -> None:
 def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
     if not _exists(_file(path, 0)):
         previous = f"{path}.previous"
-        earlier = previous if _exists(previous) else "an earlier checkpoint"
+        earlier = "an earlier checkpoint"
+        if _exists(previous):
+            earlier = previous
         raise CheckpointError(
             f"{path} has no rank0.ckpt, so its save was interrupted, or it is on a file system"
             f" that the hosts do not share; use {earlier}, or copy the file here"
@@ -399,14 +463,16 @@ def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
                 f" directory, as {file}; load that file, or move it away to load the older parts"
             )
     first = read(_file(path, 0))
-    return first, first.pop(_HEADER)
+    header = first.pop(_HEADER)
+    return first, header
 
 
 def _read_other(
     path: Path, rank: int, first: Checkpoint, first_header: Mapping[str, Any], read: Reader
 ) -> Checkpoint:
+    """Read the file of a rank other than 0, and fill in what only rank 0's file holds."""
     stamp = first_header["stamp"]
-    file = _file(path, rank, stamp)
+    file = _file(path, rank, stamp)  # The save may have been interrupted after its commit.
     if not _exists(file):
         file = _file(path, rank)
     if not _exists(file):
@@ -424,7 +490,8 @@ def _read_other(
 
     def resolve(value: object) -> object:
         if isinstance(value, str) and value.startswith(_REFERENCE):
-            return first_header["shared"][value.removeprefix(_REFERENCE)]
+            name = value.removeprefix(_REFERENCE)
+            return first_header["shared"][name]
         return value
 
     common = {key: first[key] for key in header["common_keys"]}

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from ..utils.reporting import Ranked
 
-_ACCUMULATED = 2**32  # This lets one counter hold two counts.
+# One counter in the store holds two counts. With 3 idle ranks, of which 1 has gradients from an
+# earlier pass, it is 3 + 1 * _ACCUMULATED.
+_ACCUMULATED = 2**32
 
 
 def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -57,8 +59,10 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
     """
     described = []
     for name, x in tensors.items():
-        is_lazy = nn.parameter.is_lazy(x)
-        described.append(name if is_lazy else f"{name} of shape {tuple(x.shape)}")
+        if nn.parameter.is_lazy(x):
+            described.append(name)
+        else:
+            described.append(f"{name} of shape {tuple(x.shape)}")
     differing = missing_somewhere(exchange, "compare_models", described)
     if differing:
         name = differing[0].partition(" of shape")[0]
@@ -118,10 +122,12 @@ class ReductionGuard:
         shared = shared_parameters(ddp.module)
         self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
         self._reached: set[str] = set()
-        self._run = gather_json(exchange, "start_training", secrets.token_hex(8), str)[0]
-        self._has_reduced_nothing = False
-        self._splits_backward = False
-        self._must_complete = False
+        # The keys in the store start with rank 0's token, so those of earlier runs do not count.
+        tokens = gather_json(exchange, "start_training", secrets.token_hex(8), str)
+        self._run = tokens[0]
+        self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
+        self._splits_backward = False  # Gradients have come after such a reduction.
+        self._must_complete = False  # DDP expects a gradient for each parameter in this step.
         self._reductions = 0
         self._previous_key: str | None = None
         self._handles = []
@@ -201,7 +207,8 @@ class ReductionGuard:
         device = parameters[0].device
         if device.type != "cpu":  # The count is final only once the all-reduce has ended.
             torch.accelerator.current_stream(device).synchronize()
-        with_accumulated, idle_ranks = divmod(read_counter(store, key, what), _ACCUMULATED)
+        count = read_counter(store, key, what)
+        with_accumulated, idle_ranks = divmod(count, _ACCUMULATED)
         if idle_ranks == group.size():
             self._has_reduced_nothing = True
             rebuild_ddp_buckets(self._ddp)

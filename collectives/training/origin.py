@@ -31,6 +31,9 @@ _KEY = "rank_local"
 class Origin(NamedTuple):
     """Which part some weights are.
 
+    ``Origin(part=1, parts=4)`` marks the weights of the second of four experts. After
+    ``ddp_spawn``, the main process has part 0, and ``carried`` holds the entries of all four.
+
     Args:
         part: The index of this part.
         parts: The number of different parts.
@@ -44,12 +47,16 @@ class Origin(NamedTuple):
 
     def local_state(self, part: int) -> dict[str, Any]:
         """Return the entries that turn the weights of part 0 into those of ``part``."""
-        return {key: value for key, value in self.carried[part].items() if value is not None}
+        entries = self.carried[part]
+        return {key: value for key, value in entries.items() if value is not None}
 
     def without(self, keys: Container[str]) -> Origin:
         """Drop the entries of part 0 that a module holds itself, where they may still change."""
         first, *others = self.carried
-        first = {key: None if key in keys else value for key, value in first.items()}
+        first = dict(first)
+        for key in first:
+            if key in keys:
+                first[key] = None
         return self._replace(carried=(first, *others))
 
     def as_metadata(self) -> dict[str, Any]:
@@ -59,18 +66,22 @@ class Origin(NamedTuple):
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> Origin | None:
         """Return the note in the metadata of a module, if there is one."""
-        return cls(*metadata[_KEY]) if _KEY in metadata else None
+        if _KEY not in metadata:
+            return None
+        return cls(*metadata[_KEY])
 
 
 def split_state_dict(state_dict: Any) -> list[dict[str, Any]]:
     """Return the state dict of every part, if ``state_dict`` carries them, or an empty list."""
-    origin = Origin.from_metadata(state_dict_metadata(state_dict))
+    metadata = state_dict_metadata(state_dict)
+    origin = Origin.from_metadata(metadata)
     if origin is None or not origin.carried:
         return []
     state_dicts = []
     for part in range(origin.parts):
-        own = with_metadata(state_dict, Origin(part, origin.parts).as_metadata())
-        if part > 0:
+        note = Origin(part, origin.parts).as_metadata()
+        own = with_metadata(state_dict, note)
+        if part > 0:  # Part 0 may have entries that this part lacks.
             for key in origin.carried[0]:
                 own.pop(key, None)
         own.update(origin.local_state(part))
@@ -80,7 +91,9 @@ def split_state_dict(state_dict: Any) -> list[dict[str, Any]]:
 
 def check_origin(origin: Origin | None, place: Place, selection: Selection, where: Ranked) -> None:
     """Raise if weights of this origin do not belong on this rank."""
-    if origin is None or (origin.part, origin.parts) == (place.part, place.parts):
+    if origin is None:
+        return
+    if origin.part == place.part and origin.parts == place.parts:
         return
     if selection.independent and (place.parts == 1 or not origin.carried):
         return  # Any replica is a whole model.
@@ -99,19 +112,30 @@ def check_origin(origin: Origin | None, place: Place, selection: Selection, wher
 def gather_parts(selection: Selection, place: Place, exchange: Exchange) -> Origin:
     """Return this rank's origin, which on rank 0 carries every part. All ranks must call this."""
     file = io.BytesIO()
-    if place.copies.position == 0:
-        names = selection.tensors()
-        state_dict = selection.module.state_dict()
-        local = {key: x for key, x in state_dict.items() if key in names or selection.includes(key)}
-        torch.save(local, file)
-    own = torch.from_numpy(np.frombuffer(file.getbuffer(), dtype=np.uint8))
+    is_first_copy = place.copies.position == 0
+    if is_first_copy:
+        torch.save(_local_entries(selection), file)
+    own_bytes = np.frombuffer(file.getbuffer(), dtype=np.uint8)
+    own = torch.from_numpy(own_bytes)
     gathered: Any = exchange.gather((own, len(own)), 0)
     if gathered is None:
         return Origin(place.part, place.parts)
+
     together, sizes = gathered
     carried = []
-    for serialized in together.split(sizes):  # The order of these ranks is that of their parts.
-        if len(serialized):
-            file = io.BytesIO(serialized.numpy().data)
-            carried.append(torch.load(file, map_location="cpu", weights_only=True))
-    return Origin(place.part, place.parts, tuple(carried))
+    for serialized in together.split(sizes):  # The first copies are in the order of their parts.
+        if len(serialized) == 0:
+            continue
+        file = io.BytesIO(serialized.numpy().data)
+        entries = torch.load(file, map_location="cpu", weights_only=True)
+        carried.append(entries)
+    return Origin(place.part, place.parts, carried=tuple(carried))
+
+
+def _local_entries(selection: Selection) -> dict[str, Any]:
+    """Return the entries of the state dict that belong to this rank's part."""
+    tensors = selection.tensors()
+    state_dict = selection.module.state_dict()
+    # A tied tensor is local under each of its names. Extra state is known only by its key.
+    keys = [key for key in state_dict if key in tensors or selection.includes(key)]
+    return {key: state_dict[key] for key in keys}

@@ -385,20 +385,24 @@ class LocalParts:
         world = self._companion
         selection.check_ranks(world)
         place = selection.find_place(world)
-        run_on_all_ranks(
-            world, self.operation, partial(selection.check_modules, world), ContextError
-        )
-        run_on_all_ranks(world, self.operation, partial(self._take_part, place), CheckpointError)
+        check_modules = partial(selection.check_modules, world)
+        run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
+        take_part = partial(self._take_part, place)
+        run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
         gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
-        if gather_integers(world, self.operation, self._is_new) == [[1]] * world.size:
+        new_by_rank = gather_integers(world, self.operation, self._is_new)
+        if all(is_new for (is_new,) in new_by_rank):
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 start_replicas(selection, world, init_sync=self._init_sync)
-        self._origin = Origin(place.part, place.parts) if place.parts > 1 else None
+        self._origin = None
+        if place.parts > 1:
+            self._origin = Origin(place.part, place.parts)
         self._run = Run(selection, place, self.exchange, world)
-        self._is_new = self._is_new and not is_final
+        if is_final:
+            self._is_new = False
         self._has_lost_hooks = False
 
     def watch(self, ddp: DistributedDataParallel) -> None:
@@ -503,8 +507,9 @@ class LocalParts:
             if ddp is not None:
                 self._run.watch(ddp, _before_ddp_forward)
             return
-        is_wrapped = ddp is not None and any(inner is self.module for inner in ddp.modules())
+        is_wrapped = False
         if ddp is not None:
+            is_wrapped = any(inner is self.module for inner in ddp.modules())
             self._selection.check_ddp(ddp, self.exchange)
         if is_wrapped or self._has_lost_hooks:
             tensors = self._selection.tensors().values()
@@ -548,7 +553,8 @@ class LocalParts:
             write=write,
             common_keys=common_keys,
         )
-        steps = [other for (other,) in gather_integers(self._companion, "save_checkpoint", step)]
+        rows = gather_integers(self._companion, "save_checkpoint", step)
+        steps = [other for (other,) in rows]
         if len(set(steps)) == 1:
             self.warn_if_drifted()
         elif self._companion.rank == 0:
@@ -572,10 +578,9 @@ class LocalParts:
         """
         world = self._companion
         place = self._selection.find_place(world)
-        own = str(path), checkpoints.is_directory(path)
-        first_path, is_directory = gather_json(
-            world, "load_checkpoint", own, tuple[PathText, bool]
-        )[0]
+        own = (str(path), checkpoints.is_directory(path))
+        by_rank = gather_json(world, "load_checkpoint", own, tuple[PathText, bool])
+        first_path, is_directory = by_rank[0]
         if is_directory:
             self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
             shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
@@ -590,7 +595,8 @@ class LocalParts:
         if not for_model:
             return checkpoint
         by_part = checkpoints.split_file(checkpoint)
-        if self.independent and 1 in (len(by_part), place.parts):
+        has_single_part = len(by_part) == 1 or place.parts == 1
+        if self.independent and has_single_part:
             return by_part[0]  # Any replica is a whole model.
         checkpoints.check_is_whole(path, checkpoint)
         if len(by_part) != place.parts:
@@ -612,22 +618,23 @@ class LocalParts:
         return with_metadata(state_dict, self._metadata())
 
     def _metadata(self) -> dict[str, Any]:
-        return {} if self._origin is None else self._origin.as_metadata()
+        if self._origin is None:
+            return {}
+        return self._origin.as_metadata()
 
     def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
-        self._is_new = self._is_new and origin is None
+        if origin is not None:
+            self._is_new = False
         place = None
         if self._run is not None:
             self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
             place = self._run.place
-        if origin is not None and origin.carried and (place is None or place.parts == origin.parts):
-            own_keys = self.module.state_dict()
-            local = origin.local_state(0 if place is None else place.part)
-            state_dict.update({prefix + key: local[key] for key in local if key in own_keys})
-            if place is None:
-                self._origin = origin.without(own_keys)
-            return
+        if origin is not None and origin.carried:
+            may_fit = place is None or place.parts == origin.parts
+            if may_fit:
+                self._load_carried_part(state_dict, prefix, origin, place)
+                return
         local_keys = [key for key in self.module.state_dict() if self._selection.includes(key)]
         is_loaded = [prefix + key in state_dict for key in local_keys]
         if not any(is_loaded):
@@ -636,6 +643,21 @@ class LocalParts:
             check_origin(origin, place, self._selection, self._companion)
         elif origin is not None or all(is_loaded):
             self._origin = origin
+
+    def _load_carried_part(
+        self, state_dict: dict[str, Any], prefix: str, origin: Origin, place: Place | None
+    ) -> None:
+        """Put this rank's part into a state dict that carries all parts.
+
+        Outside a run, the rank is unknown. The module then takes part 0, and keeps the others.
+        """
+        own_keys = self.module.state_dict()
+        part = 0 if place is None else place.part
+        for key, value in origin.local_state(part).items():
+            if key in own_keys:
+                state_dict[prefix + key] = value
+        if place is None:
+            self._origin = origin.without(own_keys)
 
 
 # ---- hooks ---------------------------------------------------------------------------------------

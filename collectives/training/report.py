@@ -5,14 +5,13 @@ from __future__ import annotations
 import time
 import weakref
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..engine.call import Statistics
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from ..exchange import Exchange
 
 # A rank that is idle for less than this share of its time is not held up by anyone.
@@ -48,21 +47,28 @@ class Usage(NamedTuple):
     @property
     def wait_share(self) -> float:
         """The share of the measured time for which the host was blocked."""
-        return self.waited / self.elapsed if self.elapsed > 0 else 0.0
+        if self.elapsed <= 0:
+            return 0.0
+        return self.waited / self.elapsed
+
+
+# For each global rank, its usage of each operation.
+UsageByRank = Mapping[int, Mapping[str, Usage]]
 
 
 class Meter:
-    """Adds up the time, and the traffic of some Exchange objects, except while it is paused."""
+    """Adds up the time, and the traffic of some Exchange objects, except while it is paused.
+
+    The traffic of a period is an Exchange's counters at its end minus those at its start, so an
+    exchange costs nothing here. If a counter is 10 at :meth:`resume`, the total becomes -10. If it
+    is 25 at :meth:`pause`, the total becomes 15.
+    """
 
     def __init__(self) -> None:
         self._totals: defaultdict[str, Statistics] = defaultdict(Statistics)
         self._sources: dict[weakref.ref[Exchange], Mapping[str, Statistics]] = {}
         self._seconds = 0.0
         self._running_since: float | None = time.monotonic()
-
-    # The traffic of a period is the counters at its end minus those at its start. While the meter
-    # runs, the totals have had the start subtracted, and the end has yet to be added. An exchange
-    # therefore costs nothing here.
 
     def add(self, exchange: Exchange) -> None:
         """Count the traffic of ``exchange`` from now on, without keeping it alive."""
@@ -106,11 +112,11 @@ class Meter:
     def usage(self) -> dict[str, Usage]:
         """Return the usage of each operation that was called while the meter ran."""
         seconds = self.seconds()
-        return {
-            operation: _summarize(statistics, seconds)
-            for operation, statistics in self._read_totals().items()
-            if statistics.exchanges > 0
-        }
+        usages = {}
+        for operation, statistics in self._read_totals().items():
+            if statistics.exchanges > 0:
+                usages[operation] = _summarize(statistics, seconds)
+        return usages
 
     def _read_totals(self) -> defaultdict[str, Statistics]:
         totals: defaultdict[str, Statistics] = defaultdict(Statistics)
@@ -143,7 +149,7 @@ def _summarize(statistics: Statistics, seconds: float) -> Usage:
 # ---- finding the straggler -----------------------------------------------------------------------
 
 
-def find_straggler(ranks: Mapping[int, Mapping[str, Usage]], operation: str) -> int | None:
+def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
     """Return the rank that has caused most of the waiting in ``operation``, if one stands out.
 
     The peer that a rank waits for may only be late because it had to wait itself. In this ring,
@@ -160,7 +166,10 @@ def find_straggler(ranks: Mapping[int, Mapping[str, Usage]], operation: str) -> 
     caused: defaultdict[int, float] = defaultdict(float)
     for rank, usages in ranks.items():
         usage = usages.get(operation)
-        if usage is None or usage.idle <= _MIN_IDLE_SHARE * usage.elapsed:
+        if usage is None:
+            continue
+        is_held_up = usage.idle > _MIN_IDLE_SHARE * usage.elapsed
+        if not is_held_up:
             continue
         cause = _follow_waits(ranks, rank, operation)
         if cause is not None:
@@ -170,12 +179,12 @@ def find_straggler(ranks: Mapping[int, Mapping[str, Usage]], operation: str) -> 
     straggler = max(caused, key=caused.__getitem__)
     longest = caused.pop(straggler)
     runner_up = max(caused.values(), default=0.0)
-    return straggler if longest >= _MIN_LEAD * runner_up else None
+    if longest < _MIN_LEAD * runner_up:
+        return None
+    return straggler
 
 
-def _follow_waits(
-    ranks: Mapping[int, Mapping[str, Usage]], rank: int, operation: str
-) -> int | None:
+def _follow_waits(ranks: UsageByRank, rank: int, operation: str) -> int | None:
     """Return the rank at the end of the chain of waits that starts with ``rank``.
 
     There is none if the chain is a cycle, as it is among ranks that take turns at being late, or if
@@ -195,9 +204,7 @@ def _follow_waits(
     return None
 
 
-def _find_delay(
-    ranks: Mapping[int, Mapping[str, Usage]], rank: int, peer: int, operation: str
-) -> str | None:
+def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
     """Return the operation in which ``peer`` was held up, if that is why ``rank`` waited for it."""
     own = ranks[rank]
     delays = {}
@@ -206,10 +213,14 @@ def _find_delay(
             delays[name] = usage.idle
         elif usage.peer != rank:
             # Another operation makes the peer late only if it waits there for longer than the rank.
-            own_idle = own[name].idle if name in own else 0.0
+            own_idle = 0.0
+            if name in own:
+                own_idle = own[name].idle
             delays[name] = max(usage.idle - own_idle, 0.0)
-    if sum(delays.values()) < own[operation].idle / 2:
-        return None
+    total_delay = sum(delays.values())
+    waited_for_peer = own[operation].idle
+    if total_delay < waited_for_peer / 2:
+        return None  # For the most part, the peer was slow by itself.
     return max(delays, key=delays.__getitem__, default=None)
 
 
@@ -225,14 +236,15 @@ def report(meter: Meter, world: Exchange | None) -> str:
         return format_table({0: unattributed}, title="Exchanges of this rank")
     rows = {operation: list(usage) for operation, usage in own.items()}
     gathered = world.all_gather([rows])
-    ranks = {
-        rank: {operation: Usage._make(row) for operation, row in rows_of_rank.items()}
-        for rank, rows_of_rank in zip(world._communicator.global_ranks, gathered, strict=True)
-    }
+    ranks: dict[int, dict[str, Usage]] = {}
+    for rank, rows_of_rank in zip(world._communicator.global_ranks, gathered, strict=True):
+        ranks[rank] = {}
+        for operation, row in rows_of_rank.items():
+            ranks[rank][operation] = Usage(*row)
     return format_table(ranks, title="Exchanges, averaged over the ranks that call each operation")
 
 
-def format_table(ranks: Mapping[int, Mapping[str, Usage]], *, title: str) -> str:
+def format_table(ranks: UsageByRank, *, title: str) -> str:
     """Return a table with the longest waits first, or an empty string if nothing was called."""
     by_operation: defaultdict[str, list[Usage]] = defaultdict(list)
     for usages in ranks.values():
@@ -240,12 +252,13 @@ def format_table(ranks: Mapping[int, Mapping[str, Usage]], *, title: str) -> str
             by_operation[operation].append(usage)
     if not by_operation:
         return ""
-    shares = {
-        operation: fmean(usage.wait_share for usage in callers)
-        for operation, callers in by_operation.items()
-    }
+    shares = {}
+    for operation, callers in by_operation.items():
+        shares[operation] = fmean(usage.wait_share for usage in callers)
+
     rows = [_COLUMNS]
-    for operation in sorted(shares, key=shares.__getitem__, reverse=True):
+    longest_first = sorted(shares, key=shares.__getitem__, reverse=True)
+    for operation in longest_first:
         callers = by_operation[operation]
         calls = fmean(usage.calls for usage in callers)
         nbytes = fmean(usage.nbytes for usage in callers)
@@ -258,15 +271,20 @@ def format_table(ranks: Mapping[int, Mapping[str, Usage]], *, title: str) -> str
             "-" if straggler is None else f"rank {straggler}",
         )
         rows.append(row)
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = [_format_row(row, widths) for row in rows]
+    lines = _align(rows)
     return "\n".join([f"{title}:", "", *lines, "", *_NOTES])
 
 
-def _format_row(row: tuple[str, ...], widths: list[int]) -> str:
-    cells = [cell.rjust(width) for cell, width in zip(row, widths, strict=True)]
-    cells[0] = row[0].ljust(widths[0])
-    return "   ".join(cells)
+def _align(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return a line for each row, with the first column flush left and the others flush right."""
+    columns = zip(*rows, strict=True)
+    widths = [max(map(len, column)) for column in columns]
+    lines = []
+    for row in rows:
+        cells = [cell.rjust(width) for cell, width in zip(row, widths, strict=True)]
+        cells[0] = row[0].ljust(widths[0])
+        lines.append("   ".join(cells))
+    return lines
 
 
 def _format_bytes(nbytes: float) -> str:

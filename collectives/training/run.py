@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections import defaultdict
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from ..engine.communicator import Communicator
     from ..exchange import Exchange
     from ..utils.reporting import Ranked
+    from .gradients import AccumulationHook
     from .selection import Place, Selection
 
 _DRIFT_CHECK_STEP = 10  # The shared parameters are compared once early, and at every checkpoint.
@@ -45,13 +47,58 @@ _claims = WeakIdKeyDictionary()
 _runs: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[Run]]] = weakref.WeakKeyDictionary()
 
 
+@dataclass
+class _StepState:
+    """What has happened since the previous backward pass was finished.
+
+    Args:
+        has_run_forward: Whether the model has run in grad mode. If not, a joined backward pass
+            belongs to another model.
+        is_accumulating: Whether DDP has run under ``no_sync``, so that nothing is averaged yet.
+        caller_finishes: Whether an adapter calls ``finish_backward``, instead of the hooks.
+        is_due: Whether the hooks have asked for ``finish_backward`` at the end of this pass.
+    """
+
+    has_run_forward: bool = False
+    is_accumulating: bool = False
+    caller_finishes: bool = False
+    is_due: bool = False
+
+
+class _ClaimedParameters:
+    """The local parameters that have the hooks of one run. A later run may take some over."""
+
+    def __init__(self) -> None:
+        self._claims: list[tuple[Tensor, _Claim]] = []
+
+    def claim(self, parameter: Tensor, hook: AccumulationHook, *, copies: int) -> None:
+        """Give a parameter a hook, in place of that of any other run."""
+        _release(parameter)
+        handles = gradients.before_accumulation([parameter], hook)
+        claim = _Claim(handles, copies)
+        _claims[parameter] = claim
+        self._claims.append((parameter, claim))
+
+    def release_all(self) -> None:
+        """Remove the hooks, except from the parameters that another run has claimed since."""
+        for parameter, claim in self._claims:
+            if _claims.get(parameter) is claim:
+                _release(parameter)
+        self._claims = []
+
+
 class Run:
     """Owns the hooks that give the local parameters their gradients. All ranks create it together.
 
     The backward pass of an exchange gives the gradient of the sum of the ranks' losses, which DDP
     turns into that of their mean. For a part of which there are ``parts`` different ones, with
     ``copies`` copies each, that takes two steps: divide by ``parts`` while the gradient is
-    accumulated, and average over the copies when the backward pass has ended.
+    accumulated, and average over the copies when the backward pass has ended. With 3 experts on 6
+    ranks, each gradient is divided by 3, and then averaged over 2 ranks.
+
+    The second step is :meth:`finish_backward`. An adapter that knows when a pass ends calls it, and
+    announces that with :meth:`start_backward`. In a plain loop, the first hook that runs in a pass
+    asks autograd to call it at the end. Without copies, neither is needed.
 
     Args:
         selection: The local tensors.
@@ -72,32 +119,37 @@ class Run:
         self._exchange = exchange
         self._companion = companion
         self._divisor = 1 if selection.independent else place.parts
-        self._finishes = len(place.copies.ranks) > 1
+        self._has_copies = len(place.copies.ranks) > 1
+
+        # The local tensors. Moving a module replaces its buffers, so only their names are kept.
         self._parameters: dict[str, Tensor] = {}
-        self._buffer_names: list[str] = []  # Moving a module replaces its buffers.
-        self._claims: list[tuple[Tensor, _Claim]] = []
-        self._handles: list[RemovableHandle] = []
-        self._watched: weakref.ref[DistributedDataParallel] | None = None
+        self._buffer_names: list[str] = []
+        self._claimed = _ClaimedParameters()
+        self._handles: list[RemovableHandle] = []  # All other hooks.
+
+        # What has been checked already.
         self._has_checked_model = False
-        self._has_run_forward = False
-        self._is_accumulating = False
-        self._is_due = False
-        self._caller_finishes = False
-        self._queued_pass: int | None = None
-        self._steps = 0
+        self._checked_ddp: weakref.ref[DistributedDataParallel] | None = None
+
+        # The progress of training.
+        self._step = _StepState()
+        self._step_count = 0
+        self._queued_pass: int | None = None  # The latest pass for whose end a hook has asked.
+
         communicator = exchange._communicator
-        self._siblings = _runs.setdefault(communicator, [])
-        self._number = len(self._siblings)
+        self._runs_with_copies = _runs.setdefault(communicator, [])
+        self._model_index = len(self._runs_with_copies)
         # The garbage collector cannot see through hooks, so they must not keep this object alive.
         self._reference = weakref.ref(self)
         self._claim_parameters()
         if not needs_ddp(selection.module):
             self._handles += replace_ddp(selection.module, companion)
-        if self._finishes:
-            self._siblings.append(self._reference)
+        if self._has_copies:
+            self._runs_with_copies.append(self._reference)
             # A joined backward pass ends here, even if it does not reach this rank's parameters.
+            root_token = communicator.order.root_token
             hook = partial(_reach_root, self._reference)
-            self._handles += gradients.before_accumulation([communicator.order.root_token], hook)
+            self._handles += gradients.before_accumulation([root_token], hook)
         if self._divisor > 1:
             where = RankAndSize(communicator.rank, communicator.size)
             communicator.loss_observer = partial(_warn_if_placeholder, where)
@@ -105,33 +157,30 @@ class Run:
     @property
     def has_hooks(self) -> bool:
         """Whether the gradients would be wrong without this object."""
-        return self._divisor > 1 or self._finishes
+        return self._divisor > 1 or self._has_copies
 
     def _claim_parameters(self) -> None:
-        self._release_parameters()
+        """Find the local tensors anew, and give the parameters among them their hooks."""
+        self._claimed.release_all()
         tensors = self._selection.tensors()
-        by_id = {id(x): name for name, x in tensors.items() if isinstance(x, nn.Parameter)}
-        self._parameters = {name: tensors[name] for name in by_id.values()}
-        self._buffer_names = [name for name, x in tensors.items() if id(x) not in by_id]
+        name_by_id = {}  # A tied parameter has several names, of which the last one is kept.
+        self._buffer_names = []
+        for name, x in tensors.items():
+            if isinstance(x, nn.Parameter):
+                name_by_id[id(x)] = name
+            else:
+                self._buffer_names.append(name)
+        self._parameters = {name: tensors[name] for name in name_by_id.values()}
         if not self.has_hooks:
             return
-        hook = partial(_accumulate, self._reference, self._divisor, finishes=self._finishes)
+        hook = partial(_accumulate, self._reference, self._divisor, has_copies=self._has_copies)
+        copies = len(self.place.copies.ranks)
         for parameter in self._parameters.values():
-            _release(parameter)
-            handles = gradients.before_accumulation([parameter], hook)
-            claim = _Claim(handles, len(self.place.copies.ranks))
-            _claims[parameter] = claim
-            self._claims.append((parameter, claim))
-
-    def _release_parameters(self) -> None:
-        for parameter, claim in self._claims:
-            if _claims.get(parameter) is claim:
-                _release(parameter)
-        self._claims = []
+            self._claimed.claim(parameter, hook, copies=copies)
 
     def close(self) -> None:
         """Remove all hooks."""
-        self._release_parameters()
+        self._claimed.release_all()
         for handle in self._handles:
             handle.remove()
 
@@ -150,43 +199,54 @@ class Run:
 
     def watch(self, ddp: DistributedDataParallel, hook: Callable[..., None]) -> None:
         """Check a wrapper and, if it is that of the model, give it a forward pre-hook."""
-        if self._watched is not None and self._watched() is ddp:
+        if self._checked_ddp is not None and self._checked_ddp() is ddp:
             return
         self._selection.check_ddp(ddp, self._exchange)
-        self._watched = weakref.ref(ddp)
+        self._checked_ddp = weakref.ref(ddp)
         module = self._selection.module
-        if ddp.module is module or list(ddp.module.children()) == [module]:  # It may be compiled.
+        wraps_compiled_model = list(ddp.module.children()) == [module]
+        if ddp.module is module or wraps_compiled_model:
             self._selection.hide_later_buffers(ddp)
             self._handles.append(ddp.register_forward_pre_hook(hook))
 
     def start_forward(self) -> None:
         """Note a forward pass of the model in grad mode."""
-        self._has_run_forward = True
+        self._step.has_run_forward = True
 
     def start_step(self, *, is_accumulating: bool) -> None:
         """Note a forward pass of DDP in grad mode, which all ranks run together."""
-        self._is_accumulating = is_accumulating
+        self._step.is_accumulating = is_accumulating
         if not is_accumulating:
-            self._steps += 1
-            if self._steps == _DRIFT_CHECK_STEP:
+            self._step_count += 1
+            if self._step_count == _DRIFT_CHECK_STEP:
                 warn_if_drifted(self._selection, self._companion)
 
     # ---- backward --------------------------------------------------------------------------------
 
     def start_backward(self) -> None:
         """Leave :meth:`finish_backward` of the next pass to the caller, instead of the hooks."""
-        self._caller_finishes = True
+        self._step.caller_finishes = True
 
     def _queue_finish(self) -> None:
-        if not self._caller_finishes and self._queued_pass != backward_pass_id():
-            self._queued_pass = backward_pass_id()
-            self._is_due = True
+        """Ask autograd to finish this run at the end of the running pass, unless that is done."""
+        if self._step.caller_finishes:
+            return
+        running_pass = backward_pass_id()
+        if self._queued_pass != running_pass:
+            self._queued_pass = running_pass
+            self._step.is_due = True
             after_backward(self._finish_outermost)
 
     def _finish_outermost(self) -> None:
-        """Finish now or, after the nested pass of a reentrant checkpoint, after the outer pass."""
+        """Finish at the end of the outermost backward pass.
+
+        A reentrant checkpoint runs a nested pass inside one node of the outer pass. If such a pass
+        has ended, the node that follows that one repeats the request, now for the outer pass.
+        """
         outer = running_node()
-        following = [] if outer is None else [x for x, _ in outer.next_functions if x is not None]
+        following = []
+        if outer is not None:
+            following = [node for node, _ in outer.next_functions if node is not None]
         if not following:
             self._finish_all_that_are_due()
             return
@@ -199,21 +259,18 @@ class Run:
 
     def _finish_all_that_are_due(self) -> None:
         """Finish in a fixed order, since that in which gradients reach the models may differ."""
-        for reference in self._siblings:
+        for reference in self._runs_with_copies:
             run = reference()
-            if run is not None and run._is_due:
-                run.finish_backward(is_accumulating=run._is_accumulating)
+            if run is not None and run._step.is_due:
+                run.finish_backward(is_accumulating=run._step.is_accumulating)
 
     def finish_backward(self, *, is_accumulating: bool) -> None:
         """Do for the ranks that hold the same part what DDP does for the shared tensors."""
-        self._is_due = False
-        self._caller_finishes = False
-        self._has_run_forward = False
-        self._is_accumulating = False  # The next forward pass may bypass DDP.
+        self._step = _StepState()
         copies = self.place.copies
         if len(copies.ranks) == 1 or is_accumulating:
             return
-        gradients.average_gradients(self._exchange, copies, self._parameters, self._number)
+        gradients.average_gradients(self._exchange, copies, self._parameters, self._model_index)
         module = self._selection.module
         buffers = {name: module.get_buffer(name) for name in self._buffer_names}
         gradients.copy_from_first(self._exchange, buffers, copies.axes)
@@ -227,10 +284,11 @@ def _release(parameter: Tensor) -> None:
 
 
 def _accumulate(
-    reference: weakref.ref[Run], divisor: int, gradient: Tensor | None, *, finishes: bool
+    reference: weakref.ref[Run], divisor: int, gradient: Tensor | None, *, has_copies: bool
 ) -> Tensor | None:
+    """Scale a local parameter's gradient, just before it is added to ``grad``."""
     run = reference()
-    if finishes and run is not None:
+    if has_copies and run is not None:
         run._queue_finish()
     if gradient is None or divisor == 1:
         return gradient
@@ -239,14 +297,18 @@ def _accumulate(
 
 def _reach_root(reference: weakref.ref[Run], gradient: Tensor | None) -> Tensor | None:
     run = reference()
-    if run is not None and run._has_run_forward:
+    if run is not None and run._step.has_run_forward:
         run._queue_finish()
     return gradient
 
 
 @torch.no_grad()
 def total_norm(exchange: Exchange, parameters: Sequence[Tensor], norm_type: float) -> Tensor:
-    """Return the norm of the gradients of all ranks' ``parameters``, each counted once."""
+    """Return the norm of the gradients of all ranks' ``parameters``, each counted once.
+
+    A part that 4 ranks hold would add its squared 2-norm 4 times, so each of them divides its norm
+    by ``4 ** (1 / 2)``. The shared parameters are equal on all ranks, and are added only once.
+    """
     shared = []
     by_copies: defaultdict[int, list[Tensor]] = defaultdict(list)
     for parameter in parameters:
@@ -256,10 +318,14 @@ def total_norm(exchange: Exchange, parameters: Sequence[Tensor], norm_type: floa
         else:
             by_copies[claim.copies].append(parameter)
     norm = partial(gradients.local_norm, norm_type=norm_type, device=exchange.device)
-    own = [norm(local) / copies ** (1 / norm_type) for copies, local in by_copies.items()]
-    own_norm = torch.linalg.vector_norm(torch.cat([norm([]), *own]), norm_type, keepdim=True)
-    of_parts = exchange.all_gather(own_norm, shapes="same")
-    total: Tensor = torch.linalg.vector_norm(torch.cat([of_parts, norm(shared)]), norm_type)
+    own_norms = [norm([])]  # This is 0, for a rank without local parameters.
+    for copies, local in by_copies.items():
+        divisor = copies ** (1 / norm_type)
+        own_norms.append(norm(local) / divisor)
+    own_norm = torch.linalg.vector_norm(torch.cat(own_norms), norm_type, keepdim=True)
+    norms_of_ranks = exchange.all_gather(own_norm, shapes="same")
+    all_norms = torch.cat([norms_of_ranks, norm(shared)])
+    total: Tensor = torch.linalg.vector_norm(all_norms, norm_type)
     return total
 
 
@@ -274,10 +340,12 @@ def start_replicas(selection: Selection, exchange: Exchange, *, init_sync: bool 
         return
     # The seeds that people choose are small, and the one that torch draws has 64 bits.
     is_seeded = torch.initial_seed() < 2**32
-    if [1] in gather_integers(exchange, selection.operation, is_seeded):
+    seeded_by_rank = gather_integers(exchange, selection.operation, is_seeded)
+    if [1] in seeded_by_rank:
         return
     checksums = gradients.checksums(selection.module.parameters())
-    if not is_equal_everywhere(exchange, selection.operation, checksums) and exchange.rank == 0:
+    are_equal = is_equal_everywhere(exchange, selection.operation, checksums)
+    if not are_equal and exchange.rank == 0:
         warnings.warn(
             "independent_replicas: the replicas start from different random weights, whose average"
             " is usually a poor model; pass init_sync=True to start all from those of rank 0, or"
@@ -317,6 +385,7 @@ def _find_differing(tensors: Mapping[str, Tensor], exchange: Exchange) -> list[s
     """Return the names of the tensors whose values are not the same on all ranks."""
     dense = {name: x for name, x in tensors.items() if _has_dense_values(x)}
     checksums = gradients.checksums(dense.values())
+    # A label such as "bias=42" is missing on the ranks whose bias has another checksum.
     labeled = [f"{name}={checksum}" for name, checksum in zip(dense, checksums, strict=True)]
     differing = missing_somewhere(exchange, "rank_local", labeled)
     return sorted({label.rpartition("=")[0] for label in differing})
@@ -328,7 +397,10 @@ def _has_dense_values(x: Tensor) -> bool:
 
 def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
     """Warn if the first loss looks like that of a pipeline stage that has none of its own."""
-    if loss.dim() > 0 or (loss.grad_fn is not None and loss.item() != 0):
+    if loss.dim() > 0:
+        return
+    is_placeholder = loss.grad_fn is None or loss.item() == 0
+    if not is_placeholder:
         return
     warnings.warn(
         f"rank_local: the loss is a placeholder {at_rank(where)}, but gradients are those of the"

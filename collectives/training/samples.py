@@ -1,8 +1,8 @@
 """Gathers the outputs of validation, test or prediction in the order of the dataset.
 
 Each rank first works alone. It finds the dataset index of each of its rows (``sampling.py``), and
-concatenates each leaf of its outputs into a *column*. The ranks then share a report, which has any
-error so far, so that they all raise or none does. Only then do indices and columns travel.
+concatenates each leaf of its outputs into a *column*. The ranks then share a *manifest*, which has
+any error so far, so that they all raise or none does. Only then do indices and columns travel.
 
 With 5 samples on 2 ranks, the indices are ``[0, 2, 4]`` and ``[1, 3, 0]``. Rank 1 does not send its
 last row, whose index has occurred before. The rows arrive as 0, 2, 4, 1, 3, and are then sorted.
@@ -10,6 +10,8 @@ last row, whose index has occurred before. The rows arrive as 0, 2, 4, 1, 3, and
 
 from __future__ import annotations
 
+import itertools
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -52,12 +54,24 @@ _ONE_PER_BATCH = (
 _SAME_FORM = "return the same keys and dtypes every time, and pad to one size or call .tolist()"
 
 _Column = Tensor | list[Any]
-# The kind of a column ("list", "numpy", "cpu" or "accelerator"), its dtype and the shape of a row.
-_Form = tuple[str, str, list[int]]
+
+
+class _Form(NamedTuple):
+    """What a column must have in common on all ranks.
+
+    Args:
+        kind: ``"list"``, ``"numpy"``, ``"cpu"`` or ``"accelerator"``.
+        dtype: The name of a dtype in ``torch``. It is empty for a list.
+        row_shape: The shape of one row. It is empty for a list.
+    """
+
+    kind: str
+    dtype: str
+    row_shape: list[int]
 
 
 class _SampleManifest(NamedTuple):
-    """What a rank tells the others before any rows travel. It consists of plain data.
+    """What a rank tells the others before any rows travel.
 
     Args:
         error: The problem and the remedy, if this rank has failed.
@@ -84,6 +98,13 @@ class _Rows(NamedTuple):
     indices: list[int]
     columns: dict[str, _Column]
     skeleton: Any
+
+
+class _RowOrder(NamedTuple):
+    """Which of its rows this rank sends, and the indices that sort the rows of all ranks."""
+
+    kept: NDArray[np.int64]
+    order: NDArray[np.int64]
 
 
 @disable_compile
@@ -143,30 +164,37 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
     own = _Rows(indices=[], columns={}, skeleton=None)
     cause = None
     try:
-        report, own = _prepare(outputs, loader, exchange)
+        manifest, own = _prepare(outputs, loader, exchange)
     except SampleError as error:
-        report = _SampleManifest(error=error.args)
+        manifest = _SampleManifest(error=error.args)
     except Exception as error:  # noqa: BLE001 - The others would wait for a rank that raises alone.
         cause = error
-        report = _SampleManifest(
-            error=(f"cannot read the outputs or replay the sampler: {error!r}", "")
-        )
+        problem = f"cannot read the outputs or replay the sampler: {error!r}"
+        manifest = _SampleManifest(error=(problem, ""))
 
-    messages = gather_bytes(exchange, group, Subject(_NAME), encode_values([list(report)]))
-    reports = [_SampleManifest(*_decode(message, exchange)) for message in messages]
-    for rank, other in enumerate(reports):
+    messages = gather_bytes(exchange, group, Subject(_NAME), _encode_manifest(manifest))
+    manifests = [_decode_manifest(message, exchange) for message in messages]
+    for rank, other in enumerate(manifests):
         if other.error is not None:
             problem, remedy = other.error
             raise rank_error(exchange, _NAME, f"on rank {rank}, {problem}", remedy) from cause
-    _check_same_dataset(reports, exchange)
-    forms, skeleton = _find_structure(reports, exchange)
+    _check_same_dataset(manifests, exchange)
+    _check_all_parts(manifests, exchange)
+    forms, skeleton = _find_structure(manifests, exchange)
     if own.skeleton is not None:
         skeleton = own.skeleton
 
-    kept, order = _select_rows(own.indices, exchange, may_overlap=report.part is not None)
-    results = {}
+    # Only a DistributedSampler is known to repeat a sample under the same index.
+    may_overlap = manifest.part is not None
+    row_order = _select_rows(own.indices, exchange, may_overlap=may_overlap)
+    results: dict[str, object] = {}
     for path in sorted(forms):
-        results[path] = _gather_column(own.columns.get(path), forms[path], kept, order, exchange)
+        column = own.columns.get(path)
+        form = forms[path]
+        if form.kind == "list":
+            results[path] = _gather_list(column, row_order, exchange)
+        else:
+            results[path] = _gather_tensor(column, form, row_order, exchange)
     return pytree.tree_map_only(str, results.__getitem__, skeleton)
 
 
@@ -176,51 +204,58 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
 def _prepare(
     outputs: Sequence[Any], loader: Any, exchange: Exchange
 ) -> tuple[_SampleManifest, _Rows]:
-    """Return the report and the rows of this rank, without communicating."""
+    """Return the manifest and the rows of this rank, without communicating."""
     sampler = find_sampler(loader)
     if not isinstance(outputs, (list, tuple)):
-        raise SampleError(
-            f"expected a list of outputs, got {type(outputs).__name__}", _ONE_PER_BATCH
-        )
-    limit = max(len(loader.dataset), len(outputs)) + 1
-    steps = replay(sampler, loader.dataset, limit, exchange.device)
+        problem = f"expected a list of outputs, got {type(outputs).__name__}"
+        raise SampleError(problem, _ONE_PER_BATCH)
+    dataset = loader.dataset
+    limit = max(len(dataset), len(outputs)) + 1  # The sampler may be endless.
+    steps = replay(sampler, dataset, limit, exchange.device)
     _check_count(outputs, len(steps), loader, exchange)
     _check_nothing_dropped(outputs, len(steps), loader)
     forms, rows = _concatenate(outputs, steps, exchange)
-    report = _SampleManifest(dataset=describe_dataset(loader.dataset), forms=forms)
+
+    manifest = _SampleManifest(dataset=describe_dataset(dataset), forms=forms)
     if is_value([rows.skeleton]):
-        report = report._replace(skeleton=rows.skeleton)
+        manifest = manifest._replace(skeleton=rows.skeleton)
     distributed = find_distributed_sampler(sampler)
     if distributed is not None:
-        split = f"num_replicas={distributed.num_replicas}"
+        options = f"num_replicas={distributed.num_replicas}"
         if distributed.shuffle:
-            split += f", seed={distributed.seed}, epoch={distributed.epoch}"
-        report = report._replace(
-            split=f"DistributedSampler({split})",
+            options += f", seed={distributed.seed}, epoch={distributed.epoch}"
+        manifest = manifest._replace(
+            split=f"DistributedSampler({options})",
             part=(distributed.rank, distributed.num_replicas),
             is_replicated=isinstance(distributed, ReplicatedSampler),
         )
-    return report, rows
+    return manifest, rows
 
 
 def _check_count(outputs: Sequence[Any], count: int, loader: Any, exchange: Exchange) -> None:
     """Check the number of outputs, given that the sampler yields ``count`` batches."""
     # A loop may stop early. Only a runtime that runs the loop itself can tell where it does.
     count_batches = getattr(exchange._adapter, "count_batches", None)
-    scheduled = None if count_batches is None else count_batches(loader)
+    scheduled = None
+    if count_batches is not None:
+        scheduled = count_batches(loader)
     has_too_few = False
     if scheduled is not None:
         count = min(count, scheduled)
         has_too_few = len(outputs) < count
-    has_too_many = any(output is not None for output in outputs[count:])
+    surplus = outputs[count:]
+    has_too_many = any(output is not None for output in surplus)
     if has_too_few or has_too_many:
-        raise SampleError(f"there are {len(outputs)} outputs for {count} batches", _ONE_PER_BATCH)
+        problem = f"there are {len(outputs)} outputs for {count} batches"
+        raise SampleError(problem, _ONE_PER_BATCH)
 
 
 def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> None:
     """Raise if ``even_steps`` has ended the loop before the sampler's ``count`` batches."""
-    # Before its first loop, the len() of such a loader would communicate.
-    if outputs and len(outputs) < count and len(outputs) == loader_length(loader):
+    if not outputs:
+        return  # Before its first loop, the len() of such a loader would communicate.
+    has_ended_early = len(outputs) < count
+    if has_ended_early and len(outputs) == loader_length(loader):
         raise SampleError(
             f"even_steps has dropped {count - len(outputs)} of {count} batches",
             'pass when="last" to it, and answer a batch that is None by making the same exchanges'
@@ -233,40 +268,57 @@ def _concatenate(
 ) -> tuple[dict[str, _Form] | None, _Rows]:
     """Return the forms of this rank's columns, and its rows."""
     indices: list[int] = []
-    parts: dict[str, list[Any]] = {}
+    parts: defaultdict[str, list[_Column]] = defaultdict(list)
     first_forms = None
     skeleton = None
     for number, (output, step) in enumerate(zip(outputs, steps, strict=False)):
         if output is None:
             continue
-        size = len(step) if isinstance(step, list) else None
-        indices.extend(step if isinstance(step, list) else [step])
+        if isinstance(step, list):
+            size = len(step)
+            indices.extend(step)
+        else:
+            size = None  # With batch_size=None, a step is a single index.
+            indices.append(step)
         leaves, skeleton = _flatten(output, is_batch=size is not None)
         forms = {}
         for path, leaf in leaves.items():
-            forms[path], part = _to_rows(leaf, size, f"outputs[{number}]{path}", exchange)
-            parts.setdefault(path, []).append(part)
+            name = f"outputs[{number}]{path}"
+            form, part = _to_rows(leaf, size, name, exchange)
+            forms[path] = form
+            parts[path].append(part)
         if first_forms is None:
             first_forms = forms
-        if difference := _find_difference(forms, first_forms):
-            raise SampleError(f"outputs[{number}]{difference} in the first output", _SAME_FORM)
+        difference = _find_difference(forms, first_forms)
+        if difference:
+            problem = f"outputs[{number}]{difference} in the first output"
+            raise SampleError(problem, _SAME_FORM)
 
-    columns: dict[str, _Column] = {}
-    for path, column in parts.items():
-        if isinstance(column[0], Tensor):
-            columns[path] = torch.cat(column)
-        else:
-            columns[path] = [row for part in column for row in part]
+    columns = {path: _join_parts(column) for path, column in parts.items()}
     return first_forms, _Rows(indices, columns, skeleton)
 
 
+def _join_parts(parts: list[Any]) -> _Column:
+    """Concatenate the rows of all batches, which are either tensors or lists."""
+    if isinstance(parts[0], Tensor):
+        return torch.cat(parts)
+    return list(itertools.chain.from_iterable(parts))
+
+
 def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
-    """Return the leaves of an output by their paths, and its skeleton. ``None`` is no leaf."""
+    """Return the leaves of an output by their paths, and its skeleton. ``None`` is no leaf.
+
+    ``{"y": y, "files": ("a", "b")}`` has the leaves ``y`` and ``("a", "b")``, and the skeleton
+    ``{"y": "['y']", "files": "['files']"}``.
+    """
 
     def is_leaf(node: Any) -> bool:
-        if type(node) is tuple:
-            return is_batch and all(np.isscalar(item) and is_value(item) for item in node)
-        return is_value(node)
+        if type(node) is not tuple:
+            return is_value(node)
+        # default_collate may put the strings of a batch into a tuple. Other tuples are structure.
+        if not is_batch:
+            return False
+        return all(np.isscalar(item) and is_value(item) for item in node)
 
     leaves = {}
 
@@ -277,7 +329,8 @@ def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
         leaves[path] = leaf
         return path
 
-    return leaves, pytree.tree_map_with_path(replace_with_path, output, is_leaf=is_leaf)
+    skeleton = pytree.tree_map_with_path(replace_with_path, output, is_leaf=is_leaf)
+    return leaves, skeleton
 
 
 def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tuple[_Form, _Column]:
@@ -296,19 +349,33 @@ def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tupl
             "return tensors, numeric arrays, or lists of strings or numbers, in dicts and tuples",
         )
 
-    if size is None:
-        leaf = leaf.unsqueeze(0) if isinstance(leaf, Tensor) else [leaf]
-    else:
+    if size is not None:
         _check_rows(leaf, size, name)
+    elif isinstance(leaf, Tensor):
+        leaf = leaf.unsqueeze(0)
+    else:
+        leaf = [leaf]
     if not isinstance(leaf, Tensor):
-        return ("list", "", []), list(leaf)
-    kind = "cpu" if leaf.is_cpu else "accelerator"
-    dtype = str(leaf.dtype).removeprefix("torch.")
-    return ("numpy" if is_array else kind, dtype, list(leaf.shape[1:])), leaf
+        leaf = list(leaf)
+    return _find_form(leaf, is_array=is_array), leaf
+
+
+def _find_form(rows: _Column, *, is_array: bool) -> _Form:
+    if not isinstance(rows, Tensor):
+        return _Form("list", dtype="", row_shape=[])
+    if is_array:
+        kind = "numpy"
+    elif rows.is_cpu:
+        kind = "cpu"
+    else:
+        kind = "accelerator"
+    dtype = str(rows.dtype).removeprefix("torch.")
+    return _Form(kind, dtype, row_shape=list(rows.shape[1:]))
 
 
 def _check_rows(leaf: Any, size: int, name: str) -> None:
-    if np.isscalar(leaf) or (isinstance(leaf, Tensor) and leaf.dim() == 0):
+    is_scalar_tensor = isinstance(leaf, Tensor) and leaf.dim() == 0
+    if is_scalar_tensor or np.isscalar(leaf):
         raise SampleError(
             f"{name} is one value for the whole batch",
             "compute one per sample, for example with reduction='none', or leave it out",
@@ -318,8 +385,10 @@ def _check_rows(leaf: Any, size: int, name: str) -> None:
             f"{name} has {len(leaf)} rows, but its batch has {size} samples",
             f"return one row per sample, {_ONE_PER_BATCH}",
         )
-    # default_collate transposes a list of strings in each sample into such a list.
-    if isinstance(leaf, list) and all(type(item) is tuple and is_value(item) for item in leaf):
+    if not isinstance(leaf, list):
+        return
+    # default_collate transposes a list of strings in each sample into a list of tuples.
+    if all(type(item) is tuple and is_value(item) for item in leaf):
         raise SampleError(
             f"cannot tell whether the tuples of strings in {name} are rows or columns",
             "use a list for each row, or a dict of columns",
@@ -329,27 +398,44 @@ def _check_rows(leaf: Any, size: int, name: str) -> None:
 def _find_difference(forms: dict[str, _Form], others: dict[str, _Form]) -> str | None:
     """Return the first difference, as in ``['x'] is a list, but missing``."""
     for path in sorted(forms | others):
-        if forms.get(path) != others.get(path):
-            return f"{path} is {_describe(forms.get(path))}, but {_describe(others.get(path))}"
+        form = forms.get(path)
+        other = others.get(path)
+        if form != other:
+            return f"{path} is {_describe(form)}, but {_describe(other)}"
     return None
 
 
 def _describe(form: _Form | None) -> str:
     if form is None:
         return "missing"
-    kind, dtype, shape = form
-    if kind == "list":
+    if form.kind == "list":
         return "a list"
-    return f"{dtype} ({kind}) with rows of shape {tuple(shape)}"
+    return f"{form.dtype} ({form.kind}) with rows of shape {tuple(form.row_shape)}"
 
 
 # ---- what all ranks do together ------------------------------------------------------------------
 
 
-def _check_same_dataset(reports: list[_SampleManifest], exchange: Exchange) -> None:
-    """Check that an index means the same sample on all ranks, and that no part is missing."""
-    first = reports[0]
-    for rank, other in enumerate(reports):
+def _encode_manifest(manifest: _SampleManifest) -> bytes:
+    """Encode a manifest as plain lists and tuples, because no class can travel."""
+    fields = manifest._asdict()
+    if manifest.forms is not None:
+        fields["forms"] = {path: tuple(form) for path, form in manifest.forms.items()}
+    return encode_values([list(fields.values())])
+
+
+def _decode_manifest(message: bytes, exchange: Exchange) -> _SampleManifest:
+    manifest = _SampleManifest(*_decode(message, exchange))
+    if manifest.forms is None:
+        return manifest
+    forms = {path: _Form(*form) for path, form in manifest.forms.items()}
+    return manifest._replace(forms=forms)
+
+
+def _check_same_dataset(manifests: list[_SampleManifest], exchange: Exchange) -> None:
+    """Check that an index means the same sample on all ranks."""
+    first = manifests[0]
+    for rank, other in enumerate(manifests):
         if other.dataset != first.dataset:
             raise rank_error(
                 exchange,
@@ -366,10 +452,22 @@ def _check_same_dataset(reports: list[_SampleManifest], exchange: Exchange) -> N
                 f"the samplers differ: rank 0 has {first.split}, but rank {rank} has {other.split}",
                 "use the same seed and epoch on all ranks, or shuffle=False",
             )
-    parts = [report.part[0] for report in reports if report.part is not None]
-    if all(report.is_replicated for report in reports):
+
+
+def _check_all_parts(manifests: list[_SampleManifest], exchange: Exchange) -> None:
+    """Check that no part of a ``DistributedSampler`` is missing, or is repeated by accident."""
+    first = manifests[0]
+    if first.part is None:
+        return
+    _, num_replicas = first.part
+    parts = []
+    for manifest in manifests:
+        if manifest.part is not None:
+            sampler_rank, _ = manifest.part
+            parts.append(sampler_rank)
+    if all(manifest.is_replicated for manifest in manifests):
         parts = list(set(parts))
-    if first.part is not None and sorted(parts) != list(range(first.part[1])):
+    if sorted(parts) != list(range(num_replicas)):
         raise rank_error(
             exchange,
             _NAME,
@@ -380,36 +478,61 @@ def _check_same_dataset(reports: list[_SampleManifest], exchange: Exchange) -> N
 
 
 def _find_structure(
-    reports: list[_SampleManifest], exchange: Exchange
+    manifests: list[_SampleManifest], exchange: Exchange
 ) -> tuple[dict[str, _Form], Any]:
     """Return the forms that all outputs share, and the skeleton for a rank that has no output."""
-    forms = {rank: other.forms for rank, other in enumerate(reports) if other.forms is not None}
-    if not forms:
+    forms_by_rank = {}
+    idle_ranks = []
+    for rank, manifest in enumerate(manifests):
+        if manifest.forms is None:
+            idle_ranks.append(rank)
+        else:
+            forms_by_rank[rank] = manifest.forms
+    if not forms_by_rank:
         raise rank_error(exchange, _NAME, "no rank has an output", _ONE_PER_BATCH)
-    first = min(forms)
-    for rank, other in forms.items():
-        if difference := _find_difference(other, forms[first]):
-            problem = f"on rank {rank}, output{difference} on rank {first}"
+
+    first_rank = min(forms_by_rank)
+    first_forms = forms_by_rank[first_rank]
+    for rank, forms in forms_by_rank.items():
+        difference = _find_difference(forms, first_forms)
+        if difference:
+            problem = f"on rank {rank}, output{difference} on rank {first_rank}"
             raise rank_error(exchange, _NAME, problem, _SAME_FORM)
-    skeleton = reports[first].skeleton
-    if skeleton is None and len(forms) < len(reports):
-        idle = min(set(range(len(reports))) - set(forms))
+
+    skeleton = manifests[first_rank].skeleton
+    if skeleton is None and idle_ranks:
+        idle = idle_ranks[0]
         problem = f"rank {idle} has no output, so it does not know the classes in those of others"
         raise rank_error(exchange, _NAME, problem, "return plain dicts and tuples")
-    return forms[first], skeleton
+    return first_forms, skeleton
 
 
-def _select_rows(
-    indices: list[int], exchange: Exchange, *, may_overlap: bool
-) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return which of its rows this rank sends, and the order that sorts those that arrive."""
+def _select_rows(indices: list[int], exchange: Exchange, *, may_overlap: bool) -> _RowOrder:
+    """Decide which rows travel, so that each sample arrives once, and how to sort them.
+
+    A *row* is a position in the concatenated indices of all ranks. If rank 0 has the indices
+    ``[0, 2, 4]`` and rank 1 has ``[1, 3, 0]``, the values are::
+
+        all_indices  [0, 2, 4, 1, 3, 0]   the sample in each row
+        owners       [0, 0, 0, 1, 1, 1]   the rank that has each row
+        first_rows   [0, 3, 1, 4, 2]      the first row of each sample
+        sent_rows    [0, 1, 2, 3, 4]      the same rows, in the order in which they arrive
+        kept         [0, 1, 2] on rank 0, and [0, 1] on rank 1
+        order        [0, 3, 1, 4, 2]      where each sample is among the rows that arrive
+    """
     own = np.array(indices, dtype=np.int64)
-    gathered, counts = exchange.all_gather((torch.from_numpy(own), len(own)))
-    owners = np.repeat(np.arange(exchange.size), counts)
-    _, first_rows, samples = np.unique(gathered.numpy(), return_index=True, return_inverse=True)
-    first_owners = owners[first_rows][samples]
-    if not may_overlap and (first_owners != owners).any():
-        row = np.argmax(first_owners != owners)
+    own_tensor = torch.from_numpy(own)
+    gathered, counts = exchange.all_gather((own_tensor, len(own)))
+    all_indices = gathered.numpy()
+    ranks = np.arange(exchange.size)
+    owners = np.repeat(ranks, counts)
+    _, first_rows, sample_of_row = np.unique(all_indices, return_index=True, return_inverse=True)
+
+    owner_of_sample = owners[first_rows]
+    first_owners = owner_of_sample[sample_of_row]
+    is_on_earlier_rank = first_owners != owners
+    if not may_overlap and is_on_earlier_rank.any():
+        row = np.argmax(is_on_earlier_rank)
         raise rank_error(
             exchange,
             _NAME,
@@ -419,30 +542,46 @@ def _select_rows(
             " the same samples, use collectives.parallel.distributed_sampler; or,"
             f" {OWN_DATA_REMEDY}",
         )
-    sent = np.sort(first_rows)
-    start = np.searchsorted(owners, exchange.rank)
-    kept = sent[owners[sent] == exchange.rank] - start
-    return kept, np.searchsorted(sent, first_rows)
+
+    sent_rows = np.sort(first_rows)
+    is_own = owners[sent_rows] == exchange.rank
+    first_own_row = np.searchsorted(owners, exchange.rank)
+    kept = sent_rows[is_own] - first_own_row
+    order = np.searchsorted(sent_rows, first_rows)
+    return _RowOrder(kept=kept, order=order)
 
 
-def _gather_column(
-    column: Any, form: _Form, kept: NDArray[np.int64], order: NDArray[np.int64], exchange: Exchange
-) -> Any:
-    """Gather the ``kept`` rows of one column, which is ``None`` on a rank without outputs."""
-    kind, dtype, shape = form
-    if kind == "list":
-        # The values travel in a tensor, whose size has no limit. JSON contains no line break.
-        line = encode_values([[column[row] for row in kept.tolist()]]) + b"\n"
-        data = exchange.all_gather(torch.frombuffer(bytearray(line), dtype=torch.uint8))
-        lines = data.numpy().tobytes().splitlines()
-        values = [value for line in lines for value in _decode(line, exchange)]
-        return [values[row] for row in order.tolist()]
+def _gather_list(column: Any, row_order: _RowOrder, exchange: Exchange) -> list[object]:
+    """Gather a column of Python values, which is ``None`` on a rank without outputs."""
+    own_values = [column[row] for row in row_order.kept.tolist()]
+    # The values travel in a tensor, whose size has no limit. JSON contains no line break.
+    own_line = encode_values([own_values]) + b"\n"
+    own_bytes = torch.frombuffer(bytearray(own_line), dtype=torch.uint8)
+    all_bytes = exchange.all_gather(own_bytes)
+    text = all_bytes.numpy().tobytes()
+    values = []
+    for line in text.splitlines():
+        values.extend(_decode(line, exchange))
+    return [values[row] for row in row_order.order.tolist()]
+
+
+def _gather_tensor(
+    column: Any, form: _Form, row_order: _RowOrder, exchange: Exchange
+) -> Tensor | NDArray[Any]:
+    """Gather a column of tensors or arrays, which is ``None`` on a rank without outputs."""
     if column is None:
-        device = exchange.device if kind == "accelerator" else "cpu"
-        column = torch.empty((0, *shape), dtype=getattr(torch, dtype), device=device)
-    rows = exchange.all_gather(column[torch.from_numpy(kept)])
-    rows = rows[torch.from_numpy(order)]
-    return rows.numpy() if kind == "numpy" else rows
+        device = torch.device("cpu")
+        if form.kind == "accelerator":
+            device = exchange.device
+        dtype = getattr(torch, form.dtype)
+        column = torch.empty((0, *form.row_shape), dtype=dtype, device=device)
+    kept = torch.from_numpy(row_order.kept)
+    order = torch.from_numpy(row_order.order)
+    rows: Tensor = exchange.all_gather(column[kept])
+    rows = rows[order]
+    if form.kind == "numpy":
+        return rows.numpy()
+    return rows
 
 
 def _decode(message: bytes, exchange: Exchange) -> Any:

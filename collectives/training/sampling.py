@@ -44,7 +44,9 @@ def find_sampler(loader: Any) -> Any:
         )
     if isinstance(loader.dataset, IterableDataset):
         raise SampleError("an IterableDataset has no indices to sort by", OWN_DATA_REMEDY)
-    if getattr(loader, "num_workers", 0) > 0 and not getattr(loader, "in_order", True):
+    has_workers = getattr(loader, "num_workers", 0) > 0
+    is_in_order = getattr(loader, "in_order", True)
+    if has_workers and not is_in_order:
         raise SampleError("with in_order=False, the order of the batches is unknown", "remove it")
     if loader.batch_sampler is None:
         return loader.sampler
@@ -65,7 +67,8 @@ def describe_dataset(dataset: Any) -> str:
     """Describe what can be compared between ranks without loading a sample."""
     if not isinstance(dataset, Subset):
         return f"{len(dataset)} samples"
-    checksum = zlib.crc32(np.asarray(dataset.indices, dtype=np.int64).tobytes())
+    indices = np.asarray(dataset.indices, dtype=np.int64)
+    checksum = zlib.crc32(indices.tobytes())
     return f"Subset #{checksum:08x} with {len(dataset)} of {describe_dataset(dataset.dataset)}"
 
 
@@ -85,7 +88,8 @@ def replay(sampler: Any, dataset: Any, limit: int, device: torch.device) -> list
     states = []  # A few samples may be drawn in the same order twice, but a generator advances.
     with preserve_random_state(device):
         for _ in range(2):
-            orders.append([_to_indices(keys) for keys in itertools.islice(sampler, limit)])
+            steps = itertools.islice(sampler, limit)
+            orders.append([_to_indices(keys) for keys in steps])
             states.append(_random_state(generators))
     if orders[0] != orders[1] or states[0] != states[1]:
         raise SampleError(
@@ -104,7 +108,8 @@ def _to_indices(keys: Any) -> int | list[int]:
 def _random_state(generators: list[torch.Generator]) -> list[object]:
     """Return a comparable form of the global random states, and of those of ``generators``."""
     torch_states = [x.get_state().tolist() for x in (torch.default_generator, *generators)]
-    return [random.getstate(), pickle.dumps(np.random.get_state()), *torch_states]
+    numpy_state = pickle.dumps(np.random.get_state())  # It holds an array, which == cannot compare.
+    return [random.getstate(), numpy_state, *torch_states]
 
 
 @contextmanager

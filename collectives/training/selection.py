@@ -63,7 +63,9 @@ class Selection:
     @property
     def operation(self) -> str:
         """The function that the user has called."""
-        return "independent_replicas" if self.independent else "rank_local"
+        if self.independent:
+            return "independent_replicas"
+        return "rank_local"
 
     def includes(self, key: str) -> bool:
         """Return whether a key of ``state_dict()`` or ``named_modules()`` matches a name."""
@@ -71,41 +73,49 @@ class Selection:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the local parameters and buffers, under each of their names if they are tied."""
-        tensors: dict[str, Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
-        tensors.update(self.module.named_buffers(remove_duplicate=False))
-        chosen = {id(x) for key, x in tensors.items() if self.includes(key)}
+        module = self.module
+        tensors: dict[str, Tensor] = {}
+        tensors.update(module.named_parameters(remove_duplicate=False))
+        tensors.update(module.named_buffers(remove_duplicate=False))
+        chosen = set()
+        for key, x in tensors.items():
+            if self.includes(key):
+                chosen.add(id(x))
         return {key: x for key, x in tensors.items() if id(x) in chosen}
 
     def find_place(self, exchange: Exchange) -> Place:
         """Return the place of this rank."""
         rank = exchange.rank
         topology = exchange.topology
-        layout = "1 rank" if exchange.size == 1 else f"{exchange.size} ranks"
+        size = exchange.size
+        layout = "1 rank" if size == 1 else f"{size} ranks"
         if self.axis is None:
-            return Place(rank, exchange.size, group_along(topology, rank, []), layout)
+            only_this_rank = group_along(topology, rank, [])
+            return Place(part=rank, parts=size, copies=only_this_rank, layout=layout)
+
         index = topology.axis_index(self.axis, self.operation)
-        parts = group_along(topology, rank, [index])
-        shape = parts.mesh.shape
-        copies = group_along(topology, rank, [x for x in range(len(shape)) if x != index])
-        layout = f"{layout} as a mesh of shape {shape} with parts along axis {index}"
-        return Place(parts.position, len(parts.ranks), copies, layout)
+        along_axis = group_along(topology, rank, [index])
+        shape = along_axis.mesh.shape
+        other_axes = [axis for axis in range(len(shape)) if axis != index]
+        return Place(
+            part=along_axis.position,
+            parts=len(along_axis.ranks),
+            copies=group_along(topology, rank, other_axes),
+            layout=f"{layout} as a mesh of shape {shape} with parts along axis {index}",
+        )
 
     def hide_from_ddp(self) -> None:
         """Keep a DDP wrapper that is created later from copying and averaging the tensors."""
         names = list(self.tensors())
+        _ignore_in_ddp(self.module, names)
         # DDP may wrap a submodule instead, such as the generator of a GAN.
         for key, inner in self.module.named_modules():
-            prefix = f"{key}." if key else ""
-            own = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
-            if not own and key:
+            if inner is self.module:
                 continue
-            ignored = ignored_by_ddp(inner)
-            for name in own:
-                ignored.add(name)
-                ignored.add(f"_orig_mod.{name}")  # DDP may wrap the result of torch.compile.
-                if "." not in name:
-                    ignored.add(f".{name}")  # DDP's reducer calls a parameter of the root this.
-            set_ignored_by_ddp(inner, ignored)
+            prefix = f"{key}."
+            own = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+            if own:
+                _ignore_in_ddp(inner, own)
 
     def hide_later_buffers(self, ddp: DistributedDataParallel) -> None:
         """Keep DDP from copying buffers that a part registers later, such as a pruning mask."""
@@ -115,24 +125,17 @@ class Selection:
 
     def check_ranks(self, exchange: Exchange) -> None:
         """Raise unless all ranks of the job agree, and some rank has each name."""
-        group = exchange._adapter.context().group
-        if group is not None and group.size() < dist.get_world_size():
-            raise rank_error(
-                exchange,
-                self.operation,
-                f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
-                f" {group.size()}",
-                "to combine parts with data parallelism, give the Exchange a Mesh, and pass axis=",
-            )
-        keys = list(self.tensors())
-        found = [name for name in self.names if any(_matches(key, name) for key in keys)]
+        self._check_spans_job(exchange)
+        own_report = [self._names_with_tensors(), repr(self.axis)]
         kind = tuple[list[str], str]
-        by_rank = gather_json(exchange, self.operation, [found, repr(self.axis)], kind)
-        axes = [axis for _, axis in by_rank]
+        axes = []
+        missing = set(self.names)
+        for found, axis in gather_json(exchange, self.operation, own_report, kind):
+            axes.append(axis)
+            missing.difference_update(found)
         if len(set(axes)) > 1:
             problem = f"the ranks differ in axis=: [{', '.join(axes)}]"
             raise rank_error(exchange, self.operation, problem, "pass the same on all of them")
-        missing = set(self.names).difference(*[names for names, _ in by_rank])
         if missing and not self.independent:
             children = [name for name, _ in self.module.named_children()]
             raise rank_error(
@@ -142,6 +145,27 @@ class Selection:
                 f"use the names of named_parameters(); the submodules here are {children}",
             )
 
+    def _check_spans_job(self, exchange: Exchange) -> None:
+        group = exchange._adapter.context().group
+        if group is not None and group.size() < dist.get_world_size():
+            raise rank_error(
+                exchange,
+                self.operation,
+                f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
+                f" {group.size()}",
+                "to combine parts with data parallelism, give the Exchange a Mesh, and pass axis=",
+            )
+
+    def _names_with_tensors(self) -> list[str]:
+        """Return the names under which this rank has a parameter or buffer."""
+        keys = list(self.tensors())
+        found = []
+        for name in self.names:
+            has_tensor = any(_matches(key, name) for key in keys)
+            if has_tensor:
+                found.append(name)
+        return found
+
     def check_modules(self, exchange: Exchange) -> None:
         """Raise if a local tensor has no values, or other code takes it for a replica."""
         for key, x in self.tensors().items():
@@ -150,8 +174,8 @@ class Selection:
                 remedy = "give it its values first, with a forward pass or to_empty()"
                 raise rank_error(exchange, self.operation, problem, remedy)
         for key, inner in self.module.named_modules():
-            is_global = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
-            if is_global and self.includes(key) and exchange.size > 1:
+            syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
+            if syncs_all_ranks and self.includes(key) and exchange.size > 1:
                 raise rank_error(
                     exchange,
                     self.operation,
@@ -166,7 +190,11 @@ class Selection:
         """Raise if a DDP wrapper treats the local tensors as replicas."""
         local = {id(x) for x in self.tensors().values()}
         named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
-        copied = [key for key, x in named if id(x) in local and key not in ddp.parameters_to_ignore]
+        copied = []
+        for key, x in named:
+            is_local = id(x) in local
+            if is_local and key not in ddp.parameters_to_ignore:
+                copied.append(key)
         if copied:
             raise rank_error(
                 exchange,
@@ -192,5 +220,17 @@ class _NamesAndPatterns(set[str]):
         return any(_matches(name, pattern) for pattern in self._patterns)
 
 
+def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
+    """Add tensors to those that DDP ignores, under every name by which it may know them."""
+    ignored = ignored_by_ddp(module)
+    for name in names:
+        ignored.add(name)
+        ignored.add(f"_orig_mod.{name}")  # DDP may wrap the result of torch.compile.
+        if "." not in name:
+            ignored.add(f".{name}")  # DDP's reducer puts a dot before a parameter of the root.
+    set_ignored_by_ddp(module, ignored)
+
+
 def _matches(key: str, name: str) -> bool:
+    """Return whether a pattern matches a key, or one of the submodules on the way to it."""
     return fnmatchcase(key, name) or fnmatchcase(key, f"{name}.*")
