@@ -240,7 +240,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     for rank, rows_of_rank in zip(world._communicator.global_ranks, gathered, strict=True):
         ranks[rank] = {}
         for operation, row in rows_of_rank.items():
-            ranks[rank][operation] = Usage(*row)
+            ranks[rank][operation] = Usage._make(row)
     return format_table(ranks, title="Exchanges, averaged over the ranks that call each operation")
 
 
