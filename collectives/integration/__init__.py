@@ -33,6 +33,9 @@ tell whether to wrap a module at all, and :func:`unsync_scaler` frees a scaler f
 **Hooking into a framework without importing it.** :func:`is_instance` recognizes its objects by
 the names of their classes. Where it has no hook, :func:`override` replaces a method of one object,
 and :func:`restore` puts it back.
+
+The adapter for the Trainer of transformers also imports ``replicate_batches`` from
+``collectives.parallel.integration``, so that the other adapters do not load ``parallel``.
 """
 
 from ..runtime.bind import GroupChoice, check_not_in_dataloader_worker
