@@ -159,7 +159,38 @@ def independent_replicas(
 
 
 def find_parts(module: object) -> LocalParts | None:
-    """Return the mark of a module, or of the module that it wraps with DDP."""
+    """Return the rank-local parts of a module, or of the module that it wraps with DDP.
+
+    The result is ``None`` unless :func:`~collectives.rank_local` or
+    :func:`~collectives.independent_replicas` has marked that module. Besides the methods for plain
+    loops, :class:`~collectives.LocalParts` has the following ones for adapters. A run calls them in
+    this order, on all ranks:
+
+    ``prepare()``
+        Starts a run. Call it once the model is on its device, and before DDP wraps it. Pass
+        ``is_final=False`` if the weights may still be initialized before a further call.
+        ``is_prepared`` tells whether a run has started.
+    ``watch(ddp)``
+        Checks the DDP wrapper, if the model needs one.
+    ``check_optimizers(optimizers)``
+        Raises for an optimizer that needs the same parameters on all ranks.
+    ``start_backward()`` and ``finish_backward(is_accumulating=...)``
+        Optionally surround a backward pass, to decide when ranks that hold the same part average
+        their gradients. ``has_copies`` tells whether there are such ranks.
+    ``write_checkpoint(path, checkpoint, optimizers, write)``
+        Saves a directory with the framework's function ``write(checkpoint, file)``. If the
+        framework may have rebuilt the state dict, pass it through ``label(state_dict)`` first.
+        ``read_own_checkpoint(path, read)`` returns this rank's checkpoint again.
+    ``warn_if_drifted()``
+        Warns if the shared parameters differ between ranks.
+    ``carry_all_parts()``
+        Adds all parts to the state dict of rank 0, for a launcher that keeps only that one.
+    ``end_run()``
+        Removes the hooks from the parameters.
+
+    Its attributes ``module``, ``exchange`` and ``independent`` describe the marking call, and
+    ``operation`` is the name of that call for error messages.
+    """
     if isinstance(module, DistributedDataParallel):
         module = module.module
     parts = getattr(module, _ATTRIBUTE, None)
@@ -360,20 +391,24 @@ class LocalParts:
         world = self._companion
         selection.check_ranks(world)
         place = selection.find_place(world)
-        run_on_all_ranks(
-            world, self.operation, partial(selection.check_modules, world), ContextError
-        )
-        run_on_all_ranks(world, self.operation, partial(self._take_part, place), CheckpointError)
+        check_modules = partial(selection.check_modules, world)
+        run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
+        take_part = partial(self._take_part, place)
+        run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
         gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
-        if gather_integers(world, self.operation, self._is_new) == [[1]] * world.size:
+        new_by_rank = gather_integers(world, self.operation, self._is_new)
+        if all(is_new for (is_new,) in new_by_rank):
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 start_replicas(selection, world, init_sync=self._init_sync)
-        self._origin = Origin(place.part, place.parts) if place.parts > 1 else None
+        self._origin = None
+        if place.parts > 1:
+            self._origin = Origin(place.part, place.parts)
         self._run = Run(selection, place, self.exchange, world)
-        self._is_new = self._is_new and not is_final
+        if is_final:
+            self._is_new = False
         self._has_lost_hooks = False
 
     def watch(self, ddp: DistributedDataParallel) -> None:
@@ -478,8 +513,9 @@ class LocalParts:
             if ddp is not None:
                 self._run.watch(ddp, _before_ddp_forward)
             return
-        is_wrapped = ddp is not None and any(inner is self.module for inner in ddp.modules())
+        is_wrapped = False
         if ddp is not None:
+            is_wrapped = any(inner is self.module for inner in ddp.modules())
             self._selection.check_ddp(ddp, self.exchange)
         if is_wrapped or self._has_lost_hooks:
             tensors = self._selection.tensors().values()
@@ -523,7 +559,8 @@ class LocalParts:
             write=write,
             common_keys=common_keys,
         )
-        steps = [other for (other,) in gather_integers(self._companion, "save_checkpoint", step)]
+        rows = gather_integers(self._companion, "save_checkpoint", step)
+        steps = [other for (other,) in rows]
         if len(set(steps)) == 1:
             self.warn_if_drifted()
         elif self._companion.rank == 0:
@@ -547,10 +584,9 @@ class LocalParts:
         """
         world = self._companion
         place = self._selection.find_place(world)
-        own = str(path), checkpoints.is_directory(path)
-        first_path, is_directory = gather_json(
-            world, "load_checkpoint", own, tuple[PathText, bool]
-        )[0]
+        own = (str(path), checkpoints.is_directory(path))
+        by_rank = gather_json(world, "load_checkpoint", own, tuple[PathText, bool])
+        first_path, is_directory = by_rank[0]
         if is_directory:
             self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
             shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
@@ -565,7 +601,8 @@ class LocalParts:
         if not for_model:
             return checkpoint
         by_part = checkpoints.split_file(checkpoint)
-        if self.independent and 1 in (len(by_part), place.parts):
+        has_single_part = len(by_part) == 1 or place.parts == 1
+        if self.independent and has_single_part:
             return by_part[0]  # Any replica is a whole model.
         checkpoints.check_is_whole(path, checkpoint)
         if len(by_part) != place.parts:
@@ -587,22 +624,23 @@ class LocalParts:
         return with_metadata(state_dict, self._metadata())
 
     def _metadata(self) -> dict[str, Any]:
-        return {} if self._origin is None else self._origin.as_metadata()
+        if self._origin is None:
+            return {}
+        return self._origin.as_metadata()
 
     def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
-        self._is_new = self._is_new and origin is None
+        if origin is not None:
+            self._is_new = False
         place = None
         if self._run is not None:
             self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
             place = self._run.place
-        if origin is not None and origin.carried and (place is None or place.parts == origin.parts):
-            own_keys = self.module.state_dict()
-            local = origin.local_state(0 if place is None else place.part)
-            state_dict.update({prefix + key: local[key] for key in local if key in own_keys})
-            if place is None:
-                self._origin = origin.without(own_keys)
-            return
+        if origin is not None and origin.carried:
+            may_fit = place is None or place.parts == origin.parts
+            if may_fit:
+                self._load_carried_part(state_dict, prefix, origin, place)
+                return
         local_keys = [key for key in self.module.state_dict() if self._selection.includes(key)]
         is_loaded = [prefix + key in state_dict for key in local_keys]
         if not any(is_loaded):
@@ -611,6 +649,21 @@ class LocalParts:
             check_origin(origin, place, self._selection, self._companion)
         elif origin is not None or all(is_loaded):
             self._origin = origin
+
+    def _load_carried_part(
+        self, state_dict: dict[str, Any], prefix: str, origin: Origin, place: Place | None
+    ) -> None:
+        """Put this rank's part into a state dict that carries all parts.
+
+        Outside a run, the rank is unknown. The module then takes part 0, and keeps the others.
+        """
+        own_keys = self.module.state_dict()
+        part = 0 if place is None else place.part
+        for key, value in origin.local_state(part).items():
+            if key in own_keys:
+                state_dict[prefix + key] = value
+        if place is None:
+            self._origin = origin.without(own_keys)
 
 
 # ---- hooks ---------------------------------------------------------------------------------------
