@@ -22,10 +22,18 @@ help: ## List the targets
 .venv/installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
 	$(BIN)/python -m pip install --no-compile -c constraints.txt -e '.[dev]'
-	touch $@
+	touch $@ .venv/demo
 
-demo: .venv ## Train the same model in Lightning, Fabric and torchrun (RANKS=2, PRECISION=64)
-	$(BIN)/python -m examples.demo
+# The demo installs only what it needs. Other targets add to that, and so do not install torch again.
+.venv/demo: pyproject.toml constraints.txt
+	@echo "Installing torch, Lightning, scikit-learn and matplotlib into .venv."
+	@echo "This happens once. It takes a few minutes, or longer if pip downloads torch's CUDA libraries."
+	@$(PYTHON) -m venv .venv
+	@$(BIN)/python -m pip install -qq --no-compile -c constraints.txt -e '.[lightning,plot]' scikit-learn
+	@touch $@
+
+demo: .venv/demo ## Train in Lightning, Fabric and torchrun, and with the copied function (RANKS=2, PRECISION=64)
+	@$(BIN)/python -m examples.demo
 
 # Three examples need timm, MONAI or diffusers, which .venv does not have.
 EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation video embeddings \

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from collectives import Context, LocalParts
 
+__all__ = ["FabricAdapter"]
+
 _HINT = (
     "Call fabric.launch() first, and set Fabric's devices= and strategy= to match the launched"
     " processes"

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from collectives import Context, LocalParts
     from collectives.engine.plan import Axis
 
+__all__ = ["HFTrainerAdapter"]
+
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
     " training arguments, or cpu=True to the Accelerator"

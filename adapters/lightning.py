@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
     from collectives import Context, Exchange, LocalParts
 
+__all__ = ["LightningAdapter"]
+
 _TRAINER_HINT = (
     "Use the exchange in setup() or later, and set the Trainer's devices= and strategy= to match"
     " the launched processes"

@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
     from collectives import Context, LocalParts
 
+__all__ = ["RawDDPAdapter"]
+
 _HINT = "Call torch.distributed.init_process_group() first, or use `with RawDDPAdapter() as ...:`"
 
 

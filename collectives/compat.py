@@ -39,6 +39,14 @@ from .utils.torch_internals import active_ddp
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
+__all__ = [
+    "join",
+    "neighbour_exchange",
+    "neighbour_exchange_bidir",
+    "neighbour_exchange_bidir_with_grad",
+    "neighbour_exchange_with_grad",
+]
+
 
 def neighbour_exchange(
     from_rank: int, to_rank: int, tensor: Tensor, group: ProcessGroup | None = None

@@ -21,6 +21,23 @@ names the operation, the expected and actual values, the rank, and a remedy.
 
 from __future__ import annotations
 
+__all__ = [
+    "ArgumentError",
+    "CheckpointError",
+    "CollectivesError",
+    "ContextError",
+    "ExchangeClosed",
+    "ExchangeError",
+    "ExchangeMismatch",
+    "ExchangeTimeout",
+    "GatherWarning",
+    "KernelWarning",
+    "MalformedRecord",
+    "PeerLost",
+    "PendingDropped",
+    "TopologyError",
+]
+
 
 class CollectivesError(Exception):
     """The base class of all exceptions that this library raises."""

@@ -1,9 +1,14 @@
-"""Train one model in Lightning, Fabric and torchrun, and compare each run with a single process.
+"""Show what it costs to exchange features without their gradients.
 
-The model learns to match the upper half of a handwritten digit to its lower half, with a SigLIP
-loss over the global batch. The loss is written by hand, to show the neighbor exchange: features go
-around the ring, and autograd sends their gradients back. ``collectives.nn.SigLipLoss`` gives the
-same result. Run ``make demo``, or for example ``make demo RANKS=3 PRECISION=32``.
+A model learns to match the upper half of a handwritten digit to its lower half, with a SigLIP loss
+over the global batch. It is trained five times, with the same data, seeds and optimizer: in one
+process, with this library in Lightning, Fabric and torchrun, and with the widely copied
+``neighbour_exchange_bidir``. All runs compute the same loss function, but the copied function
+sends no gradients back. open_clip, where it comes from, wraps it in an autograd function for that
+reason.
+
+The loss is written by hand to show the exchange; ``collectives.nn.SigLipLoss`` gives the same
+result. Run ``make demo``, or for example ``make demo RANKS=3 PRECISION=32``.
 """
 
 import os
@@ -12,9 +17,11 @@ import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import lightning as L
 import torch
+import torch.distributed as dist
 from matplotlib import pyplot
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
@@ -29,15 +36,24 @@ from collectives import Exchange, Ring
 
 RANKS = int(os.environ.get("RANKS") or 2)
 PRECISION = os.environ.get("PRECISION") or "64"
-DTYPE, TOLERANCE = {"64": (torch.float64, 1e-9), "32": (torch.float32, 1e-3)}[PRECISION]
+DTYPE = {"64": torch.float64, "32": torch.float32}[PRECISION]
+TOLERANCE = {"64": 1e-9, "32": 1e-3}[PRECISION]
 STEPS = 100
 BATCH_SIZE = 120
-DIGITS = torch.from_numpy(load_digits().images) / 16  # The shape is (1797, 8, 8).
+DIGITS = torch.from_numpy(load_digits().images).to(DTYPE) / 16  # The shape is (1797, 8, 8).
+TRAINING_DIGITS, TEST_DIGITS = DIGITS.split(1500)
+
+# ---- the model, its data and its loss ------------------------------------------------------------
+
+
+class Features(NamedTuple):
+    upper: Tensor
+    lower: Tensor
+    scale: Tensor
+    bias: Tensor
 
 
 class TwoTowers(nn.Module):
-    """Embeds both halves of each digit, and returns the tensors that the loss needs."""
-
     def __init__(self) -> None:
         super().__init__()
         self.upper = nn.Linear(32, 256)
@@ -46,26 +62,14 @@ class TwoTowers(nn.Module):
         self.log_scale = nn.Parameter(torch.tensor(2.0))
         self.bias = nn.Parameter(torch.tensor(-5.0))
 
-    def forward(self, digits: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        upper = self.project(gelu(self.upper(digits[:, :4].flatten(1))))
-        lower = self.project(gelu(self.lower(digits[:, 4:].flatten(1))))
-        return normalize(upper), normalize(lower), self.log_scale.exp(), self.bias
+    def forward(self, digits: Tensor) -> Features:
+        upper_pixels, lower_pixels = digits.flatten(1).chunk(2, dim=1)
+        upper = self.project(gelu(self.upper(upper_pixels)))
+        lower = self.project(gelu(self.lower(lower_pixels)))
+        return Features(normalize(upper), normalize(lower), self.log_scale.exp(), self.bias)
 
 
-def ring_loss(
-    exchange: Exchange, upper: Tensor, lower: Tensor, scale: Tensor, bias: Tensor
-) -> Tensor:
-    """Score this rank's upper halves against the lower halves of all ranks, one rank at a time."""
-    total = upper.new_zeros(())
-    # In each iteration, a rank passes a block to its right neighbor and gets one from its left.
-    for source, block in exchange.ring_pass(lower, shapes="discover"):
-        logits = scale * upper @ block.T + bias
-        signs = torch.full_like(logits, -1)
-        if source == exchange.rank:
-            signs.fill_diagonal_(1)  # These halves belong to the same digit.
-        total = total - logsigmoid(signs * logits).sum()
-    # DDP averages over the ranks, so each one divides by the average size of their batches.
-    return total / (BATCH_SIZE / exchange.size)
+Trained = tuple[TwoTowers, list[Tensor]]  # The model, and this rank's loss at each step.
 
 
 def new_model() -> tuple[TwoTowers, torch.optim.Optimizer]:
@@ -76,19 +80,28 @@ def new_model() -> tuple[TwoTowers, torch.optim.Optimizer]:
 
 def batches(rank: int = 0, size: int = 1) -> DataLoader[Tensor]:
     """Return this rank's shard of every global batch."""
-    rows = torch.randint(1500, (STEPS, BATCH_SIZE), generator=torch.Generator().manual_seed(0))
-    batches = DIGITS[rows.tensor_split(size, 1)[rank]].to(DTYPE)
-    return DataLoader(batches, batch_size=None)  # type: ignore[arg-type]
+    generator = torch.Generator().manual_seed(0)
+    rows = torch.randint(len(TRAINING_DIGITS), (STEPS, BATCH_SIZE), generator=generator)
+    own_rows = rows.chunk(size, dim=1)[rank]
+    return DataLoader(TRAINING_DIGITS[own_rows], batch_size=None)  # type: ignore[arg-type]
 
 
-def train_single_process() -> tuple[TwoTowers, list[Tensor]]:
+def block_loss(features: Features, lower: Tensor, *, is_own: bool = False) -> Tensor:
+    """Score this rank's upper halves against the lower halves of one rank."""
+    logits = features.scale * features.upper @ lower.T + features.bias
+    signs = torch.full_like(logits, -1)
+    if is_own:
+        signs.fill_diagonal_(1)  # These halves belong to the same digit.
+    return -logsigmoid(signs * logits).sum() / len(logits)
+
+
+def train_single_process() -> Trained:
     """Train on the global batch with plain PyTorch. This run is the reference."""
     model, optimizer = new_model()
     losses = []
     for batch in batches():
-        upper, lower, scale, bias = model(batch)
-        logits = scale * upper @ lower.T + bias
-        loss = -logsigmoid((2 * torch.eye(BATCH_SIZE, dtype=DTYPE) - 1) * logits).sum() / BATCH_SIZE
+        features = model(batch)
+        loss = block_loss(features, features.lower, is_own=True)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -96,42 +109,55 @@ def train_single_process() -> tuple[TwoTowers, list[Tensor]]:
     return model, losses
 
 
-class Module(L.LightningModule):
+# ---- with this library ---------------------------------------------------------------------------
+
+
+def ring_loss(exchange: Exchange, features: Features) -> Tensor:
+    """Pass the lower halves around the ring. Autograd sends their gradients back."""
+    loss = features.upper.new_zeros(())
+    for source, lower in exchange.ring_pass(features.lower):
+        loss = loss + block_loss(features, lower, is_own=source == exchange.rank)
+    return loss
+
+
+class BaseModule(L.LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.model, self.optimizer = new_model()
-        self.exchange = Exchange(Ring, LightningAdapter(self))
         self.losses: list[Tensor] = []
-
-    def train_dataloader(self) -> DataLoader[Tensor]:
-        return batches(self.exchange.rank, self.exchange.size)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return self.optimizer
 
+
+class Module(BaseModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        return batches(self.exchange.rank, self.exchange.size)
+
     def training_step(self, batch: Tensor) -> Tensor:
-        loss = ring_loss(self.exchange, *self.model(batch))
+        loss = ring_loss(self.exchange, self.model(batch))
         self.losses.append(loss.detach())
         return loss
 
 
-def train_lightning() -> tuple[TwoTowers, list[Tensor]]:
-    module = Module()
-    L.Trainer(
+def train_lightning(module: BaseModule) -> Trained:
+    trainer = L.Trainer(
         accelerator="cpu",
         devices=RANKS,
         strategy="ddp",
         max_epochs=1,
-        logger=False,
         use_distributed_sampler=False,  # The batches are already sharded.
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    ).fit(module)
+        barebones=True,
+    )
+    trainer.fit(module)
     return module.model, module.losses
 
 
-def train_fabric() -> tuple[TwoTowers, list[Tensor]]:
+def train_fabric() -> Trained:
     fabric = L.Fabric(accelerator="cpu", devices=RANKS, strategy="ddp")
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric))
@@ -140,11 +166,12 @@ def train_fabric() -> tuple[TwoTowers, list[Tensor]]:
     return model, train_loop(exchange, ddp, optimizer, fabric.backward)
 
 
-def train_torchrun() -> tuple[TwoTowers, list[Tensor]]:
+def train_torchrun() -> Trained:
     with RawDDPAdapter(device="cpu") as adapter:
+        exchange = Exchange(Ring, adapter)
         model, optimizer = new_model()
         ddp = DistributedDataParallel(model)
-        return model, train_loop(Exchange(Ring, adapter), ddp, optimizer, Tensor.backward)
+        return model, train_loop(exchange, ddp, optimizer, Tensor.backward)
 
 
 def train_loop(
@@ -155,7 +182,7 @@ def train_loop(
 ) -> list[Tensor]:
     losses = []
     for batch in batches(exchange.rank, exchange.size):
-        loss = ring_loss(exchange, *model(batch))
+        loss = ring_loss(exchange, model(batch))
         optimizer.zero_grad()
         backward(exchange.join(loss))
         optimizer.step()
@@ -163,64 +190,153 @@ def train_loop(
     return losses
 
 
-RUNS = {
-    "Lightning": train_lightning,
+# ---- with the copied function --------------------------------------------------------------------
+
+
+def neighbour_exchange_bidir(
+    left_rank: int, right_rank: int, to_left: Tensor, to_right: Tensor
+) -> tuple[Tensor, Tensor]:
+    from_left = torch.zeros_like(to_right)
+    from_right = torch.zeros_like(to_left)
+    operations = [
+        dist.P2POp(dist.isend, to_right, right_rank),
+        dist.P2POp(dist.isend, to_left, left_rank),
+        dist.P2POp(dist.irecv, from_right, right_rank),
+        dist.P2POp(dist.irecv, from_left, left_rank),
+    ]
+    for request in dist.batch_isend_irecv(operations):
+        request.wait()
+    return from_right, from_left
+
+
+def copied_loss(rank: int, size: int, features: Features) -> Tensor:
+    """Pass the lower halves both ways around the ring. The value equals that of ``ring_loss``."""
+    left = (rank - 1) % size
+    right = (rank + 1) % size
+    loss = block_loss(features, features.lower, is_own=True)
+    from_right = from_left = features.lower
+    for distance in range(1, size // 2 + 1):
+        from_right, from_left = neighbour_exchange_bidir(left, right, from_right, from_left)
+        loss = loss + block_loss(features, from_right)
+        if 2 * distance < size:  # The block of the opposite rank arrives twice, and counts once.
+            loss = loss + block_loss(features, from_left)
+    return loss
+
+
+class CopiedModule(BaseModule):
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        return batches(self.global_rank, self.trainer.world_size)
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        loss = copied_loss(self.global_rank, self.trainer.world_size, self.model(batch))
+        self.losses.append(loss.detach())
+        return loss
+
+
+# ---- the comparison ------------------------------------------------------------------------------
+
+REFERENCE = "one process"
+COPIED = "copied function"
+RUNS: dict[str, Callable[[], Trained]] = {
+    "Lightning": lambda: train_lightning(Module()),
     "Fabric": train_fabric,
     "torchrun": train_torchrun,
+    COPIED: lambda: train_lightning(CopiedModule()),
 }
 
 
-def launch(run: str) -> tuple[Tensor, Tensor]:
-    """Start a run in new processes, and return the losses and final weights of each rank."""
+class Outcome(NamedTuple):
+    losses: Tensor  # The shape is (ranks, steps).
+    weights: Tensor  # The shape is (ranks, parameters).
+    recall: Tensor  # The shape is (ranks,).
+
+
+@torch.no_grad()
+def evaluate(model: TwoTowers, losses: list[Tensor]) -> Outcome:
+    """Return the outcome of one rank, with the recall at 10 on digits that it has never seen."""
+    features = model(TEST_DIGITS)
+    similarities = features.upper @ features.lower.T
+    best_ten = similarities.topk(10, dim=1).indices
+    answers = torch.arange(len(TEST_DIGITS)).unsqueeze(1)
+    is_found = (best_ten == answers).any(dim=1)
+    weights = nn.utils.parameters_to_vector(model.parameters())
+    return Outcome(torch.stack(losses)[None], weights[None], is_found.double().mean()[None])
+
+
+def launch(run: str) -> Outcome:
+    """Start a run in new processes, and return the outcomes of all its ranks."""
     command = [sys.executable]
     if run == "torchrun":
         command += ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"]
+    environment = {"OMP_NUM_THREADS": "1", **os.environ}
     with tempfile.TemporaryDirectory() as directory:
         command += ["-m", "examples.demo", run, directory]
-        environment = {"OMP_NUM_THREADS": "1", **os.environ}
-        # The frameworks' output is shown only if the run fails.
-        result = subprocess.run(
-            command, env=environment, capture_output=True, text=True, check=False
-        )
-        if result.returncode != 0:
-            sys.exit(f"The {run} run failed:\n{result.stdout}{result.stderr}")
-        losses, weights = zip(*map(torch.load, Path(directory).iterdir()), strict=True)
-    return torch.stack(losses), torch.stack(weights)
+        job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        ranks = [torch.load(path) for path in Path(directory).iterdir()]
+    if job.returncode != 0 or len(ranks) != RANKS:
+        sys.exit(f"The run with {run} failed:\n{job.stdout}{job.stderr}")
+    return Outcome(*[torch.cat(field) for field in zip(*ranks, strict=True)])
 
 
-def print_row(run: str, ranks: int, losses: Tensor, difference: str) -> None:
-    print(f"{run:<12}{ranks:>6}{losses[0]:>12.4f}{losses[-1]:>12.4f}{difference:>16}", flush=True)
+def print_row(run: str, outcome: Outcome, difference: str) -> None:
+    ranks = len(outcome.losses)
+    losses = outcome.losses.mean(dim=0)
+    figures = f"{losses[0]:12.4f}{losses[-1]:11.4f}{outcome.recall[0]:11.1%}"
+    print(f"{run:<16}{ranks:5}{figures}{difference:>19}", flush=True)
+
+
+def plot(outcomes: dict[str, Outcome]) -> None:
+    figure, (curves, bars) = pyplot.subplots(ncols=2, figsize=(10, 4), layout="constrained")
+    colors = ["silver", "tab:blue", "tab:cyan", "navy", "tab:red"]
+    for index, (run, outcome) in enumerate(outcomes.items()):
+        losses = outcome.losses.mean(dim=0)
+        (line,) = curves.plot(losses, label=run, color=colors[index])
+        if run not in (REFERENCE, COPIED):  # These curves coincide, so their dots take turns.
+            line.set(linestyle="none", marker="o", markersize=4, markevery=(2 * index, 6))
+        bar = bars.bar(run, 100 * outcome.recall[0], color=colors[index])
+        bars.bar_label(bar, fmt="%.1f")
+    curves.set(title="Training loss of the global batch", xlabel="step")
+    curves.legend()
+    bars.set(title="Recall at 10 on unseen digits", ylabel="%")
+    bars.tick_params(axis="x", labelsize="small")
+    figure.suptitle(
+        f"SigLIP on {RANKS} ranks, with this library (blue) and without gradients (red)"
+    )
+    figure.savefig("demo.png", dpi=120)
 
 
 def compare() -> None:
-    """Compare every runtime with the reference, print a table and plot the loss curves."""
+    """Compare every run with the reference, in a table and in a plot."""
+    if BATCH_SIZE % RANKS:
+        sys.exit(f"The copied function needs equal batches, so RANKS must divide {BATCH_SIZE}.")
     print(f"SigLIP on handwritten digits: {STEPS} steps, batch {BATCH_SIZE}, float{PRECISION}\n")
-    print("runtime      ranks  first loss   last loss  max difference")
-    expected_losses, expected_weights = to_tensors(*train_single_process())
-    print_row("one process", 1, expected_losses, "reference")
-    pyplot.plot(expected_losses, label="one process", linewidth=8)
-    for index, run in enumerate(RUNS):
-        rank_losses, weights = launch(run)
-        losses = rank_losses.mean(0)
-        errors = torch.cat([losses - expected_losses, (weights - expected_weights).flatten()])
-        difference = errors.abs().max().item()
-        print_row(run, len(weights), losses, f"{difference:.0e}")
-        if len(weights) != RANKS or not difference <= TOLERANCE:
-            sys.exit(f"{run}: expected {RANKS} ranks and a difference of at most {TOLERANCE:.0e}")
-        pyplot.plot(losses, label=f"{run}, {RANKS} ranks", linewidth=5 - 2 * index)
-    pyplot.gca().set(xlabel="step", ylabel="SigLIP loss of the global batch", ylim=(0, None))
-    pyplot.legend()
-    pyplot.savefig("demo.png", dpi=120)
-    print(f"\nAll losses and the final weights agree within {TOLERANCE:.0e}. Plot: demo.png")
-
-
-def to_tensors(model: TwoTowers, losses: list[Tensor]) -> tuple[Tensor, Tensor]:
-    return torch.stack(losses), nn.utils.parameters_to_vector(model.parameters()).detach()
+    print("run             ranks  first loss  last loss  recall@10  weights differ by")
+    reference = evaluate(*train_single_process())
+    print_row(REFERENCE, reference, difference="")
+    outcomes = {REFERENCE: reference}
+    for run in RUNS:
+        outcome = launch(run)
+        outcomes[run] = outcome
+        weight_error = (outcome.weights - reference.weights).abs().max()
+        loss_error = (outcome.losses.mean(dim=0) - reference.losses).abs().max()
+        print_row(run, outcome, difference=f"{weight_error:.0e}")
+        is_exact = weight_error <= TOLERANCE and loss_error <= TOLERANCE
+        if run != COPIED and not is_exact:
+            sys.exit(f"{run} differs from one process by more than {TOLERANCE:.0e}.")
+    plot(outcomes)
+    print(
+        f"\nWith this library, all losses and weights match one process within {TOLERANCE:.0e}.\n"
+        "The copied neighbour_exchange_bidir gives the right loss, but sends no gradients back.\n"
+        f"recall@10: how often the right lower half is in the best 10 of {len(TEST_DIGITS)} unseen"
+        f" ones. Guessing: {10 / len(TEST_DIGITS):.1%}.\n"
+        "Plot: demo.png"
+    )
 
 
 if __name__ == "__main__":
     if len(sys.argv) == 1:
         compare()
-    else:
+    else:  # This process is a rank of one run.
         run, directory = sys.argv[1:]
-        torch.save(to_tensors(*RUNS[run]()), Path(directory, f"{os.getpid()}.pt"))
+        outcome = evaluate(*RUNS[run]())
+        torch.save(tuple(outcome), Path(directory, f"{os.getpid()}.pt"))

@@ -1,5 +1,9 @@
 name: CI
-on: [push, pull_request]
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call: # release.yml runs these jobs for a tag.
 permissions:
   contents: read
 jobs:

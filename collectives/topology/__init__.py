@@ -12,10 +12,9 @@ rank + 1, and a positive offset along an axis increases the coordinate.
     Shift(source=3, destination=5)
 """
 
-from .base import Topology as Topology
-from .graph import Graph as Graph
-from .mesh import Cartesian as Cartesian
-from .mesh import Mesh as Mesh
-from .mesh import Ring as Ring
-from .mesh import Shift as Shift
-from .schedule import Schedule as Schedule
+from .base import Topology
+from .graph import Graph
+from .mesh import Cartesian, Mesh, Ring, Shift
+from .schedule import Schedule
+
+__all__ = ["Cartesian", "Graph", "Mesh", "Ring", "Schedule", "Shift", "Topology"]
