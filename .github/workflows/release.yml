@@ -1,0 +1,46 @@
+# Publishes a tag such as v0.1.0 on PyPI. "Releasing" in CONTRIBUTING.md describes the setup.
+name: Release
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -c constraints.txt build hatchling twine
+      - name: Check that the tag equals the version
+        run: |
+          version=$(python -m hatchling version)
+          if [[ $GITHUB_REF_NAME != "v$version" ]]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but collectives.__version__ is $version."
+            exit 1
+          fi
+      - run: python -m build --no-isolation
+      - run: python -m twine check --strict dist/*
+      - uses: actions/upload-artifact@v4
+        with:
+          name: distributions
+          path: dist
+  checks:
+    needs: build
+    uses: ./.github/workflows/ci.yml
+  publish: # Only this job can obtain a token for PyPI, and it runs no code of the repository.
+    needs: [build, checks]
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: distributions
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
