@@ -55,38 +55,69 @@ def check_adjoint(
         [True, True, True]
     """
     originals, values, structure = flatten(inputs, exchange, "check_adjoint")
-    leaves = [x.detach().clone().requires_grad_(differentiable(x.dtype)) for x in originals]
-    variables = [x for x in leaves if x.requires_grad]
+    leaves = [_new_leaf(original) for original in originals]
+    variables = [leaf for leaf in leaves if leaf.requires_grad]  # These are x.
     with torch.enable_grad():
-        result = operation(*unflatten(structure, leaves, values))
+        arguments = unflatten(structure, leaves, values)
+        result = operation(*arguments)
         results = flatten(result, exchange, "check_adjoint").tensors
-        outputs = [y for y in results if differentiable(y.dtype)]
-        generator = torch.Generator().manual_seed(seed * 1009 + exchange.rank)
-        cotangents = [_random_like(y, generator) for y in outputs]
-        forward = _dot(outputs, cotangents)
-        found = exchange.grad(forward, variables)
-    gradients = [
-        torch.zeros_like(x) if g is None else g for x, g in zip(variables, found, strict=True)
-    ]
+        outputs = [y for y in results if differentiable(y.dtype)]  # These are Ax.
+        cotangents = _random_like(outputs, seed=seed * 1009 + exchange.rank)  # These are v.
+        forward_product = _dot(outputs, cotangents)
+        gradients = _gradients(exchange, forward_product, variables)  # These are A*v.
+
     with torch.no_grad():
-        squares = [_dot(x, x) for x in (outputs, cotangents, variables, gradients)]
-        sums = torch.stack([forward, _dot(variables, gradients), *squares]).to(exchange.device)
-        left, right, *squared = exchange.all_reduce(sums).tolist()
-    y, v, x, back = (square**0.5 for square in squared)
-    error = abs(left - right) / (max(y * v, x * back) or 1.0)
+        products = [forward_product, _dot(variables, gradients)]
+        for vector in (outputs, cotangents, variables, gradients):
+            squared_norm = _dot(vector, vector)
+            products.append(squared_norm)
+        local_products = torch.stack(products).to(exchange.device)
+        forward, backward, *squared_norms = exchange.all_reduce(local_products).tolist()
+    output_norm, cotangent_norm, input_norm, gradient_norm = [x**0.5 for x in squared_norms]
+    # By the Cauchy-Schwarz inequality, neither product exceeds this scale.
+    scale = max(output_norm * cotangent_norm, input_norm * gradient_norm)
+    if scale == 0:
+        scale = 1.0
+    error = abs(forward - backward) / scale
     assert error <= tolerance, (
-        f"check_adjoint: <Ax, v> = {left}, <x, A*v> = {right}: relative error {error:.3g} above"
-        f" {tolerance:.3g} {at_rank(exchange)}"
+        f"check_adjoint: <Ax, v> = {forward}, <x, A*v> = {backward}: relative error {error:.3g}"
+        f" above {tolerance:.3g} {at_rank(exchange)}"
     )
     return float(error)
 
 
-def _random_like(y: Tensor, generator: torch.Generator) -> Tensor:
-    return torch.randn(y.shape, dtype=y.dtype, generator=generator, device="cpu").to(y.device)
+def _new_leaf(tensor: Tensor) -> Tensor:
+    """Return a copy without a history, which requires grad if its dtype allows that."""
+    leaf = tensor.detach().clone()
+    return leaf.requires_grad_(differentiable(tensor.dtype))
+
+
+def _random_like(tensors: Sequence[Tensor], seed: int) -> list[Tensor]:
+    """Draw the values on the CPU, so that they do not depend on the device."""
+    generator = torch.Generator().manual_seed(seed)
+    results = []
+    for tensor in tensors:
+        values = torch.randn(tensor.shape, dtype=tensor.dtype, generator=generator, device="cpu")
+        results.append(values.to(tensor.device))
+    return results
+
+
+def _gradients(exchange: Exchange, output: Tensor, variables: Sequence[Tensor]) -> list[Tensor]:
+    """Return the gradient of each variable, with zeros for one that has none."""
+    found = exchange.grad(output, variables)
+    gradients = []
+    for variable, gradient in zip(variables, found, strict=True):
+        if gradient is None:
+            gradients.append(torch.zeros_like(variable))
+        else:
+            gradients.append(gradient)
+    return gradients
 
 
 def _dot(left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
+    """Return the real part of the inner product of two lists of tensors, in float64."""
     total = torch.zeros((), dtype=torch.float64, device="cpu")
     for a, b in zip(left, right, strict=True):
-        total = total + (a.conj() * b).sum().real.to("cpu", torch.float64)
+        product = (a.conj() * b).sum()
+        total = total + product.real.to("cpu", torch.float64)
     return total

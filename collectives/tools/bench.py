@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -11,10 +9,14 @@ from itertools import combinations
 from statistics import median
 
 import torch
+from torch import Tensor
 
 from ..exchange import Exchange
 
-_MIN_CALLS, _MAX_CALLS = 2, 1000  # Bounds on the number of calls per measurement.
+# These bound the number of calls per measurement.
+_MIN_CALLS = 2
+_MAX_CALLS = 1000
+_LARGE_COUNT = 2**22  # So many float32 elements take 16 MiB.
 
 
 def race(
@@ -38,28 +40,32 @@ def race(
     Returns:
         For each function and round, the median seconds per call on the slowest rank.
     """
-
-    def measure(call: Callable[[], object], count: int) -> float:
-        call()  # An untimed call absorbs the skew between ranks.
-        times = []
-        for _ in range(count):
-            start = time.perf_counter()
-            call()
-            times.append(time.perf_counter() - start)
-        local = torch.tensor([median(times)], dtype=torch.float64, device=exchange.device)
-        return exchange.all_gather(local, shapes="same").max().item()
-
-    counts = {
-        name: max(_MIN_CALLS, min(_MAX_CALLS, int(seconds / measure(call, 3))))
-        for name, call in calls.items()
-    }
+    counts = {}
+    for name, call in calls.items():
+        estimate = _time_call(exchange, call, count=3)
+        count = int(seconds / estimate)
+        counts[name] = max(_MIN_CALLS, min(_MAX_CALLS, count))
     samples: dict[str, list[float]] = {name: [] for name in calls}
     names = list(calls)
     for _ in range(rounds):
         for name in names:
-            samples[name].append(measure(calls[name], counts[name]))
+            duration = _time_call(exchange, calls[name], counts[name])
+            samples[name].append(duration)
         names.append(names.pop(0))  # Rotate the order to avoid bias.
     return samples
+
+
+def _time_call(exchange: Exchange, call: Callable[[], object], count: int) -> float:
+    """Return the median seconds of ``count`` calls on the slowest rank."""
+    call()  # An untimed call absorbs the skew between ranks.
+    times = []
+    for _ in range(count):
+        start = time.perf_counter()
+        call()
+        times.append(time.perf_counter() - start)
+    own_median = torch.tensor([median(times)], dtype=torch.float64, device=exchange.device)
+    medians = exchange.all_gather(own_median, shapes="same")
+    return medians.max().item()
 
 
 def measure_pairs(exchange: Exchange) -> None:
@@ -67,26 +73,46 @@ def measure_pairs(exchange: Exchange) -> None:
 
     Pairs are measured one at a time, sending in both directions. Every rank must call this.
     """
-    output = sys.stdout if exchange.rank == 0 else io.StringIO()
-    output.write("ranks      4 bytes  16 MiB each way\n")
-    for pair in combinations(range(exchange.size), 2):
-        count = 2**22 if exchange.rank in pair else 0
-        blocks = {n: torch.zeros(min(n, count), device=exchange.device) for n in (1, 2**22)}
+    _print_on_rank_zero(exchange, "ranks      4 bytes  16 MiB each way")
+    for first, second in combinations(range(exchange.size), 2):
+        small_seconds, large_seconds = _measure_pair(exchange, first, second)
+        latency = format_duration(small_seconds)
+        bandwidth = format_bandwidth(4 * _LARGE_COUNT, large_seconds)
+        _print_on_rank_zero(exchange, f"{first:>3} {second:<3} {latency:>9}  {bandwidth}")
 
-        def swap(block: torch.Tensor, pair: tuple[int, int] = pair) -> None:
-            received = exchange.permute(block, [pair, pair[::-1]])
-            received[:1].tolist()  # Synchronize with the device.
 
-        calls = {str(n): partial(swap, block) for n, block in blocks.items()}
-        small, large = map(median, race(exchange, calls, rounds=3, seconds=0.01).values())
-        bandwidth = f"{2**24 / large / 1e9:.2f} GB/s"
-        output.write(f"{pair[0]:>3} {pair[1]:<3} {format_duration(small):>9}  {bandwidth}\n")
-    output.flush()
+def _measure_pair(exchange: Exchange, first: int, second: int) -> tuple[float, float]:
+    """Return the seconds that two ranks take to swap a small tensor, and to swap a large one."""
+    pairs = [(first, second), (second, first)]
+
+    def swap(block: Tensor) -> None:
+        received = exchange.permute(block, pairs)
+        received[:1].tolist()  # Synchronize with the device.
+
+    calls = {}
+    takes_part = exchange.rank in (first, second)
+    for name, count in (("small", 1), ("large", _LARGE_COUNT)):
+        block = torch.zeros(count if takes_part else 0, device=exchange.device)
+        calls[name] = partial(swap, block)
+    samples = race(exchange, calls, rounds=3, seconds=0.01)
+    return median(samples["small"]), median(samples["large"])
+
+
+def _print_on_rank_zero(exchange: Exchange, line: str) -> None:
+    if exchange.rank == 0:
+        print(line, flush=True)  # noqa: T201
+
+
+def format_bandwidth(nbytes: int, seconds: float) -> str:
+    """Format the speed of a transfer in gigabytes per second."""
+    bytes_per_second = nbytes / seconds
+    return f"{bytes_per_second / 1e9:.2f} GB/s"
 
 
 def format_duration(seconds: float) -> str:
     """Format a duration in seconds, milliseconds or microseconds."""
-    for unit, scale in (("s", 1.0), ("ms", 1e-3)):
-        if seconds >= scale:
-            return f"{seconds / scale:.3g} {unit}"
+    if seconds >= 1:
+        return f"{seconds:.3g} s"
+    if seconds >= 1e-3:
+        return f"{seconds / 1e-3:.3g} ms"
     return f"{seconds * 1e6:.0f} µs"

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple, NoReturn, TypeVar
 
@@ -45,15 +46,20 @@ from ..utils import records
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from . import reachability
+from .bench import format_bandwidth
 from .finding import Finding
 from .reachability import Attempt, Network
 
 T = TypeVar("T")
 
-_LOCAL_PAIR = Launch("doctor", 0, 2, 0, 0, one_host=True, job="doctor")  # Used without a launcher.
+# Without a launcher, the doctor runs two ranks on this host.
+_LOCAL_PAIR = Launch(
+    launcher="doctor", rank=0, size=2, local_rank=0, node_rank=0, one_host=True, job="doctor"
+)
 _NETWORK_TIMEOUT = 6.0  # In seconds; long enough for a DNS lookup to retry once.
 _GOODBYE_TIMEOUT = 2.0  # In seconds; how long rank 0 keeps the store for the last reads.
 _COLUMNS = ("rank", "host", "torch", "gloo uses", "reached by", "device", "4 bytes", "1 MiB")
+_MIB = 2**20
 _MAX_TIMEOUTS = 10  # No diagnosis takes longer than this many timeouts.
 
 
@@ -62,7 +68,8 @@ _MAX_TIMEOUTS = 10  # No diagnosis takes longer than this many timeouts.
 
 def check_launcher() -> Iterator[Finding]:
     """Check for incomplete launcher variables, and for a Slurm job started without srun."""
-    if missing := unfinished_launch(os.environ):
+    missing = unfinished_launch(os.environ)
+    if missing:
         remedy = "start with torchrun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
         yield Finding(missing, f"{remedy}; unset any stale values")
     tasks = os.environ.get("SLURM_NTASKS", "1")
@@ -76,7 +83,7 @@ def check_library_settings() -> Iterator[Finding]:
     try:
         check_settings()
     except ArgumentError as error:
-        yield Finding(str(error), "")
+        yield Finding(str(error), remedy="")
 
 
 def check_address() -> Iterator[Finding]:
@@ -87,33 +94,39 @@ def check_address() -> Iterator[Finding]:
     try:
         host, port = address_of(launch, os.environ)
     except ContextError as error:
-        yield Finding(str(error), "")
+        yield Finding(str(error), remedy="")
         return
     if not _resolve(host):
         yield Finding(f"MASTER_ADDR={host} does not resolve", "correct it or use an IP address")
     elif hosts_store(launch):
-        try:
-            # Rank 0 listens locally, regardless of the address that its peers use.
-            target = host if launch is _LOCAL_PAIR else "localhost"
-            socket.create_connection((target, port), _NETWORK_TIMEOUT).close()
-        except ConnectionRefusedError:
-            return  # The host is reachable and the port is free.
-        except OSError as error:
-            remedy = "correct it, or open the firewall between the hosts"
-            yield Finding(f"MASTER_ADDR={host} cannot be reached: {error}", remedy)
-        else:
-            remedy = "choose another port, or stop the job that is using it"
-            yield Finding(f"MASTER_PORT={port} is in use on {host}", remedy)
+        yield from _check_port(launch, host, port)
+
+
+def _check_port(launch: Launch, host: str, port: int) -> Iterator[Finding]:
+    """Check that nothing listens yet on the port that rank 0 needs for its store."""
+    # Rank 0 listens locally, regardless of the address that its peers use.
+    target = host if launch is _LOCAL_PAIR else "localhost"
+    try:
+        socket.create_connection((target, port), _NETWORK_TIMEOUT).close()
+    except ConnectionRefusedError:
+        return  # The host is reachable and the port is free.
+    except OSError as error:
+        remedy = "correct it, or open the firewall between the hosts"
+        yield Finding(f"MASTER_ADDR={host} cannot be reached: {error}", remedy)
+    else:
+        remedy = "choose another port, or stop the job that is using it"
+        yield Finding(f"MASTER_PORT={port} is in use on {host}", remedy)
 
 
 def check_interface() -> Iterator[Finding]:
     """Check that every interface in ``GLOO_SOCKET_IFNAME`` exists."""
     value = os.environ.get("GLOO_SOCKET_IFNAME", "")
     known = [name for _, name in socket.if_nameindex()]
-    for name in filter(None, value.split(",")):
-        if name not in known:
+    choices = ", ".join(known)
+    for name in value.split(","):
+        if name and name not in known:
             message = f"GLOO_SOCKET_IFNAME={value}: this host has no interface {name}"
-            yield Finding(message, f"set it to one of {', '.join(known)}, or unset it")
+            yield Finding(message, f"set it to one of {choices}, or unset it")
 
 
 def check_nccl_interface() -> Iterator[Finding]:
@@ -121,34 +134,48 @@ def check_nccl_interface() -> Iterator[Finding]:
     value = os.environ.get("NCCL_SOCKET_IFNAME", "")
     entries = interfaces.list_addresses()
     if value and entries and not select_like_nccl(entries, value):
-        names = ", ".join(dict.fromkeys(entry.interface for entry in entries))
+        known = dict.fromkeys(entry.interface for entry in entries)  # This drops duplicates.
+        choices = ", ".join(known)
         message = f"NCCL_SOCKET_IFNAME={value} selects no interface of this host"
-        yield Finding(message, f"set it to one of {names}, or unset it", problem=False)
+        yield Finding(message, f"set it to one of {choices}, or unset it", problem=False)
 
 
-def check_limits() -> Iterator[Finding]:
-    """Warn about a low file descriptor limit and about low shared memory."""
+def check_open_files() -> Iterator[Finding]:
+    """Warn about a low file descriptor limit."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files < 1024:
         message = f"this process is limited to {files} open files, and each peer needs sockets"
         yield Finding(message, "run `ulimit -n 65536` first", problem=False)
-    shared = Path("/dev/shm")
-    if shared.is_dir() and (free := shutil.disk_usage(shared).free) < 2**27:
-        message = f"/dev/shm has only {free >> 20} MiB free; DataLoader workers and NCCL need more"
+
+
+def check_shared_memory() -> Iterator[Finding]:
+    """Warn about low shared memory."""
+    directory = Path("/dev/shm")
+    if not directory.is_dir():
+        return
+    free_mib = shutil.disk_usage(directory).free // _MIB
+    if free_mib < 128:
+        message = f"/dev/shm has only {free_mib} MiB free; DataLoader workers and NCCL need more"
         remedy = "start the container with --shm-size=8g, or delete stale files from /dev/shm"
         yield Finding(message, remedy, problem=False)
 
 
 def check_cores() -> Iterator[Finding]:
-    """Warn about oversubscribed CPU cores and about a GPU that torch cannot use."""
+    """Warn about oversubscribed CPU cores."""
     launch = find_launch(os.environ) or _LOCAL_PAIR
     ranks = 1 + (launch.local_rank or 0)  # A lower bound for this host.
     threads = torch.get_num_threads()
     cores = os.cpu_count() or 1
-    if ranks > 1 and ranks * threads > cores and "OMP_NUM_THREADS" not in os.environ:
+    is_oversubscribed = ranks > 1 and ranks * threads > cores
+    if is_oversubscribed and "OMP_NUM_THREADS" not in os.environ:
         message = f"several ranks share {cores} cores, and each uses {threads} threads"
         yield Finding(message, "set OMP_NUM_THREADS to the number of cores per rank", problem=False)
-    if Path("/dev/nvidia0").exists() and accelerator_kind() is None:
+
+
+def check_gpu() -> Iterator[Finding]:
+    """Warn about a GPU that torch cannot use."""
+    has_gpu = Path("/dev/nvidia0").exists()
+    if has_gpu and accelerator_kind() is None:
         message = f"this host has an NVIDIA GPU, but torch {torch.__version__} does not see it"
         remedy = "install torch for your CUDA version; see CUDA_VISIBLE_DEVICES and nvidia-smi"
         yield Finding(message, remedy, problem=False)
@@ -160,16 +187,20 @@ _CHECKS = (
     check_address,
     check_interface,
     check_nccl_interface,
-    check_limits,
+    check_open_files,
+    check_shared_memory,
     check_cores,
+    check_gpu,
 )
 
 
 def _resolve(name: str) -> list[str]:
     """Return the addresses of a host, or an empty list if the lookup fails or times out."""
-    with suppress(CallTimeoutError):
-        return call_with_timeout(partial(interfaces.resolve, name), _NETWORK_TIMEOUT)
-    return []
+    look_up = partial(interfaces.resolve, name)
+    try:
+        return call_with_timeout(look_up, _NETWORK_TIMEOUT)
+    except CallTimeoutError:
+        return []
 
 
 # ---- distributed checks --------------------------------------------------------------------------
@@ -223,8 +254,11 @@ class Checkup:
         self.on_success = on_success
         self.rank = launch.rank
         self.size = launch.size
+        findings: list[Finding] = []
+        for check in _CHECKS:
+            findings.extend(check())
         self.report = RankStatus(
-            findings=tuple(finding for check in _CHECKS for finding in check()),
+            findings=tuple(findings),
             host=socket.gethostname(),
             host_id=interfaces.network_identity(),
             torch=str(torch.__version__),
@@ -240,15 +274,14 @@ class Checkup:
         if store is None:
             return
         store.set_timeout(timedelta(seconds=3 * self.seconds))
-        plan = self.finish_stage(store, "found")
-        if plan.proceed:
+        decision = self.finish_stage(store, "found")
+        if decision.proceed:
             with ExitStack() as sockets:
                 with self.reporting_errors(store):
-                    rendezvous = Rendezvous(PrefixStore("rendezvous", store), self.rank, self.size)
-                    rendezvous.run(self.seconds)  # This compares the settings of the ranks.
-                    self.try_addresses(store, plan, sockets)
-                plan = self.finish_stage(store, "reached")
-        if plan.proceed:
+                    self.compare_settings(PrefixStore("rendezvous", store))
+                    self.try_addresses(store, decision, sockets)
+                decision = self.finish_stage(store, "reached")
+        if decision.proceed:
             with self.reporting_errors(store):
                 self.exchange(PrefixStore("group", store))
             self.finish_stage(store, "tried")
@@ -261,15 +294,18 @@ class Checkup:
         host, port = address_of(self.launch, os.environ)
         if not _resolve(host):  # TCPStore would retry until its timeout.
             raise ContextError(f"rank 0 cannot be reached at {host}:{port}")
-        if self.rank != 0 and (finding := reachability.wait_for_store(host, port, self.seconds)):
-            self.add_finding(finding)
-            self.is_cut_off = True
-            return None
+        if self.rank != 0:
+            finding = reachability.wait_for_store(host, port, self.seconds)
+            if finding is not None:
+                self.add_finding(finding)
+                self.is_cut_off = True
+                return None
         return connect_store(self.launch, self.seconds)
 
     def add_finding(self, finding: Finding) -> None:
         """Add a finding to the report of this rank."""
-        self.report = self.report._replace(findings=(*self.report.findings, finding))
+        findings = (*self.report.findings, finding)
+        self.report = self.report._replace(findings=findings)
         self.reports[self.rank] = self.report
 
     @contextmanager
@@ -287,19 +323,29 @@ class Checkup:
         """Send this rank's report to rank 0, and return its decision."""
         self.reports[self.rank] = self.report
         _publish(store, f"{stage} {self.rank}", self.report)
+        decision_key = f"plan after {stage}"
         if self.rank == 0:
-            self.missing = set(range(1, self.size))
-            for rank, report in self.gather(store, RankStatus, stage, ranks=range(1, self.size)):
-                self.reports[rank] = report
-                self.missing.remove(rank)
-            reports = self.reports.values()
-            plan = StageDecision(
-                proceed=not any(finding.problem for finding in self.findings()),
-                is_one_host=len({report.host_id for report in reports}) == 1,
-                uses_accelerators=all(report.has_accelerator for report in reports),
-            )
-            _publish(store, f"plan after {stage}", plan)
-        return records.parse(StageDecision, store.get(f"plan after {stage}"), "the plan of rank 0")
+            self.collect_reports(store, stage)
+            _publish(store, decision_key, self.decide())
+        return records.parse(StageDecision, store.get(decision_key), "the plan of rank 0")
+
+    def collect_reports(self, store: Store, stage: str) -> None:
+        """On rank 0, read the reports of all peers that send one in time."""
+        peers = range(1, self.size)
+        self.missing = set(peers)
+        for rank, report in self.gather(store, RankStatus, stage, peers):
+            self.reports[rank] = report
+            self.missing.remove(rank)
+
+    def decide(self) -> StageDecision:
+        """On rank 0, tell from the reports how the next stage runs, if at all."""
+        reports = self.reports.values()
+        hosts = {report.host_id for report in reports}
+        return StageDecision(
+            proceed=self.count_problems() == 0,
+            is_one_host=len(hosts) == 1,
+            uses_accelerators=all(report.has_accelerator for report in reports),
+        )
 
     def gather(
         self, store: Store, kind: type[T], name: str, ranks: Iterable[int]
@@ -311,7 +357,8 @@ class Checkup:
             for rank in sorted(missing):
                 key = f"{name} {rank}"
                 if store.check([key]):
-                    yield rank, records.parse(kind, store.get(key), f"the report of rank {rank}")
+                    record = records.parse(kind, store.get(key), f"the report of rank {rank}")
+                    yield rank, record
                     missing.remove(rank)
             time.sleep(0.02)
 
@@ -324,14 +371,21 @@ class Checkup:
             return
         deadline = time.monotonic() + _GOODBYE_TIMEOUT
         peers = self.size - 1 - len(self.missing)
-        while records.read_counter(store, "left", what) < peers and time.monotonic() < deadline:
+        while records.read_counter(store, "left", what) < peers:
+            if time.monotonic() >= deadline:
+                return
             time.sleep(0.02)
 
-    def try_addresses(self, store: Store, plan: StageDecision, sockets: ExitStack) -> None:
+    def compare_settings(self, store: Store) -> None:
+        """Run the library's rendezvous, which raises if the ranks' settings differ."""
+        rendezvous = Rendezvous(store, self.rank, self.size)
+        rendezvous.run(self.seconds)
+
+    def try_addresses(self, store: Store, decision: StageDecision, sockets: ExitStack) -> None:
         """Listen on the address that gloo would use, and connect to those of the peers."""
-        address, origin = self.find_address(store, plan)
+        address, origin = self.find_address(store, decision)
         network = reachability.start_listening(
-            address, origin, store, sockets, is_one_host=plan.is_one_host
+            address, origin, store, sockets, is_one_host=decision.is_one_host
         )
         _publish(store, f"network {self.rank}", network)
         ranks = reachability.peers_to_try(self.rank, self.size)
@@ -340,23 +394,24 @@ class Checkup:
         attempts = reachability.try_peers(network, peers, timeout)
         self.report = self.report._replace(network=network, attempts=tuple(attempts))
 
-    def find_address(self, store: Store, plan: StageDecision) -> tuple[str | None, str]:
+    def find_address(self, store: Store, decision: StageDecision) -> tuple[str | None, str]:
         """Return the address that the library's gloo backend would use, and the reason for it."""
-        if plan.is_one_host and sys.platform == "linux":
+        if decision.is_one_host and sys.platform == "linux":
             return one_host_address(), "all ranks are on one host"
         default, origin = reachability.explain_default_address()
         # The library keeps a default that works. With any other, a gloo group would not start.
-        if not plan.uses_accelerators or sys.platform != "linux":
+        if not decision.uses_accelerators or sys.platform != "linux":
             return default, origin
         search = AddressSearch(store, rank=self.rank, size=self.size, timeout=self.seconds)
-        address = search.run(list_candidates(store, has_gloo_group=False))
+        candidates = list_candidates(store, has_gloo_group=False)
+        address = search.run(candidates)
         if default is not None and interfaces.is_loopback(default):
-            names = {entry.address: entry.interface for entry in interfaces.list_addresses()}
+            interface = reachability.interface_names().get(address)
             message = (
                 f"a gloo process group would use {default}, which other hosts cannot reach, because"
                 f" {origin}. NCCL and this library do not need one"
             )
-            remedy = f"if the script creates one, set GLOO_SOCKET_IFNAME={names.get(address)}"
+            remedy = f"if the script creates one, set GLOO_SOCKET_IFNAME={interface}"
             self.add_finding(Finding(message, remedy, problem=False))
         return address, "it was the first choice of the search for an address"
 
@@ -375,8 +430,8 @@ class Checkup:
             device_id=None if on_cpu else device,
         )
         exchange = Exchange(Ring, _DefaultGroup(), name="doctor", timeout=self.seconds)
-        small_seconds = _measure(exchange, 1)
-        large_seconds = _measure(exchange, 2**18)
+        small_seconds = _measure(exchange, count=1)
+        large_seconds = _measure(exchange, count=_MIB // 4)
         if self.on_success is not None:
             self.on_success(exchange)
         assert dist.group.WORLD is not None
@@ -384,7 +439,7 @@ class Checkup:
         self.report = self.report._replace(
             device=str(device),
             latency=f"{small_seconds * 1e6:.0f} us",
-            bandwidth=f"{2**20 / large_seconds / 1e9:.2f} GB/s",
+            bandwidth=format_bandwidth(_MIB, large_seconds),
         )
 
     def findings(self) -> dict[Finding, list[int]]:
@@ -403,11 +458,23 @@ class Checkup:
                     found[finding].append(rank)
             for finding in reachability.check_families(networks):
                 found[finding] = []
-        failed = [report for report in self.reports.values() if report.error]
-        if failed:
-            first = min(failed, key=lambda report: (report.error_index, report.error))
-            found[Finding(f"the ranks cannot exchange: {first.error}", remedy="")] = []
+        error = self.first_error()
+        if error is not None:
+            finding = Finding(f"the ranks cannot exchange: {error}", remedy="")
+            found[finding] = []
         return found
+
+    def count_problems(self) -> int:
+        """Return the number of findings that are more than a warning."""
+        return sum(finding.problem for finding in self.findings())
+
+    def first_error(self) -> str | None:
+        """Return the error of the rank that failed first, which probably caused the others."""
+        failed = [report for report in self.reports.values() if report.error]
+        if not failed:
+            return None
+        first = min(failed, key=attrgetter("error_index", "error"))
+        return first.error
 
     def networks(self) -> dict[int, Network]:
         """Return where the ranks listen, in order, as far as they have reported it."""
@@ -419,9 +486,11 @@ class Checkup:
 
     def explain_missing_ranks(self) -> Finding:
         """Return the finding for the ranks whose latest report has not arrived."""
-        message = f"{format_ranks(sorted(self.missing))} of {self.size} did not report"
+        ranks = format_ranks(sorted(self.missing))
+        message = f"{ranks} of {self.size} did not report"
         remedy = "check their logs for a crash"
-        if not self.file and self.missing.isdisjoint(self.reports):
+        have_never_reported = self.missing.isdisjoint(self.reports)
+        if have_never_reported and not self.file:
             remedy += ", and allow TCP connections to MASTER_PORT in the firewall of this host"
         return Finding(message, remedy)
 
@@ -429,7 +498,8 @@ class Checkup:
         """Map the ranks that have tried to connect to ``peer`` to their results."""
         attempts = {}
         for rank in reachability.peers_that_try(peer, self.size):
-            for attempt in self.reports.get(rank, RankStatus()).attempts:
+            report = self.reports.get(rank, RankStatus())
+            for attempt in report.attempts:
                 if attempt.peer == peer:
                     attempts[rank] = attempt
         return attempts
@@ -441,7 +511,8 @@ class Checkup:
         if report.network is not None and report.network.used is not None:
             address = report.network.used.endpoint.address
         reached = ""
-        if attempts := self.attempts_to_reach(rank):
+        attempts = self.attempts_to_reach(rank)
+        if attempts:
             successes = sum(not attempt.failure for attempt in attempts.values())
             reached = f"{successes} of {len(attempts)}"
         speed = (report.latency, report.bandwidth)
@@ -449,7 +520,7 @@ class Checkup:
 
     def __str__(self) -> str:
         found = self.findings()
-        count = sum(finding.problem for finding in found)
+        count = self.count_problems()
         noun = "problem" if count == 1 else "problems"
         lines = [f"torch-collectives doctor: {count or 'no'} {noun}", ""]
         for finding, ranks in found.items():
@@ -475,11 +546,15 @@ class Checkup:
 def _align(rows: list[tuple[str, ...]]) -> list[str]:
     """Return the lines of a table whose columns are as wide as their longest cells."""
     columns = zip(*rows, strict=True)
-    widths = [max(map(len, column)) for column in columns]
+    widths = []
+    for column in columns:
+        width = max(len(cell) for cell in column)
+        widths.append(width)
     lines = []
     for row in rows:
-        cells = map(str.ljust, row, widths)
-        lines.append("  ".join(cells).rstrip())
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        line = "  ".join(cells)
+        lines.append(line.rstrip())
     return lines
 
 
@@ -546,4 +621,4 @@ def run_doctor(
     if child_pid:
         os.kill(child_pid, signal.SIGKILL)
         Path(file).unlink(missing_ok=True)
-    os._exit(job.rank == 0 and any(finding.problem for finding in job.findings()))
+    os._exit(job.rank == 0 and job.count_problems() > 0)

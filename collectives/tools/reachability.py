@@ -67,7 +67,8 @@ class Attempt(NamedTuple):
 def explain_default_address() -> tuple[str | None, str]:
     """Return the address that torch's gloo uses, if that is known, and the reason for it."""
     address = default_address()
-    if names := gloo_interfaces():
+    names = gloo_interfaces()
+    if names:
         return address, f"GLOO_SOCKET_IFNAME selects {names[0]}"
     if address:
         return address, "the hostname resolves to it"
@@ -78,26 +79,44 @@ def start_listening(
     address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_one_host: bool
 ) -> Network:
     """Listen on gloo's address until ``sockets`` is closed. Between hosts, also use the others."""
-    names = {entry.address: entry.interface for entry in interfaces.list_addresses()}
+    names = interface_names()
 
     def listen(addresses: list[str]) -> list[Listener]:
-        endpoints = interfaces.listen(addresses, sockets)
-        return [Listener(endpoint, names.get(endpoint.address, "")) for endpoint in endpoints]
+        listeners = []
+        for endpoint in interfaces.listen(addresses, sockets):
+            interface = names.get(endpoint.address, "")
+            listeners.append(Listener(endpoint, interface))
+        return listeners
 
-    used = listen([address] if address else [])
+    used = None
+    if address:
+        listeners = listen([address])
+        if listeners:
+            used = listeners[0]
     others = []
     if not is_one_host:
-        # GLOO_SOCKET_IFNAME can select only the first address of an interface.
-        first_addresses = {name: first for first, name in reversed(names.items())}
-        selectable = set(first_addresses.values()) - {address}
+        selectable = _first_addresses(names) - {address}
         others = [x.address for x in external_addresses(store) if x.address in selectable]
     return Network(
         host=interfaces.network_identity(),
-        used=used[0] if used else None,
+        used=used,
         origin=origin,
         alternatives=listen(others[:_MAX_ALTERNATIVES]),
         ports=_ephemeral_ports(),
     )
+
+
+def interface_names() -> dict[str, str]:
+    """Map each address of this host to the name of its interface."""
+    return {entry.address: entry.interface for entry in interfaces.list_addresses()}
+
+
+def _first_addresses(names: Mapping[str, str]) -> set[str]:
+    """Return the first address of each interface. ``GLOO_SOCKET_IFNAME`` can select no other."""
+    first_of_interface: dict[str, str] = {}
+    for address, interface in names.items():
+        first_of_interface.setdefault(interface, address)
+    return set(first_of_interface.values())
 
 
 def peers_to_try(rank: int, size: int) -> list[int]:
@@ -108,7 +127,8 @@ def peers_to_try(rank: int, size: int) -> list[int]:
 
 def peers_that_try(rank: int, size: int) -> list[int]:
     """Return the ranks for which :func:`peers_to_try` includes ``rank``."""
-    return [(rank - distance) % size for distance in peers_to_try(0, size)]
+    distances = peers_to_try(0, size)
+    return [(rank - distance) % size for distance in distances]
 
 
 def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> list[Attempt]:
@@ -116,7 +136,8 @@ def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> lis
     endpoints = []
     for network in peers.values():
         if network.used is not None and network.host != own.host:
-            endpoints += [listener.endpoint for listener in (network.used, *network.alternatives)]
+            listeners = [network.used, *network.alternatives]
+            endpoints += [listener.endpoint for listener in listeners]
     failures = interfaces.probe(endpoints, timeout)
 
     attempts = []
@@ -149,7 +170,10 @@ def try_connecting(host: str, port: int, timeout: float) -> str:
 def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
     """Wait until the store accepts connections, and return the finding if it does not."""
     deadline = time.monotonic() + timeout
-    while failure := try_connecting(host, port, timeout=min(timeout, 5.0)):
+    while True:
+        failure = try_connecting(host, port, timeout=min(timeout, 5.0))
+        if not failure:
+            return None
         if time.monotonic() > deadline:
             return Finding(
                 f"the store of rank 0 cannot be reached at {host}, port {port} ({failure})",
@@ -157,7 +181,6 @@ def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
                 f" {port} in the firewall of its host",
             )
         time.sleep(0.1)
-    return None
 
 
 def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Finding]:
@@ -170,12 +193,8 @@ def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Findi
         return
     address = network.used.endpoint.address
     reasons = ", ".join(failures)
-    working = [
-        listener.interface
-        for listener in network.alternatives
-        if all(listener.interface in attempt.reachable_interfaces for attempt in attempts.values())
-    ]
-    use_interface = f"set GLOO_SOCKET_IFNAME={working[0]}" if working else ""
+    working = _working_interface(network, attempts)
+    use_interface = f"set GLOO_SOCKET_IFNAME={working}"
     open_ports = (
         f"allow TCP connections between the hosts on ports {network.ports}. To open fewer, run"
         ' `sysctl -w net.ipv4.ip_local_port_range="40000 41000"` on every host, and allow those'
@@ -183,12 +202,14 @@ def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Findi
 
     if is_loopback(address):
         message = f"other hosts cannot reach {address}, which gloo uses because {network.origin}"
-        yield Finding(message, use_interface or _guess_interface(network))
-        if working or not network.alternatives:
+        if working is not None:
+            yield Finding(message, use_interface)
             return
-        message = "no other address of the host accepts connections from all peers either"
-        yield Finding(f"{message}, which points to a firewall", open_ports)
-    elif working:
+        yield Finding(message, _guess_interface(network))
+        if network.alternatives:
+            message = "no other address of the host accepts connections from all peers either"
+            yield Finding(f"{message}, which points to a firewall", open_ports)
+    elif working is not None:
         message = (
             f"some peers cannot reach the address of {network.used.interface} ({reasons}), which"
             f" gloo uses because {network.origin}"
@@ -207,14 +228,25 @@ def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
     """Check that gloo would use IPv4 on all ranks, or IPv6 on all ranks."""
     examples: dict[socket.AddressFamily, str] = {}
     for rank, network in sorted(networks.items()):
-        if network.used is not None and not is_loopback(network.used.endpoint.address):
-            address = network.used.endpoint.address
+        if network.used is None:
+            continue
+        address = network.used.endpoint.address
+        if not is_loopback(address):
             examples.setdefault(family_of(address), f"{address} on rank {rank}")
     if len(examples) > 1:
         yield Finding(
             f"gloo cannot mix IPv4 and IPv6, but it uses {' and '.join(examples.values())}",
             "set GLOO_SOCKET_IFNAME to an interface that has the same kind of address on all hosts",
         )
+
+
+def _working_interface(network: Network, attempts: Mapping[int, Attempt]) -> str | None:
+    """Return the first other interface of a rank that all of its peers have reached."""
+    for listener in network.alternatives:
+        name = listener.interface
+        if all(name in attempt.reachable_interfaces for attempt in attempts.values()):
+            return name
+    return None
 
 
 def _guess_interface(network: Network) -> str:
@@ -225,5 +257,6 @@ def _guess_interface(network: Network) -> str:
 
 def _ephemeral_ports() -> str:
     with suppress(OSError):
-        return "-".join(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+        setting = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
+        return "-".join(setting.split())
     return "49152-65535"  # This is the default of macOS and Windows.

@@ -77,7 +77,8 @@ class Topology(ABC):
         Averaging with such a matrix preserves the mean over ranks.
         """
         matrix = self.mixing_matrix()
-        return _sums_to_one(matrix, 0) and _sums_to_one(matrix, 1) and bool(matrix.min() >= 0)
+        is_nonnegative = bool(matrix.min() >= 0)
+        return is_nonnegative and _rows_sum_to_one(matrix) and _rows_sum_to_one(matrix.T)
 
     def spectral_gap(self) -> float:
         """Return 1 minus the second largest eigenvalue magnitude of the mixing matrix.
@@ -90,17 +91,21 @@ class Topology(ABC):
             TopologyError: Neither the rows nor the columns of the mixing matrix sum to 1.
         """
         matrix = self.mixing_matrix()
-        if not (_sums_to_one(matrix, 0) or _sums_to_one(matrix, 1)):
+        if not _rows_sum_to_one(matrix) and not _rows_sum_to_one(matrix.T):
             raise TopologyError(
                 "spectral_gap: each rank's weights, including its self-weight, must sum to 1, got"
                 f" {matrix.sum(axis=1)}; omit self_weights= or use graph.metropolis()"
             )
         if self.size == 1:
             return 1.0
-        symmetric = bool((matrix == matrix.T).all())
-        values = np.linalg.eigvalsh(matrix) if symmetric else np.linalg.eigvals(matrix)
-        # Rounding makes a zero gap exact, and adding 0.0 turns -0.0 into 0.0.
-        return round(1 - float(np.sort(np.abs(values))[-2]), 12) + 0.0
+        if np.array_equal(matrix, matrix.T):
+            magnitudes = np.abs(np.linalg.eigvalsh(matrix))
+        else:
+            magnitudes = np.abs(np.linalg.eigvals(matrix))
+        magnitudes.sort()
+        second_largest = float(magnitudes[-2])
+        gap = round(1 - second_largest, 12)  # Rounding makes a zero gap exact.
+        return gap + 0.0  # This turns -0.0 into 0.0.
 
     def to_networkx(self) -> MultiDiGraph:
         """Convert the topology to a ``networkx.MultiDiGraph``. Requires networkx.
@@ -113,10 +118,10 @@ class Topology(ABC):
         graph = self.to_graph()
         weights, self_weights = graph.all_weights()
         network = networkx.MultiDiGraph()
-        for rank, own in enumerate(self_weights):
-            network.add_node(rank, self_weight=own)
-        for index, (edge, weight) in enumerate(zip(graph.edges, weights, strict=True)):
-            network.add_edge(*edge, key=index, weight=weight)
+        for rank, self_weight in enumerate(self_weights):
+            network.add_node(rank, self_weight=self_weight)
+        for index, (source, destination) in enumerate(graph.edges):
+            network.add_edge(source, destination, key=index, weight=weights[index])
         return network
 
     def plot(self, ax: Axes | None = None) -> Axes:
@@ -131,9 +136,11 @@ class Topology(ABC):
         Raises:
             ContextError: matplotlib is not installed.
         """
-        title = repr(self) if len(repr(self)) < 40 else type(self).__name__
+        title = repr(self)
+        if len(title) >= 40:
+            title = type(self).__name__
         panels = [set(graph.edges) for graph in self._graphs_to_plot()]
-        return plot_edges(title, self.size, panels, self._grid_columns(), ax)
+        return plot_edges(title, self.size, panels, columns=self._grid_columns(), ax=ax)
 
     def _graphs_to_plot(self) -> list[Graph]:
         return [self.to_graph()]
@@ -144,13 +151,15 @@ class Topology(ABC):
 
     def _check_rank(self, rank: SupportsIndex) -> int:
         remedy = "; a rank is the position in the topology, not the global rank"
-        return check_int(type(self).__name__, "rank", rank, 0, self.size - 1, remedy)
+        kind = type(self).__name__
+        return check_int(kind, "rank", rank, low=0, high=self.size - 1, remedy=remedy)
 
 
 def check_int(
     operation: str,
     name: str,
     value: SupportsIndex,
+    *,
     low: float = -inf,
     high: float = inf,
     remedy: str = "",
@@ -160,13 +169,18 @@ def check_int(
     NumPy integers are accepted. Booleans are rejected because ``Ring(True)`` is always a mistake.
     """
     try:
-        number = None if isinstance(value, bool) else operator.index(value)
+        number = operator.index(value)
     except TypeError:
         number = None
-    if number is None or not low <= number <= high:
-        limits = f" in {low}..{high}" if high < inf else f" >= {low}" if low > -inf else ""
-        raise TopologyError(f"{operation}: {name} must be an int{limits}, got {value!r}{remedy}")
-    return number
+    is_bool = isinstance(value, bool)
+    if number is not None and not is_bool and low <= number <= high:
+        return number
+    expected = "an int"
+    if high < inf:
+        expected += f" in {low}..{high}"
+    elif low > -inf:
+        expected += f" >= {low}"
+    raise TopologyError(f"{operation}: {name} must be {expected}, got {value!r}{remedy}")
 
 
 def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
@@ -179,5 +193,6 @@ def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, .
     raise TopologyError(f"{operation}: {name} must be a tuple or a list, got {values!r}")
 
 
-def _sums_to_one(matrix: NDArray[np.float64], axis: int) -> bool:
-    return bool(np.abs(matrix.sum(axis=axis) - 1).max() <= ROUNDING)
+def _rows_sum_to_one(matrix: NDArray[np.float64]) -> bool:
+    errors = np.abs(matrix.sum(axis=1) - 1)
+    return bool(errors.max() <= ROUNDING)

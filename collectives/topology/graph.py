@@ -65,8 +65,7 @@ class Graph(Topology):
         self_weights: Sequence[SupportsFloat] | None = None,
     ) -> None:
         size = check_int("Graph", "size", size, low=1)
-        given_edges = check_sequence("Graph", "edges", edges)
-        pairs = tuple(_check_edge(index, edge, size) for index, edge in enumerate(given_edges))
+        pairs = _check_edges(edges, size)
         if weights is None and self_weights is not None:
             raise TopologyError(
                 f"Graph: self_weights= requires weights=, got only {self_weights!r}; pass both"
@@ -109,13 +108,15 @@ class Graph(Topology):
         Source: Ying et al., "Exponential Graph is Provably Efficient", 2021.
         """
         size = check_int("Graph.exponential", "size", size, low=1)
-        return _circulant(size, hops=powers_of_two(size), name=f"Graph.exponential({size})")
+        hops = powers_of_two(size)
+        return _circulant(size, hops, name=f"Graph.exponential({size})")
 
     @staticmethod
     def complete(size: SupportsIndex) -> Graph:
         """Return a fully connected graph, on which one averaging step computes the exact mean."""
         size = check_int("Graph.complete", "size", size, low=1)
-        return _circulant(size, hops=range(1, size), name=f"Graph.complete({size})")
+        hops = range(1, size)
+        return _circulant(size, hops, name=f"Graph.complete({size})")
 
     @staticmethod
     def from_networkx(network: networkx.Graph, *, weight: str | None = None) -> Graph:
@@ -163,7 +164,8 @@ class Graph(Topology):
         pairs = [(source, destination) for source, destination, _ in edges]
         if weight is None:
             return Graph(size, pairs)
-        return Graph(size, pairs, weights=[value for _, _, value in edges])
+        weights = [value for _, _, value in edges]
+        return Graph(size, pairs, weights)
 
     # ---- edges and weights -----------------------------------------------------------------------
 
@@ -239,7 +241,8 @@ class Graph(Topology):
 
     def __hash__(self) -> int:
         # Graphs are cache keys and may have thousands of edges, so only a prefix is hashed.
-        return hash((self.size, len(self.edges), self.edges[:8]))
+        first_edges = self.edges[:8]
+        return hash((self.size, len(self.edges), first_edges))
 
     def __repr__(self) -> str:
         if self._short_repr:
@@ -282,14 +285,19 @@ def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:
     return graph
 
 
-def _check_edge(index: int, edge: Sequence[SupportsIndex], size: int) -> tuple[int, int]:
-    name = f"edge {index}"
-    ends = check_sequence("Graph", name, edge)
-    if len(ends) != 2:
-        raise TopologyError(f"Graph: {name} must be (source, destination), got {ends!r}")
-    source = check_int("Graph", f"each end of {name}", ends[0], low=0, high=size - 1)
-    destination = check_int("Graph", f"each end of {name}", ends[1], low=0, high=size - 1)
-    return source, destination
+def _check_edges(edges: Sequence[Sequence[SupportsIndex]], size: int) -> Edges:
+    given = check_sequence("Graph", "edges", edges)
+    last_rank = size - 1
+    pairs = []
+    for index, edge in enumerate(given):
+        ends = check_sequence("Graph", f"edge {index}", edge)
+        if len(ends) != 2:
+            raise TopologyError(f"Graph: edge {index} must be (source, destination), got {ends!r}")
+        name = f"each end of edge {index}"
+        source = check_int("Graph", name, ends[0], low=0, high=last_rank)
+        destination = check_int("Graph", name, ends[1], low=0, high=last_rank)
+        pairs.append((source, destination))
+    return tuple(pairs)
 
 
 def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> Weights:

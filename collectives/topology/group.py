@@ -57,7 +57,8 @@ class Group:
 
     def along(self, axes: Iterable[int]) -> Group:
         """Return this rank's group along other axes of the same mesh."""
-        return group_along(self.topology, self.ranks[self.position], axes)
+        own_rank = self.ranks[self.position]
+        return group_along(self.topology, own_rank, axes)
 
 
 def group_along(
@@ -74,11 +75,17 @@ def group_along(
     indices = sorted([topology.axis_index(axis, operation) for axis in axes])
     mesh = cast("Cartesian", topology)
     ranks = [rank]
+    # Each axis replaces every rank by its line along that axis. For rank 4 of a 2 x 3 mesh, the
+    # first axis gives [1, 4], and the second one then gives [0, 1, 2, 3, 4, 5].
     for index in indices:
-        ranks = [peer for first in ranks for peer in mesh.along(index, first)]
-    return Group(topology, tuple(indices), tuple(ranks), ranks.index(rank))
+        lines: list[int] = []
+        for member in ranks:
+            lines.extend(mesh.along(index, member))
+        ranks = lines
+    return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=ranks.index(rank))
 
 
 def whole_group(topology: Topology, rank: int) -> Group:
     """Return all ranks of a topology, which need not have axes."""
-    return Group(topology, (), tuple(range(topology.size)), rank)
+    ranks = tuple(range(topology.size))
+    return Group(topology, axes=(), ranks=ranks, position=rank)

@@ -1,6 +1,18 @@
 """Cartesian topologies: ``Ring`` and ``Mesh``.
 
-Ranks are numbered in row-major order, like the elements of a contiguous tensor.
+Ranks are numbered in row-major order, like the elements of a contiguous tensor. These are the ranks
+of ``Mesh((2, 3), axes=("y", "x"))``::
+
+           x=0  x=1  x=2
+    y=0     0    1    2
+    y=1     3    4    5
+
+The *extent* of an axis is its number of ranks: 2 for y, and 3 for x. Its *stride* is the difference
+between the ranks of two neighbors: 3 for y, and 1 for x. A rank is the sum of its coordinates times
+the strides, so the rank at y=1 and x=2 is 1 * 3 + 2 * 1 = 5.
+
+An exchange asks a topology two things: ``axis_index`` finds the axis that the caller has named, and
+``neighbors`` returns the peers along it.
 """
 
 from __future__ import annotations
@@ -43,13 +55,14 @@ class Cartesian(Topology):
     periodic_axes: tuple[bool, ...]
 
     def axis_index(self, axis: str | int | None, operation: str = "axis_index") -> int:  # noqa: D102
-        if axis is None and len(self.axes) == 1:
+        ndim = len(self.axes)
+        if axis is None and ndim == 1:
             return 0
         if axis is None or isinstance(axis, str):
-            if axis in self.axes:
-                return self.axes.index(axis)
-            raise TopologyError(f"{operation}: axis must be one of {self.axes}, got {axis!r}")
-        return check_int(operation, "axis", axis, 0, len(self.axes) - 1)
+            if axis not in self.axes:
+                raise TopologyError(f"{operation}: axis must be one of {self.axes}, got {axis!r}")
+            return self.axes.index(axis)
+        return check_int(operation, "axis", axis, low=0, high=ndim - 1)
 
     def neighbors(self, rank: SupportsIndex, axis_index: int, offset: SupportsIndex) -> Shift:
         """Return the source and destination of a shift by ``offset`` along one axis.
@@ -68,35 +81,44 @@ class Cartesian(Topology):
         rank = self._check_rank(rank)
         axis = self.axis_index(axis_index, "neighbors")
         distance = check_int(type(self).__name__, "offset", offset)
-        return Shift(self._move(rank, axis, -distance), self._move(rank, axis, distance))
+        source = self._move(rank, axis, -distance)
+        destination = self._move(rank, axis, distance)
+        return Shift(source, destination)
 
     def coords(self, rank: SupportsIndex) -> tuple[int, ...]:
         """Return the coordinate of ``rank`` on each axis."""
         rank = self._check_rank(rank)
-        return tuple(rank // self._stride(axis) % extent for axis, extent in enumerate(self.shape))
+        coords = []
+        for axis, extent in enumerate(self.shape):
+            stride = self._stride(axis)
+            coords.append(rank // stride % extent)
+        return tuple(coords)
 
     def rank_of(self, coords: Sequence[SupportsIndex]) -> int:
         """Return the rank at the given coordinates, which must be in range on every axis."""
         given = check_sequence("rank_of", "coords", coords)
-        if len(given) != len(self.shape):
+        ndim = len(self.shape)
+        if len(given) != ndim:
             raise TopologyError(
-                f"rank_of: coords must be {len(self.shape)} ints, one for each axis, got {given!r}"
+                f"rank_of: coords must be {ndim} ints, one for each axis, got {given!r}"
             )
-        return sum(
-            check_int(
-                "rank_of", f"coordinate on axis {self.axes[axis]!r}", coordinate, 0, extent - 1
-            )
-            * self._stride(axis)
-            for axis, (coordinate, extent) in enumerate(zip(given, self.shape, strict=True))
-        )
+        rank = 0
+        for axis, extent in enumerate(self.shape):
+            name = f"coordinate on axis {self.axes[axis]!r}"
+            coordinate = check_int("rank_of", name, given[axis], low=0, high=extent - 1)
+            rank += coordinate * self._stride(axis)
+        return rank
 
     def along(self, axis: str | int | None, rank: SupportsIndex) -> tuple[int, ...]:
         """Return, in order, all ranks whose coordinates match ``rank``'s except along ``axis``."""
         index = self.axis_index(axis, "along")
         rank = self._check_rank(rank)
-        extent, stride = self.shape[index], self._stride(index)
-        first = rank - rank // stride % extent * stride
-        return tuple(range(first, first + extent * stride, stride))
+        extent = self.shape[index]
+        stride = self._stride(index)
+        coordinate = rank // stride % extent
+        first = rank - coordinate * stride
+        end = first + extent * stride
+        return tuple(range(first, end, stride))
 
     def edge_weight(self, axis: str | int | None = None) -> float:
         """Return the averaging weight of each neighbor along ``axis``.
@@ -104,9 +126,14 @@ class Cartesian(Topology):
         An interior rank weights itself and all its neighbors equally. A rank at a non-periodic
         boundary adds the weight of its missing neighbors to its own. Size-1 axes have weight 0.
         """
-        if self.shape[self.axis_index(axis, "edge_weight")] == 1:
+        index = self.axis_index(axis, "edge_weight")
+        if self.shape[index] == 1:
             return 0.0
-        return 1 / (2 * sum(extent > 1 for extent in self.shape) + 1)
+        neighbor_count = 0
+        for extent in self.shape:
+            if extent > 1:
+                neighbor_count += 2
+        return 1 / (neighbor_count + 1)
 
     def to_graph(self) -> Graph:
         """Return the weighted neighbor graph, ordered by axis with leftward edges first.
@@ -116,27 +143,40 @@ class Cartesian(Topology):
         edges: list[tuple[int, int]] = []
         weights: list[float] = []
         for axis in range(len(self.shape)):
+            weight = self.edge_weight(axis)
             for offset in (-1, 1):
-                ends = [(rank, self._move(rank, axis, offset)) for rank in range(self.size)]
-                inside = [(rank, peer) for rank, peer in ends if peer is not None]
-                edges += inside
-                weights += [self.edge_weight(axis)] * len(inside)
+                for rank in range(self.size):
+                    peer = self._move(rank, axis, offset)
+                    if peer is not None:
+                        edges.append((rank, peer))
+                        weights.append(weight)
         return make_graph(self.size, edges, weights)
 
     def _grid_columns(self) -> int | None:
-        return self.shape[1] if len(self.shape) == 2 else None
+        if len(self.shape) != 2:
+            return None
+        return self.shape[1]
 
     def _move(self, rank: int, axis: int, distance: int) -> int | None:
-        """Return the rank ``distance`` steps along ``axis``, or ``None`` beyond a boundary."""
-        extent, stride = self.shape[axis], self._stride(axis)
-        start = rank // stride % extent
-        end = start + distance
+        """Return the rank ``distance`` steps along ``axis``, or ``None`` beyond a boundary.
+
+        In the mesh at the top of this file, one step along x takes rank 5 from the coordinate 2 to
+        3, which is outside. If x is periodic, that wraps to 0, and the result is 5 + (0 - 2) * 1.
+        """
+        extent = self.shape[axis]
+        stride = self._stride(axis)
+        old_coordinate = rank // stride % extent
+        new_coordinate = old_coordinate + distance
         if self.periodic_axes[axis]:
-            end %= extent
-        return rank + (end - start) * stride if 0 <= end < extent else None
+            new_coordinate %= extent
+        if not 0 <= new_coordinate < extent:
+            return None
+        return rank + (new_coordinate - old_coordinate) * stride
 
     def _stride(self, axis: int) -> int:
-        return math.prod(self.shape[axis + 1 :])
+        """Return the difference between the ranks of two neighbors along ``axis``."""
+        later_extents = self.shape[axis + 1 :]
+        return math.prod(later_extents)
 
 
 class Ring(Cartesian):
@@ -182,10 +222,12 @@ class Ring(Cartesian):
 
     def shift(self, rank: SupportsIndex, offset: SupportsIndex = 1) -> Shift:
         """Return the source and destination of a shift by ``offset``. See :meth:`neighbors`."""
-        return self.neighbors(rank, 0, offset)
+        return self.neighbors(rank, axis_index=0, offset=offset)
 
     def __repr__(self) -> str:
-        return f"Ring({self.size})" if self.periodic else f"Ring({self.size}, periodic=False)"
+        if self.periodic:
+            return f"Ring({self.size})"
+        return f"Ring({self.size}, periodic=False)"
 
 
 class Mesh(Cartesian):
@@ -221,14 +263,14 @@ class Mesh(Cartesian):
         axes: Sequence[str] | None = None,
         periodic: Periodic = False,
     ) -> None:
-        extents = tuple(
-            check_int("Mesh", f"extent of axis {index}", extent, low=1)
-            for index, extent in enumerate(check_sequence("Mesh", "shape", shape))
-        )
-        if not extents:
-            raise TopologyError("Mesh: shape must have at least one axis, got (); pass (1,)")
-        names = _default_names(len(extents)) if axes is None else _check_names(axes, len(extents))
-        super().__init__(math.prod(extents), extents, names, _check_periodic(periodic, names))
+        shape = _check_shape(shape)
+        ndim = len(shape)
+        if axes is None:
+            axes = _default_names(ndim)
+        axes = _check_names(axes, ndim)
+        periodic_axes = _check_periodic(periodic, axes)
+        size = math.prod(shape)
+        super().__init__(size, shape, axes, periodic_axes)
 
     @staticmethod
     def balanced(
@@ -251,7 +293,7 @@ class Mesh(Cartesian):
         size = check_int("Mesh.balanced", "size", size, low=1)
         ndim = check_int("Mesh.balanced", "ndim", ndim, low=1)
         shapes = _factorizations(size, ndim, largest=size)
-        shape = min(shapes, key=lambda shape: (shape[0] - shape[-1], shape))
+        shape = min(shapes, key=_imbalance)
         return Mesh(shape, axes=axes, periodic=periodic)
 
     def shift(
@@ -261,39 +303,66 @@ class Mesh(Cartesian):
 
         ``axis`` is a name, an index, or ``None`` for a 1-D mesh. See :meth:`neighbors`.
         """
-        return self.neighbors(rank, self.axis_index(axis, "shift"), offset)
+        index = self.axis_index(axis, "shift")
+        return self.neighbors(rank, index, offset)
 
     def __repr__(self) -> str:
-        options = ""
-        if self.axes != _default_names(len(self.shape)):
-            options += f", axes={self.axes!r}"
-        if any(self.periodic_axes):
-            options += f", periodic={all(self.periodic_axes) or self.periodic_axes!r}"
-        return f"Mesh({self.shape!r}{options})"
+        default_axes = _default_names(len(self.shape))
+        arguments = f"{self.shape!r}"
+        if self.axes != default_axes:
+            arguments += f", axes={self.axes!r}"
+        if all(self.periodic_axes):
+            arguments += ", periodic=True"
+        elif any(self.periodic_axes):
+            arguments += f", periodic={self.periodic_axes!r}"
+        return f"Mesh({arguments})"
 
 
 def _default_names(ndim: int) -> tuple[str, ...]:
     return tuple(f"axis{index}" for index in range(ndim))
 
 
+def _check_shape(shape: Sequence[SupportsIndex]) -> tuple[int, ...]:
+    given = check_sequence("Mesh", "shape", shape)
+    if not given:
+        raise TopologyError("Mesh: shape must have at least one axis, got (); pass (1,)")
+    extents = []
+    for index, value in enumerate(given):
+        extent = check_int("Mesh", f"extent of axis {index}", value, low=1)
+        extents.append(extent)
+    return tuple(extents)
+
+
 def _check_names(axes: Sequence[str], ndim: int) -> tuple[str, ...]:
     given: tuple[object, ...] = check_sequence("Mesh", "axes", axes)
-    # Convert enum members and NumPy strings to plain str so that the repr is canonical.
-    names = tuple(str.__str__(name) for name in given if isinstance(name, str) and name)
-    if not len(given) == len(set(names)) == ndim:
+    names = []
+    for name in given:
+        if isinstance(name, str) and name:
+            # Convert enum members and NumPy strings to plain str so that the repr is canonical.
+            plain_name = str.__str__(name)
+            names.append(plain_name)
+    different_names = set(names)
+    if len(given) != ndim or len(different_names) != ndim:
         raise TopologyError(
             f"Mesh: axes must be {ndim} different, non-empty names, one for each axis, got {given}"
         )
-    return names
+    return tuple(names)
 
 
 def _check_periodic(periodic: Periodic, names: tuple[str, ...]) -> tuple[bool, ...]:
-    flags: object = periodic
+    """Return one bool for each axis, whichever of its three forms ``periodic`` has."""
+    ndim = len(names)
     if isinstance(periodic, bool):
-        flags = (periodic,) * len(names)
-    elif isinstance(periodic, Mapping) and set(periodic) <= set(names):
-        flags = tuple(periodic.get(name, False) for name in names)
-    if not isinstance(flags, Sequence) or [type(flag) for flag in flags] != [bool] * len(names):
+        return (periodic,) * ndim
+    flags: list[bool] = []  # This stays empty if the argument has none of the forms.
+    if isinstance(periodic, Mapping):
+        has_only_known_axes = set(periodic) <= set(names)
+        if has_only_known_axes:
+            flags = [periodic.get(name, False) for name in names]
+    elif isinstance(periodic, Sequence):
+        flags = list(periodic)
+    are_bools = all(isinstance(flag, bool) for flag in flags)
+    if len(flags) != ndim or not are_bools:
         raise TopologyError(
             f"Mesh: periodic must be a bool, or one bool for each of the axes {names}, in order or"
             f" by name, got {periodic!r}"
@@ -302,13 +371,24 @@ def _check_periodic(periodic: Periodic, names: tuple[str, ...]) -> tuple[bool, .
 
 
 def _factorizations(size: int, ndim: int, largest: int) -> Iterator[tuple[int, ...]]:
-    """Yield non-increasing factorizations of ``size`` into ``ndim`` factors <= ``largest``."""
+    """Yield non-increasing factorizations of ``size`` into ``ndim`` factors <= ``largest``.
+
+    For ``size=12``, ``ndim=2`` and ``largest=12``, these are (4, 3), (6, 2) and (12, 1).
+    """
     if ndim == 1:
         if size <= largest:
             yield (size,)
         return
-    for first in range(1, min(size, largest) + 1):
-        # The other factors are no larger, so the first one must be large enough.
-        if size % first == 0 and first**ndim >= size:
-            for rest in _factorizations(size // first, ndim - 1, first):
+    limit = min(size, largest)
+    for first in range(1, limit + 1):
+        is_factor = size % first == 0
+        is_large_enough = first**ndim >= size  # The other factors are no larger than the first.
+        if is_factor and is_large_enough:
+            for rest in _factorizations(size // first, ndim - 1, largest=first):
                 yield (first, *rest)
+
+
+def _imbalance(shape: tuple[int, ...]) -> tuple[int, tuple[int, ...]]:
+    """Return the sort key of a non-increasing shape. The shape itself breaks ties."""
+    spread = shape[0] - shape[-1]
+    return spread, shape

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import math
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import ContextError
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_DARK, _GRAY = "#22384f", "#5c6b7a"
+_DARK = "#22384f"
+_GRAY = "#5c6b7a"
+_MARGIN = 0.8  # The space around the ranks of a panel. Adjacent ranks are one unit apart.
+_POINTS_PER_INCH = 72
+
+
+class Point(NamedTuple):
+    """A position in a plot."""
+
+    x: float
+    y: float
 
 
 def import_pyplot(operation: str) -> ModuleType:
@@ -26,65 +36,120 @@ def import_pyplot(operation: str) -> ModuleType:
 
 
 def plot_edges(
-    title: str, size: int, panels: list[set[tuple[int, int]]], columns: int | None, ax: Axes | None
+    title: str,
+    size: int,
+    panels: list[set[tuple[int, int]]],
+    *,
+    columns: int | None,
+    ax: Axes | None,
 ) -> Axes:
     """Draw each set of edges in its own panel, on a grid or, without ``columns``, on a circle."""
     pyplot = import_pyplot("plot")
-    if columns:
-        positions = [(float(rank % columns), -float(rank // columns)) for rank in range(size)]
-    else:  # The radius puts adjacent ranks one unit apart.
-        radius = 0.5 / math.sin(math.pi / size) if size > 1 else 0.0
-        angles = [2 * math.pi * rank / size for rank in range(size)]
-        positions = [(radius * math.sin(angle), radius * math.cos(angle)) for angle in angles]
+    positions = _place_ranks(size, columns)
     xs, ys = zip(*positions, strict=True)
-    width, height = (max(xs) - min(xs) + 1.6) * len(panels), max(ys) - min(ys) + 1.6
+    left = min(xs) - _MARGIN
+    bottom = min(ys) - _MARGIN
+    panel_width = max(xs) + _MARGIN - left
+    height = max(ys) + _MARGIN - bottom
+    width = panel_width * len(panels)
     if ax is None:
-        inches_per_unit = min(0.8, 12 / max(width, height))
-        figsize = (max(3.2, width * inches_per_unit), height * inches_per_unit + 0.5)
-        ax = pyplot.subplots(figsize=figsize, layout="constrained")[1]
-    bounds = ax.get_window_extent()
-    points = 72 / ax.figure.dpi * min(bounds.width / width, bounds.height / height)
-    diameter = min(22.0, 0.6 * points)
+        _, ax = pyplot.subplots(figsize=_figure_size(width, height), layout="constrained")
+    diameter = _rank_diameter(ax, width, height)
+
     for step, edges in enumerate(panels):
-        shifted = [(x + step * width / len(panels), y) for x, y in positions]
+        offset = step * panel_width
+        shifted = [Point(x + offset, y) for x, y in positions]
         _draw_edges(ax, edges, shifted, diameter, on_grid=columns is not None)
-        for rank, (x, y) in enumerate(shifted):
-            ax.scatter(x, y, s=diameter**2, color=_DARK, zorder=2)
-            ax.text(x, y, str(rank), color="white", ha="center", va="center", size=0.4 * diameter)
+        _draw_ranks(ax, shifted, diameter)
         if len(panels) > 1:
-            middle = step * width / len(panels)
-            ax.text(middle, min(ys) - 0.7, f"step {step}", color=_GRAY, ha="center")
+            ax.text(offset, bottom + 0.1, f"step {step}", color=_GRAY, ha="center")
     ax.set_title(title, size="medium")
-    left, low = min(xs) - 0.8, min(ys) - 0.8
-    ax.set(aspect="equal", xlim=(left, left + width), ylim=(low, low + height))
+    ax.set_xlim(left, left + width)
+    ax.set_ylim(bottom, bottom + height)
+    ax.set_aspect("equal")
     ax.set_axis_off()
     return ax
+
+
+def _place_ranks(size: int, columns: int | None) -> list[Point]:
+    """Return the position of each rank, on a grid or, without ``columns``, on a circle."""
+    positions = []
+    if columns is not None:
+        for rank in range(size):
+            row, column = divmod(rank, columns)
+            positions.append(Point(column, -row))
+        return positions
+    if size == 1:
+        return [Point(0.0, 0.0)]
+    radius = 0.5 / math.sin(math.pi / size)  # This puts adjacent ranks one unit apart.
+    for rank in range(size):
+        angle = 2 * math.pi * rank / size
+        x = radius * math.sin(angle)
+        y = radius * math.cos(angle)
+        positions.append(Point(x, y))
+    return positions
+
+
+def _figure_size(width: float, height: float) -> tuple[float, float]:
+    """Return the size in inches of a figure for a drawing of so many units, and its title."""
+    longer_side = max(width, height)
+    inches_per_unit = min(0.8, 12 / longer_side)
+    figure_width = max(3.2, width * inches_per_unit)
+    figure_height = height * inches_per_unit + 0.5
+    return figure_width, figure_height
+
+
+def _rank_diameter(ax: Axes, width: float, height: float) -> float:
+    """Return the diameter in points of the disc of a rank, such that the discs do not touch."""
+    bounds = ax.get_window_extent()
+    pixels_per_unit = min(bounds.width / width, bounds.height / height)
+    points_per_unit = _POINTS_PER_INCH / ax.figure.dpi * pixels_per_unit
+    return min(22.0, 0.6 * points_per_unit)
+
+
+def _draw_ranks(ax: Axes, positions: list[Point], diameter: float) -> None:
+    font_size = 0.4 * diameter
+    for rank, (x, y) in enumerate(positions):
+        ax.scatter(x, y, s=diameter**2, color=_DARK, zorder=2)
+        ax.text(x, y, str(rank), color="white", ha="center", va="center", size=font_size)
 
 
 def _draw_edges(
     ax: Axes,
     edges: set[tuple[int, int]],
-    positions: list[tuple[float, float]],
+    positions: list[Point],
     diameter: float,
     *,
     on_grid: bool,
 ) -> None:
     """Draw an arrow for each edge. Two opposite edges share a double-headed arrow."""
-    line = {"color": _GRAY, "shrinkA": diameter / 2, "shrinkB": diameter / 2}
-    line["mutation_scale"] = diameter / 2
+    radius = diameter / 2
+    line = {"color": _GRAY, "shrinkA": radius, "shrinkB": radius, "mutation_scale": radius}
+    one_way = {**line, "arrowstyle": "-|>"}
+    both_ways = {**line, "arrowstyle": "<|-|>"}
+    wraparound = {**both_ways, "shrinkB": radius / 2}
     for source, destination in edges:
-        (x, y), (u, v) = positions[source], positions[destination]
-        bidirectional = (destination, source) in edges
-        distance = math.dist((x, y), (u, v))
+        start = positions[source]
+        end = positions[destination]
+        wraps_around = on_grid and math.dist(start, end) > 1
+        has_reverse = (destination, source) in edges
         if source == destination:
-            loop = ax.annotate("↻", (x, y), (0, diameter / 2), textcoords="offset points")
+            loop = ax.annotate("↻", start, (0, radius), textcoords="offset points")
             loop.set(color=_GRAY, ha="center", size=diameter)
-        elif on_grid and distance > 1:  # A wraparound edge ends in a label outside the grid.
-            end = x - 0.6 * (u - x) / distance, y - 0.6 * (v - y) / distance
-            arrow = {**line, "arrowstyle": "<|-|>", "shrinkB": diameter / 4}
-            ax.annotate("", end, (x, y), arrowprops=arrow)
-            label = ax.text(*end, str(destination), color=_GRAY, size=0.4 * diameter)
-            label.set(ha="center", va="center")
-        elif source < destination or not bidirectional:
-            arrow = {**line, "arrowstyle": "<|-|>" if bidirectional else "-|>"}
-            ax.annotate("", (u, v), (x, y), arrowprops=arrow)
+        elif wraps_around:  # The arrow leaves the grid, and ends in a label.
+            outside = _step_away(start, end)
+            ax.annotate("", outside, start, arrowprops=wraparound)
+            label = ax.text(outside.x, outside.y, str(destination))
+            label.set(color=_GRAY, size=0.4 * diameter, ha="center", va="center")
+        elif not has_reverse:
+            ax.annotate("", end, start, arrowprops=one_way)
+        elif source < destination:
+            ax.annotate("", end, start, arrowprops=both_ways)
+
+
+def _step_away(start: Point, other: Point) -> Point:
+    """Return the point that is 0.6 units from ``start``, on the side opposite to ``other``."""
+    distance = math.dist(start, other)
+    x = start.x - 0.6 * (other.x - start.x) / distance
+    y = start.y - 0.6 * (other.y - start.y) / distance
+    return Point(x, y)
