@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 
-from .tools.bench import measure_pairs
 from .tools.doctor import run_doctor
 
 
@@ -27,10 +26,9 @@ def main() -> None:
         command.add_argument(
             "--timeout", type=float, default=30.0, metavar="S", help="seconds to wait for peers"
         )
+        command.add_argument("--pair-file", default="", help=argparse.SUPPRESS)  # See run_doctor.
     args = parser.parse_args()
-    if args.command == "bench":
-        run_doctor(args.timeout, measure_pairs)
-    run_doctor(args.timeout)
+    run_doctor(args.timeout, bench=args.command == "bench", pair_file=args.pair_file)
 
 
 if __name__ == "__main__":

@@ -2,16 +2,17 @@
 
 Each rank runs local checks and reports its findings to rank 0 through the rendezvous store. If
 there is no problem, the ranks test whether they reach each other's addresses, and then run a test
-exchange. Without a launcher, the process forks to create a second local rank.
+exchange. Without a launcher, the command starts a second rank on this host.
 """
 
 from __future__ import annotations
 
+import math
 import os
-import resource
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import tempfile
 import textwrap
@@ -46,7 +47,7 @@ from ..utils import records
 from ..utils.settings import check_settings
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from . import reachability
-from .bench import format_bandwidth
+from .bench import format_bandwidth, measure_pairs
 from .finding import Finding
 from .reachability import Attempt, Network
 
@@ -142,6 +143,10 @@ def check_nccl_interface() -> Iterator[Finding]:
 
 def check_open_files() -> Iterator[Finding]:
     """Warn about a low file descriptor limit."""
+    if sys.platform == "win32":  # Windows has no such limit for sockets.
+        return
+    import resource
+
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files < 1024:
         message = f"this process is limited to {files} open files, and each peer needs sockets"
@@ -583,9 +588,10 @@ def _measure(exchange: Exchange, count: int) -> float:
     return min(times)
 
 
-def run_doctor(
-    seconds: float = 30.0, on_success: Callable[[Exchange], None] | None = None
-) -> NoReturn:
+# ---- the command ---------------------------------------------------------------------------------
+
+
+def run_doctor(seconds: float = 30.0, *, bench: bool = False, pair_file: str = "") -> NoReturn:
     """Run the diagnosis, print the report and exit the process.
 
     Rank 0 prints the report and exits with status 1 if there is a problem. The other ranks always
@@ -593,32 +599,64 @@ def run_doctor(
 
     Args:
         seconds: The timeout of each stage.
-        on_success: A function that every rank calls after a successful test exchange. If given,
-            the report is printed only if there are findings.
+        bench: Whether to measure each pair of ranks after a successful test exchange. The report
+            is then printed only if there are findings.
+        pair_file: The path of a ``FileStore``, if a doctor without a launcher has started this
+            process as its second rank.
     """
     launch = find_launch(os.environ)
-    file = ""
-    child_pid = 0
-    if launch is None or launch.size == 1:
-        _, file = tempfile.mkstemp()
-        child_pid = os.fork()
-        launch = _LOCAL_PAIR._replace(rank=0 if child_pid else 1)
+    with ExitStack() as cleanup:
+        if pair_file:
+            launch = _LOCAL_PAIR._replace(rank=1)
+            print("started", flush=True)  # noqa: T201 - Rank 0 waits for this line.
+        elif launch is None or launch.size == 1:
+            launch = _LOCAL_PAIR
+            pair_file = cleanup.enter_context(_second_rank(seconds, bench=bench))
+        job = _diagnose(launch, seconds, pair_file, bench=bench)
+        is_wanted = not bench or job.findings()
+        if (job.rank == 0 and is_wanted) or job.is_cut_off:
+            stream = sys.stdout if job.rank == 0 else sys.stderr
+            print(job, file=stream, flush=True)
+    has_failed = job.rank == 0 and job.count_problems() > 0
+    os._exit(int(has_failed))  # A normal exit could wait for a call that is still blocked.
+
+
+@contextmanager
+def _second_rank(seconds: float, *, bench: bool) -> Iterator[str]:
+    """Run the same command as rank 1, and yield the path of the ``FileStore`` that it uses.
+
+    This starts a new interpreter, because Windows cannot fork, and macOS cannot do so safely.
+    """
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+        file = str(Path(directory, "store"))
+        name = "bench" if bench else "doctor"
+        command = [sys.executable, "-m", "collectives", name]
+        command += [f"--timeout={seconds}", f"--pair-file={file}"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout is not None
+                process.stdout.readline()  # Importing torch must not count toward the timeout.
+                yield file
+            finally:
+                process.kill()
+
+
+def _diagnose(launch: Launch, seconds: float, file: str, *, bench: bool) -> Checkup:
+    """Run the stages until they end, fail or are interrupted, and return what they have found."""
     # Launchers send SIGTERM when a rank dies. Rank 0 should still print a partial report.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    job = Checkup(launch, seconds, file, on_success)
+    if bench:
+        job = Checkup(launch, seconds, file, on_success=measure_pairs)
+        time_limit = math.inf  # There may be many pairs, but each exchange has a timeout.
+    else:
+        job = Checkup(launch, seconds, file)
+        time_limit = _MAX_TIMEOUTS * seconds
     try:
-        # The callback may take arbitrarily long, but each of its exchanges has a timeout.
-        call_with_timeout(job.run, _MAX_TIMEOUTS * seconds if on_success is None else 1e9)
+        call_with_timeout(job.run, time_limit)
     except KeyboardInterrupt:
         pass
     except (CollectivesError, RuntimeError, CallTimeoutError) as error:
         job.reports[job.rank] = job.report._replace(error=str(error))
         job.is_cut_off = True
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    is_wanted = on_success is None or job.findings()
-    if (job.rank == 0 and is_wanted) or job.is_cut_off:
-        print(job, file=sys.stderr if job.rank else sys.stdout, flush=True)
-    if child_pid:
-        os.kill(child_pid, signal.SIGKILL)
-        Path(file).unlink(missing_ok=True)
-    os._exit(job.rank == 0 and job.count_problems() > 0)
+    return job

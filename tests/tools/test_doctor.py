@@ -205,7 +205,7 @@ def start(name: str = "doctor", **environ: str) -> subprocess.Popen[str]:
 @pytest.mark.parametrize(
     ("command", "table"), [("doctor", "^0 .* GB/s\n1 .* GB/s$"), ("bench", "^ +0 1 .* GB/s$")]
 )
-def test_command_forks_two_ranks_without_a_launcher(command: str, table: str) -> None:
+def test_command_starts_two_ranks_without_a_launcher(command: str, table: str) -> None:
     process = start(command)
     output, _ = process.communicate(timeout=120)
     assert process.returncode == 0

@@ -1,0 +1,95 @@
+"""Makes Linux look like macOS or Windows to this library.
+
+The modules of ``collectives`` and ``adapters`` get views of the standard library that lack what the
+other system lacks, and cannot open ``/proc``. All other code keeps the real modules, because the
+Linux builds of torch and Python need them. So this finds our own use of Linux, but not differences
+in how torch behaves elsewhere.
+"""
+
+from __future__ import annotations
+
+import builtins
+import ctypes
+import sys
+from types import FrameType, ModuleType
+from typing import Any
+
+PACKAGES = ("collectives", "adapters")
+LINUX_ONLY = {
+    "mmap": "MADV_HUGEPAGE MAP_POPULATE",
+    "os": "eventfd memfd_create pidfd_open pipe2 sched_getaffinity sched_setaffinity",
+    "select": "epoll",
+    "socket": "AF_NETLINK MSG_NOSIGNAL SCM_CREDENTIALS SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
+}
+POSIX_ONLY = {
+    "mmap": "MAP_ANONYMOUS MAP_PRIVATE MAP_SHARED PROT_READ PROT_WRITE",
+    "os": "O_DIRECTORY O_NONBLOCK fork geteuid getuid killpg register_at_fork sysconf uname",
+    "select": "POLLIN POLLOUT poll",
+    "signal": "SIGALRM SIGCHLD SIGHUP SIGKILL SIGPIPE SIGUSR1 SIGUSR2 alarm pthread_sigmask",
+    "socket": "AF_UNIX MSG_DONTWAIT SO_REUSEPORT",
+}
+POSIX_MODULES = ("fcntl", "grp", "posix", "pty", "pwd", "resource", "termios")
+
+
+class ModuleView:
+    """A module of the standard library, as the other system has it."""
+
+    def __init__(self, module: ModuleType, platform: str) -> None:
+        missing = LINUX_ONLY.get(module.__name__, "").split()
+        if platform == "win32":
+            missing += POSIX_ONLY.get(module.__name__, "").split()
+        vars(self).update(_module=module, _missing=missing)
+        if module is sys:
+            vars(self).update(platform=platform)
+        if module is ctypes:
+            vars(self).update(CDLL=_refuse_library)
+
+    def __getattr__(self, name: str) -> object:
+        if name in self._missing:  # type: ignore[operator]
+            raise AttributeError(f"{name} does not exist on the imitated system")
+        return getattr(self._module, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._module, name, value)
+
+
+def imitate(platform: str) -> None:
+    """Imitate ``"darwin"`` or ``"win32"`` for good. Call this before the library is imported."""
+    real_import = builtins.__import__
+    viewed = {"sys", "ctypes", *LINUX_ONLY, *POSIX_ONLY}
+
+    def import_module(name: str, *args: Any, **kwargs: Any) -> object:
+        module = real_import(name, *args, **kwargs)
+        if not _is_library(sys._getframe(1)):
+            return module
+        if platform == "win32" and module.__name__ in POSIX_MODULES:
+            raise ModuleNotFoundError(f"No module named {name!r}")
+        if module.__name__ in viewed:
+            return ModuleView(module, platform)
+        return module
+
+    builtins.__import__ = import_module  # type: ignore[assignment]
+    sys.addaudithook(_hide_proc)
+
+
+def _hide_proc(event: str, arguments: tuple[object, ...]) -> None:
+    if event != "open" or not str(arguments[0]).startswith(("/proc/", "/sys/")):
+        return
+    caller = sys._getframe(1)
+    while caller.f_back is not None and _package_of(caller) == "pathlib":
+        caller = caller.f_back
+    if _is_library(caller):
+        raise FileNotFoundError(arguments[0])
+
+
+def _refuse_library(name: object, **_: object) -> None:
+    raise AssertionError(f"the C library {name} differs between systems")
+
+
+def _is_library(frame: FrameType) -> bool:
+    return _package_of(frame) in PACKAGES
+
+
+def _package_of(frame: FrameType) -> str:
+    name: str = frame.f_globals.get("__package__") or frame.f_globals.get("__name__") or ""
+    return name.partition(".")[0]
