@@ -122,7 +122,8 @@ def _first_addresses(names: Mapping[str, str]) -> set[str]:
 def peers_to_try(rank: int, size: int) -> list[int]:
     """Return all other ranks, or the following ones in a large job."""
     count = min(size - 1, _MAX_PEERS)
-    return [(rank + distance) % size for distance in range(1, count + 1)]
+    distances = range(1, count + 1)
+    return [(rank + distance) % size for distance in distances]
 
 
 def peers_that_try(rank: int, size: int) -> list[int]:
@@ -188,11 +189,12 @@ def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Findi
 
     The messages leave out the rank's own address, so that ranks with one cause share one finding.
     """
-    failures = sorted({attempt.failure for attempt in attempts.values() if attempt.failure})
+    failures = {attempt.failure for attempt in attempts.values()}
+    failures.discard("")  # This stands for success.
     if network.used is None or not failures:
         return
     address = network.used.endpoint.address
-    reasons = ", ".join(failures)
+    reasons = ", ".join(sorted(failures))
     working = _working_interface(network, attempts)
     use_interface = f"set GLOO_SOCKET_IFNAME={working}"
     open_ports = (

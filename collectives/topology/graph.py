@@ -199,7 +199,9 @@ class Graph(Topology):
         if self.weights is not None and self.self_weights is not None:
             return self.weights, self.self_weights
         degrees = self._in_degrees()
-        self_weights = tuple(1 / (degrees[rank] + 1) for rank in range(self.size))
+        # A rank averages the values of its sources and its own.
+        value_counts = [degrees[rank] + 1 for rank in range(self.size)]
+        self_weights = tuple(1 / count for count in value_counts)
         weights = tuple(self_weights[destination] for _, destination in self.edges)
         return weights, self_weights
 
@@ -247,9 +249,10 @@ class Graph(Topology):
     def __repr__(self) -> str:
         if self._short_repr:
             return self._short_repr
-        if self.weights is None:
-            return f"Graph({self.size}, {self.edges!r})"
-        return f"Graph({self.size}, {self.edges!r}, {self.weights!r}, {self.self_weights!r})"
+        arguments = f"{self.size}, {self.edges!r}"
+        if self.weights is not None:
+            arguments += f", {self.weights!r}, {self.self_weights!r}"
+        return f"Graph({arguments})"
 
 
 def make_graph(
