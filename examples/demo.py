@@ -5,7 +5,8 @@ over the global batch. It is trained five times, with the same data, seeds and o
 process, with this library in Lightning, Fabric and torchrun, and with the widely copied
 ``neighbour_exchange_bidir``. All runs compute the same loss function, but the copied function
 sends no gradients back. open_clip, where it comes from, wraps it in an autograd function for that
-reason.
+reason. How much the missing gradients cost depends on the model. The demo does not show the benefit
+of a large batch, which a task this small does not need.
 
 The loss is written by hand to show the exchange; ``collectives.nn.SigLipLoss`` gives the same
 result. Run ``make demo``, or for example ``make demo RANKS=3 PRECISION=32``.
@@ -282,7 +283,7 @@ def print_row(run: str, outcome: Outcome, difference: str) -> None:
     ranks = len(outcome.losses)
     losses = outcome.losses.mean(dim=0)
     figures = f"{losses[0]:12.4f}{losses[-1]:11.4f}{outcome.recall[0]:11.1%}"
-    print(f"{run:<16}{ranks:5}{figures}{difference:>19}", flush=True)
+    print(f"{run:<16}{ranks:5}{figures}{difference:>19}".rstrip(), flush=True)
 
 
 def plot(outcomes: dict[str, Outcome]) -> None:
@@ -298,10 +299,9 @@ def plot(outcomes: dict[str, Outcome]) -> None:
     curves.set(title="Training loss of the global batch", xlabel="step")
     curves.legend()
     bars.set(title="Recall at 10 on unseen digits", ylabel="%")
+    bars.margins(y=0.1)
     bars.tick_params(axis="x", labelsize="small")
-    figure.suptitle(
-        f"SigLIP on {RANKS} ranks, with this library (blue) and without gradients (red)"
-    )
+    figure.suptitle(f"SigLIP on {RANKS} ranks: this library (blue) and the copied function (red)")
     figure.savefig("demo.png", dpi=120)
 
 
@@ -326,9 +326,9 @@ def compare() -> None:
     plot(outcomes)
     print(
         f"\nWith this library, all losses and weights match one process within {TOLERANCE:.0e}.\n"
-        "The copied neighbour_exchange_bidir gives the right loss, but sends no gradients back.\n"
-        f"recall@10: how often the right lower half is in the best 10 of {len(TEST_DIGITS)} unseen"
-        f" ones. Guessing: {10 / len(TEST_DIGITS):.1%}.\n"
+        "The copied neighbour_exchange_bidir computes the same loss, but sends no gradients back.\n"
+        f"Recall: how often the matching half is in the top 10 of {len(TEST_DIGITS)} unseen ones"
+        f" ({10 / len(TEST_DIGITS):.1%} by chance).\n"
         "Plot: demo.png"
     )
 

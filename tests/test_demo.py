@@ -41,7 +41,7 @@ def test_only_the_copied_function_loses_recall(
     """The demo itself exits with an error if a run with this library differs from one process."""
     monkeypatch.chdir(tmp_path)
     output = run_command("python -m examples.demo")
-    recalls = re.findall(r"\d +([\d.]+)%", output)
+    recalls = re.findall(r"\.\d{4} +([\d.]+)%", output)
     reference, *with_library, copied = map(float, recalls)
     assert with_library == [reference] * 3
     assert copied < reference / 2
