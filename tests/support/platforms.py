@@ -60,7 +60,7 @@ def imitate(platform: str) -> None:
 
     def import_module(name: str, *args: Any, **kwargs: Any) -> object:
         module = real_import(name, *args, **kwargs)
-        if not _is_library(sys._getframe(1)):
+        if _package_of(sys._getframe().f_back) not in PACKAGES:
             return module
         if platform == "win32" and module.__name__ in POSIX_MODULES:
             raise ModuleNotFoundError(f"No module named {name!r}")
@@ -75,10 +75,10 @@ def imitate(platform: str) -> None:
 def _hide_proc(event: str, arguments: tuple[object, ...]) -> None:
     if event != "open" or not str(arguments[0]).startswith(("/proc/", "/sys/")):
         return
-    caller = sys._getframe(1)
-    while caller.f_back is not None and _package_of(caller) == "pathlib":
+    caller = sys._getframe().f_back
+    while caller is not None and _package_of(caller) == "pathlib":
         caller = caller.f_back
-    if _is_library(caller):
+    if _package_of(caller) in PACKAGES:
         raise FileNotFoundError(arguments[0])
 
 
@@ -86,10 +86,8 @@ def _refuse_library(name: object, **_: object) -> None:
     raise AssertionError(f"the C library {name} differs between systems")
 
 
-def _is_library(frame: FrameType) -> bool:
-    return _package_of(frame) in PACKAGES
-
-
-def _package_of(frame: FrameType) -> str:
-    name: str = frame.f_globals.get("__package__") or frame.f_globals.get("__name__") or ""
+def _package_of(frame: FrameType | None) -> str:
+    if frame is None:  # The interpreter itself is the caller.
+        return ""
+    name: str = frame.f_globals.get("__package__") or frame.f_globals.get("__name__", "")
     return name.partition(".")[0]
