@@ -42,7 +42,8 @@ TOLERANCE = {"64": 1e-9, "32": 1e-3}[PRECISION]
 STEPS = 100
 BATCH_SIZE = 120
 DIGITS = torch.from_numpy(load_digits().images).to(DTYPE) / 16  # The shape is (1797, 8, 8).
-TRAINING_DIGITS, TEST_DIGITS = DIGITS.split(1500)
+TRAINING_DIGITS = DIGITS[:1500]
+TEST_DIGITS = DIGITS[1500:]
 
 # ---- the model, its data and its loss ------------------------------------------------------------
 
