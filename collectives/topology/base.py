@@ -185,7 +185,7 @@ def check_int(
 
 def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
     """Return ``values`` as a tuple, or raise if it is a string, a set, a mapping or a scalar."""
-    if not isinstance(values, str | Set | Mapping):
+    if not isinstance(values, (str, Set, Mapping)):  # In torch 2.9, Dynamo cannot trace a union.
         try:
             return tuple(values)
         except TypeError:  # The value is not iterable.

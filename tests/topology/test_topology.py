@@ -14,6 +14,7 @@ from typing import Any
 import networkx
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -399,3 +400,13 @@ def test_invalid_arguments_raise(use: Callable[[], object], text: str) -> None:
 def test_schedule_is_not_iterable() -> None:
     with pytest.raises(TypeError, match="not iterable"):
         iter(SCHEDULE)
+
+
+def test_coordinates_can_be_compiled() -> None:
+    mesh = Mesh((2, 3))
+
+    @torch.compile(backend="eager", fullgraph=True)
+    def add_rank(x: torch.Tensor) -> torch.Tensor:
+        return x + mesh.rank_of(mesh.coords(4))
+
+    assert add_rank(torch.zeros(())).item() == 4
