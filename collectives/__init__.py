@@ -42,16 +42,10 @@ from .exchange import Exchange
 from .operations.p2p import Received
 from .operations.pending import Pending
 from .operations.steps import even_steps
-from .runtime.context import Adapter
-from .runtime.context import Context
-from .topology import Graph
-from .topology import Mesh
-from .topology import Ring
-from .topology import Schedule
+from .runtime.context import Adapter, Context
+from .topology import Graph, Mesh, Ring, Schedule
 from .training.checkpoint import read_checkpoint
-from .training.parts import LocalParts
-from .training.parts import independent_replicas
-from .training.parts import rank_local
+from .training.parts import LocalParts, independent_replicas, rank_local
 from .training.samples import gather_samples
 
 __all__ = [

@@ -82,7 +82,7 @@ def neighbour_exchange_with_grad(
     sends = (Transfer(destination),)
     receives = (Transfer(source),)
     plan = Plan("neighbour_exchange", sends, receives)
-    return communicate(exchange, plan, [tensor])[0]
+    return communicate(exchange.endpoint, plan, [tensor])[0]
 
 
 def neighbour_exchange_bidir(
@@ -127,7 +127,7 @@ def neighbour_exchange_bidir_with_grad(
     sends = (Transfer(left, channel=0), Transfer(right, channel=1))
     receives = (Transfer(right, channel=0), Transfer(left, channel=1))
     plan = Plan("neighbour_exchange_bidir", sends, receives)
-    from_right, from_left = communicate(exchange, plan, [tensor_to_left, tensor_to_right])
+    from_right, from_left = communicate(exchange.endpoint, plan, [tensor_to_left, tensor_to_right])
     return from_right, from_left
 
 
@@ -137,7 +137,7 @@ def join(loss: Tensor, group: ProcessGroup | None = None) -> Tensor:
     joined = exchange.join(loss)
     if joined.requires_grad or not torch.is_grad_enabled():
         return joined
-    token = exchange._communicator.order.root_token
+    token = exchange.endpoint.communicator.order.root_token
     return cast("Tensor", _RaiseInBackward.apply(joined, token))  # type: ignore[no-untyped-call]
 
 

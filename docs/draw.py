@@ -156,8 +156,8 @@ def draw_call() -> None:
     heading = 'text-anchor="end" font-weight="bold"'
     parts.append(label(150, 92, "shift", BLUE, heading))
     parts.append(label(150, 236, "backward", ORANGE, heading))
-    for y in (120, 264):
-        parts.append(label(150, y, "compare the keys", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 120, "compare the keys", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 264, "compare the keys", DARK, 'text-anchor="end"'))
 
     for left, right in pairwise(columns):
         middle = (left + right) / 2

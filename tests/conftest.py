@@ -40,7 +40,9 @@ def payloads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.fixture(autouse=True)
 def reset_single_process_communicator() -> None:
     """Keep the unjoined exchanges of one test out of the backward pass of the next."""
-    Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))._communicator.state = State.CLOSED
+    Exchange(
+        Ring, RawDDPAdapter(device="cpu", alone=True)
+    ).endpoint.communicator.state = State.CLOSED
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ the outputs::
         @staticmethod
         def forward(ctx, link, token, exchange, x):
             y = ...  # may communicate
-            ctx.scope = BackwardScope(exchange._communicator)
+            ctx.scope = BackwardScope(exchange.endpoint.communicator)
             return link.finish_forward(ctx, [y], save=[x])
 
         @staticmethod
@@ -17,7 +17,7 @@ the outputs::
                 grad_x = ...  # must communicate even if grad_y is None
             return None, None, None, grad_x
 
-    (y,) = apply_ordered(Example, exchange._communicator, exchange, x)
+    (y,) = apply_ordered(Example, exchange.endpoint.communicator, exchange, x)
 """
 
 from __future__ import annotations
@@ -248,7 +248,7 @@ class BackwardScope:
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
-        self._sequence_numbers = dict(communicator.progress.envelopes)
+        self._sequence_numbers = dict(communicator.progress.last_sent)
 
     def __enter__(self) -> None:
         self._communicator.backward_of = self._sequence_numbers

@@ -60,7 +60,7 @@ class _Transformed(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        call: Call, options: Options, _: Tensor | None, *tensors: Tensor
+        call: Call, options: Options, _marker: Tensor | None, *tensors: Tensor
     ) -> tuple[Tensor, ...]:
         _, received = request.run(call, tensors, options)
         marker = torch.empty(0, dtype=torch.bool, device="cpu")

@@ -13,15 +13,14 @@ from ..topology.schedule import Schedule
 from ..utils.reporting import rank_error
 
 if TYPE_CHECKING:
-    from .call import Call, ExchangeLike
+    from .call import Call
     from .communicator import Communicator
+    from .endpoint import Endpoint
 
 
-def check_captured_exchange(
-    exchange: ExchangeLike, communicator: Communicator, operation: str
-) -> None:
+def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, operation: str) -> None:
     """Raise an ArgumentError if no call of this Exchange can be captured."""
-    if exchange._verify:
+    if endpoint.settings.verify:
         raise rank_error(
             communicator,
             operation,
@@ -38,7 +37,7 @@ def check_captured_exchange(
             " which replays would skip",
             "exchange outside of the capture, or use NCCL with one GPU per rank",
         )
-    if isinstance(exchange._topology, Schedule):
+    if isinstance(endpoint.topology, Schedule):
         raise rank_error(
             communicator,
             operation,
@@ -55,7 +54,7 @@ def check_captured_call(call: Call) -> None:
     operation = call.plan.operation
     if call.is_backward:
         operation = f"backward of {operation}"
-    check_captured_exchange(call.exchange, communicator, operation)
+    check_captured_exchange(call.endpoint, communicator, operation)
 
     if call.phase == "metadata":
         is_warm = communicator.is_connected

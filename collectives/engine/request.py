@@ -378,9 +378,9 @@ class Request:
         progress = communicator.progress
         outgoing, incoming = self._call.peers[peer]
         self._sent_bits[peer] = bits
-        sequence_number = progress.envelopes.get(peer, 0) + 1
+        sequence_number = progress.last_sent.get(peer, 0) + 1
         label.sequence_numbers[peer] = sequence_number
-        progress.envelopes[peer] = sequence_number
+        progress.last_sent[peer] = sequence_number
         if sequence_number == 1:  # In a large group, a pair connects at its first envelope.
             self._begin_wait(peer, self._started, is_connecting=True)
             communicator.host_transport.connect(peer, self._started + self._timeout)
@@ -407,7 +407,7 @@ class Request:
         # The watchdog needs these numbers to prove that a wait can never end.
         progress = self._communicator.progress
         progress.wait = None
-        progress.payloads.update(self.label.sequence_numbers)
+        progress.last_matched.update(self.label.sequence_numbers)
         if not self._call.is_backward:
             self._endpoint.sequence_numbers.update(self.label.sequence_numbers)
         return received

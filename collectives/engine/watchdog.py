@@ -240,9 +240,9 @@ class Watchdog:
         if waiter.peer != self._rank:
             return None
         if waiter.payload:
-            last_sent = self._progress.payloads.get(rank, 0)
+            last_sent = self._progress.last_matched.get(rank, 0)
         else:
-            last_sent = self._progress.envelopes.get(rank, 0)
+            last_sent = self._progress.last_sent.get(rank, 0)
         if last_sent >= waiter.sequence_number:
             return None
         return RankStatus(rank, waiter)
@@ -276,7 +276,7 @@ class Watchdog:
     def _add_stream_wait(self, status: Status) -> Status:
         """Mark the status as waiting if this rank has posted a payload that its peer holds back."""
         for peer, number in self._get_holders(self._rank):
-            last_posted = self._progress.payloads.get(peer, 0)
+            last_posted = self._progress.last_matched.get(peer, 0)
             if last_posted >= number:
                 return status._replace(
                     peer=peer, sequence_number=number, payload=True, in_stream=True

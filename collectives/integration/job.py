@@ -10,7 +10,7 @@ import torch
 from torch import distributed as dist
 
 # These names are public, although they are missing from __all__.
-from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from ..engine.registry import registry
 from ..engine.rendezvous import Rendezvous
@@ -18,7 +18,7 @@ from ..errors import CollectivesError, ContextError
 from ..runtime.bind import default_group
 from ..runtime.device import pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
-from ..runtime.store import connect_store
+from ..runtime.store import connect_store, single_process_store
 from ..utils.reporting import at_rank
 from ..utils.settings import check_timeout
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
@@ -197,7 +197,7 @@ class Job:
 
     def _make_store(self, launch: Launch) -> Store:
         if launch.size == 1:
-            return HashStore()
+            return single_process_store()
         try:
             return self._rendezvous(launch)
         except dist.DistNetworkError:

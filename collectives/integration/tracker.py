@@ -61,7 +61,7 @@ class Tracker:
             counted: Whether its traffic appears in :meth:`stats` and :meth:`report`.
         """
         try:
-            communicator = exchange._communicator
+            communicator = exchange.endpoint.communicator
         except (ExchangeClosed, ContextError):
             return
         if communicator not in self._communicators:

@@ -203,7 +203,7 @@ class RingSequence(NamedTuple):
             scale=scale,
             subject=Subject("ring_attention", options),
         )
-        communicator = self.exchange._communicator
+        communicator = self.exchange.endpoint.communicator
         qkv = (query, key, value)
         if ordered:
             (output,) = apply_ordered(_RingAttention, communicator, ring, *qkv)
@@ -487,7 +487,7 @@ class _RingCall(NamedTuple):
             specs.append(Spec(tuple(like.shape), grad_dtype))
         plan = plan_hop(self.group, self.subject, hop=1, tensor_count=len(tensors))
         wait = start_gradient_exchange(
-            self.exchange, plan, tensors, sent=specs, expected=specs, device=like.device
+            self.exchange.endpoint, plan, tensors, sent=specs, expected=specs, device=like.device
         )
 
         def finish() -> tuple[Tensor | None, Tensor | None]:
@@ -591,7 +591,7 @@ class _RingAttention(torch.autograd.Function):
     ) -> Any:
         ctx.ring = ring
         output, lse = ring.forward(query, key, value)
-        ctx.scope = BackwardScope(ring.exchange._communicator)
+        ctx.scope = BackwardScope(ring.exchange.endpoint.communicator)
         result = output.to(query.dtype)
         return link.finish_forward(ctx, [result], save=[query, key, value, output, lse])
 

@@ -141,9 +141,9 @@ class _ContrastiveLoss(nn.Module, ABC):
             loss = self._compute(batch, inputs)
         if batch.requires_grad:
             # The scale, the bias and perhaps the images are not sent, so no exchange leads to them.
-            loss = keep_in_backward(self.exchange._communicator, loss)
+            loss = keep_in_backward(self.exchange.endpoint.communicator, loss)
         elif torch.is_grad_enabled():
-            record_constant(self.exchange._communicator, image.device)
+            record_constant(self.exchange.endpoint.communicator, image.device)
         if output_dict:
             return {"contrastive_loss": loss}
         return loss

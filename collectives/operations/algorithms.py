@@ -81,7 +81,7 @@ class Steps:
         if not is_compiling:
             self._inputs = tuple(_specs(leaves))
 
-        communicator = exchange._communicator
+        communicator = exchange.endpoint.communicator
         self.supports_native = (
             communicator.has_device_backend
             and len(leaf_indices) > 0
@@ -191,7 +191,7 @@ class Steps:
             native=native,
             inputs=self._inputs,
         )
-        return communicate(self._exchange, plan, tensors, expected, device=self._device)
+        return communicate(self._exchange.endpoint, plan, tensors, expected, device=self._device)
 
 
 def all_gather(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int) -> Leaves:

@@ -201,7 +201,7 @@ def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.
     total: Tensor = shard.to(dtype, copy=True)
     if before or after:
         plan = halo.plan.reverse()
-        from_left, from_right = communicate(exchange, plan, [back, front])
+        from_left, from_right = communicate(exchange.endpoint, plan, [back, front])
         total.narrow(dim, 0, after).add_(from_left)
         total.narrow(dim, size - before, before).add_(from_right)
 
@@ -264,7 +264,7 @@ def _exchange_edges(
     if before or after:
         if dtype is not None:
             edges = [edge.to(dtype) for edge in edges]
-        edges = list(communicate(exchange, halo.plan, edges))
+        edges = list(communicate(exchange.endpoint, halo.plan, edges))
     for side, start, rows in halo.mirrors:
         copied_rows = x.narrow(dim, start, rows)
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.

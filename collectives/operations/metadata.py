@@ -67,7 +67,7 @@ def all_reduce_max(
     exchange: Exchange, group: Group, subject: Subject, array: NDArray[Any]
 ) -> NDArray[Any]:
     """Return the elementwise maximum of an array over the ranks of a group."""
-    exchange._communicator.check_ready()
+    exchange.endpoint.communicator.check_ready()
     for positions in dissemination(group.position, len(group.ranks)):
         transfers = tuple(Transfer(group.ranks[i], tree=subject.tree) for i in positions)
         plan = Plan(subject.name, sends=transfers, receives=transfers, arguments=subject.arguments)
@@ -211,7 +211,7 @@ def reject_metadata(
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
     error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
-    exchange._communicator.leave(f"raised ExchangeError: {error}", failed=True)
+    exchange.endpoint.communicator.leave(f"raised ExchangeError: {error}", failed=True)
     return error
 
 
@@ -257,7 +257,7 @@ def _exchange_arrays(
     with disable_transforms():
         tensors = [torch.from_numpy(array) for array in arrays]
         call = prepare_call(
-            exchange,
+            exchange.endpoint,
             plan,
             tuple([spec_of(x) for x in tensors]),
             [spec_of(torch.from_numpy(array)) for array in like],

@@ -23,7 +23,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from ..autograd.arguments import checked
-from ..autograd.compile import find
+from ..engine.endpoint import Endpoint, find_endpoint
 from ..engine.messages import differentiable
 from ..engine.plan import Plan, Transfer, plan_edges
 from ..errors import TopologyError
@@ -31,9 +31,10 @@ from ..topology import Schedule
 from ..topology.base import ROUNDING, check_int
 from ..topology.group import whole_group
 from ..topology.mesh import Cartesian
-from ..utils.compiler import assume_constant_result, disable_compile, specialize
+from ..utils.compiler import disable_compile, specialize
 from ..utils.precision import cat, fan_out, upcast, with_dtypes
 from ..utils.reporting import rank_error
+from ..utils.torch_internals import assume_constant_result
 from ..utils.values import format_arguments, join_arguments
 from .metadata import Subject, gather_sizes
 from .send import send_trees
@@ -311,7 +312,7 @@ def gossip_(
         groups = _group_by_dtype(self, "gossip_", params)
         _check_not_averaged(self, params, groups)
         signature = _signature(params, groups)
-        plan, weights = _plan_step(self, "gossip_", step, signature)
+        plan, weights = _plan_step(self.endpoint, "gossip_", step, signature)
         _check_mixing(self.topology)
 
         buckets = [_to_bucket(group) for group in groups]
@@ -410,7 +411,7 @@ def _group_by_dtype(self: Exchange, operation: str, params: _Params | Tensor) ->
         if not isinstance(x, Tensor):
             problem = f"params must contain tensors, got {type(x).__name__}"
             raise rank_error(self, operation, problem, "pass a module or a list of tensors")
-        detached = checked(self._communicator, operation, x).detach()
+        detached = checked(self.endpoint.communicator, operation, x).detach()
         _check_writable(self, operation, detached)
         group = groups.setdefault(x.dtype, [])
         group.append(detached)
@@ -455,7 +456,7 @@ def _check_not_averaged(self: Exchange, params: _Params, groups: _Groups) -> Non
     candidates: list[object] = []
     if isinstance(params, Module):
         candidates += params.modules()
-    find_ddp = getattr(self._adapter, "ddp", None)
+    find_ddp = getattr(self.endpoint.settings.adapter, "ddp", None)
     if find_ddp is not None:
         candidates.append(find_ddp())
     for ddp in candidates:
@@ -522,30 +523,33 @@ def _check_mixing(topology: Topology) -> None:
 def _plan_and_weights(self: Exchange, operation: str, step: int | None) -> _WeightedPlan:
     """Return the plan and the mixing weights: this rank's own, then one per incoming edge."""
     if not torch.compiler.is_dynamo_compiling():
-        return _plan_step(self, operation, step)
+        return _plan_step(self.endpoint, operation, step)
     if not isinstance(self.topology, Schedule):
         step = None
     elif step is not None:
         step %= self.topology.period  # This limits recompilation to one period.
-    return _plan_while_compiling(self._handle, operation, specialize(step))
+    return _plan_while_compiling(self.endpoint.handle, operation, specialize(step))
 
 
 @assume_constant_result
 def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _WeightedPlan:
-    exchange = cast("Exchange", find(handle))
-    return _plan_step(exchange, operation, step)
+    endpoint = find_endpoint(handle)
+    assert endpoint is not None  # The code that is being traced holds it.
+    return _plan_step(endpoint, operation, step)
 
 
 def _plan_step(
-    exchange: Exchange, operation: str, step: int | None, signature: str = ""
+    endpoint: Endpoint, operation: str, step: int | None, signature: str = ""
 ) -> _WeightedPlan:
-    topology = exchange.topology
+    rank = endpoint.communicator.rank
+    topology = endpoint.topology
+    assert topology is not None  # Asking for the communicator has bound the endpoint.
     arguments = signature
     if isinstance(topology, Schedule):
         step = _check_step(operation, topology, step)
         arguments = join_arguments(signature, format_arguments(step=step))
         topology = topology[step]
-    plan, weights = _plan_graph(topology, exchange.rank, operation)
+    plan, weights = _plan_graph(topology, rank, operation)
     return plan._replace(arguments=arguments), weights
 
 

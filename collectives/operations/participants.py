@@ -120,7 +120,7 @@ class CollectiveCall:
         if torch.compiler.is_compiling():
             return
         if torch.is_grad_enabled() and not inside_backward():
-            self._exchange._communicator.order.expects_backward = True
+            self._exchange.endpoint.communicator.order.expects_backward = True
 
     def _subject(self, extra_arguments: str = "") -> Subject:
         """Return what the ranks compare about this call."""

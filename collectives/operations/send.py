@@ -123,7 +123,7 @@ def flatten_checked(exchange: Exchange, operation: str, tree: object) -> FlatTre
     flat = flatten(tree, exchange, operation)
     if torch.compiler.is_compiling():
         return flat
-    communicator = exchange._communicator
+    communicator = exchange.endpoint.communicator
     if flat.values and is_capturing():
         raise rank_error(
             communicator,
@@ -216,7 +216,7 @@ def _prepare(
     incoming = [_resembling(exchange, template, meta_device) for template in templates]
     if not torch.compiler.is_compiling():
         specs = [spec for tree in incoming for spec in tree.tensors]
-        check_fill(exchange._communicator, operation, specs, fill)
+        check_fill(exchange.endpoint.communicator, operation, specs, fill)
 
     if shapes == "discover":
         incoming = _discover(exchange, plan, trees, outgoing, incoming)

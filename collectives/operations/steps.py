@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overlo
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset
 
+from ..engine.endpoint import Endpoint
 from ..errors import ArgumentError, ExchangeError
 from ..topology.group import whole_group
 from ..utils.classes import is_instance
@@ -98,7 +99,7 @@ def even_steps(
         >>> simulate(3, program, "last")
         [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
     """
-    if not hasattr(type(exchange), "_communicator"):
+    if not isinstance(getattr(exchange, "endpoint", None), Endpoint):
         raise ArgumentError(
             f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
         )
@@ -187,7 +188,7 @@ class _EvenSteps:
         A loop that is abandoned keeps its last iteration. Its generator is finalized whenever the
         garbage collector gets to it, which differs between ranks.
         """
-        communicator = self._exchange._communicator
+        communicator = self._exchange.endpoint.communicator
         outer = communicator.iteration
         for iteration, batch in enumerate(batches):
             communicator.iteration = iteration
@@ -242,7 +243,8 @@ class _EvenSteps:
         The result is ``_UNSIZED`` if any count is.
         """
         exchange = self._exchange
-        exchange._communicator.check_ready()  # An earlier failure must not get the advice below.
+        # An earlier failure must not get the advice below.
+        exchange.endpoint.communicator.check_ready()
         group = whole_group(exchange.topology, exchange.rank)
         subject = Subject("even_steps", f"when={self._when!r}, {topic}")
         try:

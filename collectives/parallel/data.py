@@ -108,7 +108,7 @@ def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operatio
 
 def spans_subgroup(exchange: Exchange) -> bool:
     """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
-    context = exchange._adapter.context()
+    context = exchange.endpoint.settings.adapter.context()
     return context.group is not None and context.size < dist.get_world_size()
 
 

@@ -321,7 +321,7 @@ def _check_plain(exchange: Exchange, local: object) -> None:
 
 def _check_not_replicated_by_ddp(exchange: Exchange, local: Tensor) -> None:
     """Raise if the rows are a buffer or a parameter, to which DDP has given rank 0's values."""
-    find_ddp = getattr(exchange._adapter, "ddp", active_ddp)
+    find_ddp = getattr(exchange.endpoint.settings.adapter, "ddp", active_ddp)
     ddp = find_ddp()
     if ddp is None:
         return
@@ -434,7 +434,7 @@ def _exchange_reports(
 
 def _find_replica(exchange: Exchange) -> tuple[int | None, bool]:
     """Return the last two fields of this rank's report, as far as the adapter knows its loaders."""
-    find_loaders = getattr(exchange._adapter, "loaders", list)
+    find_loaders = getattr(exchange.endpoint.settings.adapter, "loaders", list)
     replicas = []
     are_batched = True
     for loader in find_loaders():

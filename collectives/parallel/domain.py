@@ -167,7 +167,7 @@ class _ShardedMethod(Override):
         if x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES:
             self._compare_ranks(comparable_inputs(arguments, torch.device("cpu")))
         share_random_state(exchange, axes, x.device)
-        may_be_captured_later = x.is_cuda and not exchange._verify
+        may_be_captured_later = x.is_cuda and not exchange.endpoint.settings.verify
         if may_be_captured_later:
             warm_up_sharing_in_replays(exchange, axes, x.device)
 
@@ -175,7 +175,9 @@ class _ShardedMethod(Override):
         """Give the ranks one random state in a CUDA graph, whose replays cannot compare them."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
-        check_captured_exchange(exchange, exchange._communicator, "domain_parallel")
+        check_captured_exchange(
+            exchange.endpoint, exchange.endpoint.communicator, "domain_parallel"
+        )
         if device.type == "cpu":
             raise rank_error(
                 exchange,

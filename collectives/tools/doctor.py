@@ -327,11 +327,11 @@ class Checkup:
     def finish_stage(self, store: Store, stage: str) -> StageDecision:
         """Send this rank's report to rank 0, and return its decision."""
         self.reports[self.rank] = self.report
-        _publish(store, f"{stage} {self.rank}", self.report)
+        records.write_record(store, f"{stage} {self.rank}", self.report)
         decision_key = f"plan after {stage}"
         if self.rank == 0:
             self.collect_reports(store, stage)
-            _publish(store, decision_key, self.decide())
+            records.write_record(store, decision_key, self.decide())
         return records.parse(StageDecision, store.get(decision_key), "the plan of rank 0")
 
     def collect_reports(self, store: Store, stage: str) -> None:
@@ -392,7 +392,7 @@ class Checkup:
         network = reachability.start_listening(
             address, origin, store, sockets, is_one_host=decision.is_one_host
         )
-        _publish(store, f"network {self.rank}", network)
+        records.write_record(store, f"network {self.rank}", network)
         ranks = reachability.peers_to_try(self.rank, self.size)
         peers = dict(self.gather(store, Network, "network", ranks))
         timeout = min(_NETWORK_TIMEOUT, self.seconds / 2)
@@ -561,10 +561,6 @@ def _align(rows: list[tuple[str, ...]]) -> list[str]:
         line = "  ".join(cells)
         lines.append(line.rstrip())
     return lines
-
-
-def _publish(store: Store, key: str, record: object) -> None:
-    records.write_record(store, key, record)
 
 
 class _DefaultGroup:

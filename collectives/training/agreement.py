@@ -52,10 +52,10 @@ def companion(exchange: Exchange) -> Exchange:
     It compares no step numbers, adds nothing to the statistics, and outlives ``close()``.
     """
     patient = Exchange(
-        exchange._topology_source,
-        _WithoutSteps(exchange._adapter),
-        timeout=max(exchange._timeout, PATIENCE),
-        verify=exchange._verify,
+        exchange.endpoint.settings.topology,
+        _WithoutSteps(exchange.endpoint.settings.adapter),
+        timeout=max(exchange.endpoint.settings.timeout, PATIENCE),
+        verify=exchange.endpoint.settings.verify,
     )
     return make_patient(patient)
 
@@ -65,7 +65,7 @@ def make_patient(exchange: Exchange) -> Exchange:
 
     A rank on another host that cannot be reached gets only the longest of the user's timeouts.
     """
-    exchange._is_patient = True
+    exchange.endpoint.is_patient = True
     return exchange
 
 
@@ -143,7 +143,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
     Raises:
         ExchangeError: A rank has died or cannot be reached, so it will not come.
     """
-    communicator = exchange._communicator
+    communicator = exchange.endpoint.communicator
     if communicator.failure is None:
         try:
             gather_integers(exchange, operation)

@@ -13,10 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ..errors import ArgumentError, CheckpointError, ContextError
 from ..exchange import Exchange
-from ..utils.compiler import assume_constant_result
 from ..utils.records import PathText
 from ..utils.reporting import at_rank, rank_error
-from ..utils.torch_internals import active_ddp, with_metadata
+from ..utils.torch_internals import active_ddp, assume_constant_result, with_metadata
 from . import checkpoint as checkpoints
 from . import gradients
 from .agreement import (
@@ -214,7 +213,7 @@ def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> 
     earlier = find_parts(module)
     if earlier is not None:
         parts._take_over_from(earlier)  # Lightning calls setup() once per stage.
-    adopt = getattr(exchange._adapter, "adopt", None)
+    adopt = getattr(exchange.endpoint.settings.adapter, "adopt", None)
     if adopt is None:
         parts.prepare()
     else:

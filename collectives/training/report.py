@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..engine.call import Statistics
+from ..engine.statistics import Statistics
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -75,9 +75,9 @@ class Meter:
         reference = weakref.ref(exchange)
         if reference in self._sources:
             return
-        self._sources[reference] = exchange._statistics
+        self._sources[reference] = exchange.endpoint.statistics
         if self._running_since is not None:
-            _merge(self._totals, exchange._statistics, sign=-1)
+            _merge(self._totals, exchange.endpoint.statistics, sign=-1)
 
     def drop_freed(self) -> None:
         """Keep only the totals of the Exchange objects that no longer exist."""
@@ -237,7 +237,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     rows = {operation: list(usage) for operation, usage in own.items()}
     gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}
-    for rank, rows_of_rank in zip(world._communicator.global_ranks, gathered, strict=True):
+    for rank, rows_of_rank in zip(world.endpoint.communicator.global_ranks, gathered, strict=True):
         ranks[rank] = {}
         for operation, row in rows_of_rank.items():
             ranks[rank][operation] = Usage._make(row)

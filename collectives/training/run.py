@@ -136,7 +136,7 @@ class Run:
         self._step_count = 0
         self._queued_pass: int | None = None  # The latest pass for whose end a hook has asked.
 
-        communicator = exchange._communicator
+        communicator = exchange.endpoint.communicator
         self._runs_with_copies = _runs.setdefault(communicator, [])
         self._model_index = len(self._runs_with_copies)
         # The garbage collector cannot see through hooks, so they must not keep this object alive.

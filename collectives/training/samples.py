@@ -235,7 +235,7 @@ def _prepare(
 def _check_count(outputs: Sequence[Any], count: int, loader: Any, exchange: Exchange) -> None:
     """Check the number of outputs, given that the sampler yields ``count`` batches."""
     # A loop may stop early. Only a runtime that runs the loop itself can tell where it does.
-    count_batches = getattr(exchange._adapter, "count_batches", None)
+    count_batches = getattr(exchange.endpoint.settings.adapter, "count_batches", None)
     scheduled = None
     if count_batches is not None:
         scheduled = count_batches(loader)
@@ -342,7 +342,7 @@ def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tupl
     if is_array:
         leaf = torch.from_numpy(leaf.copy())  # torch refuses read-only and reversed arrays.
     if isinstance(leaf, Tensor):
-        leaf = checked(exchange._communicator, _NAME, leaf)
+        leaf = checked(exchange.endpoint.communicator, _NAME, leaf)
     elif not is_value([leaf]):
         raise SampleError(
             f"{name} is of type {type(leaf).__name__}",

@@ -81,5 +81,5 @@ def test_retries_do_not_accumulate_process_groups() -> None:
     for _ in range(3):
         check_ring(RawDDPAdapter(), [0, 1])
         dist.barrier()
-        Exchange(Ring, RawDDPAdapter())._communicator.release("was pruned")
+        Exchange(Ring, RawDDPAdapter()).endpoint.communicator.release("was pruned")
     assert len(process_groups()) == 2

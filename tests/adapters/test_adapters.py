@@ -264,7 +264,7 @@ def test_device_mesh_without_a_matching_group_is_rejected() -> None:
 
 def context_error(_: object = None) -> str:
     with pytest.raises(ContextError) as caught:
-        Exchange(Ring, RawDDPAdapter())._bind()
+        Exchange(Ring, RawDDPAdapter()).endpoint.bind()
     return str(caught.value)
 
 

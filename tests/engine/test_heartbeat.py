@@ -96,7 +96,7 @@ class Job:
         """Let ``rank`` wait for the envelope of ``peer``, which has got that of ``rank``."""
         label = Label(2, Description("shift()"), "train.py:2", {peer: 1})
         progress = self.progress[rank]
-        progress.envelopes[peer] = 1
+        progress.last_sent[peer] = 1
         progress.latest = label
         progress.wait = Wait(label, self.now, peer, 1, **fields)
 

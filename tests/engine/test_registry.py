@@ -113,7 +113,9 @@ def test_leaving_through_a_local_exchange_error_reaches_the_peers(rank: int, whe
 
 
 def test_finished_simulations_are_released() -> None:
-    references = simulate(2, lambda adapter: weakref.ref(Exchange(Ring, adapter)._communicator))
+    references = simulate(
+        2, lambda adapter: weakref.ref(Exchange(Ring, adapter).endpoint.communicator)
+    )
     registry.release_destroyed()
     gc.collect()
     assert [reference() for reference in references] == [None, None]

@@ -37,7 +37,7 @@ class Job:
         """Let ``rank`` send its envelope to ``peer``, and wait for the one from that peer."""
         label = Label(1, Description(operation, tensors="float32[8]"), "train.py:1", {peer: number})
         progress = self.progress[rank]
-        progress.envelopes[peer] = number
+        progress.last_sent[peer] = number
         progress.latest, progress.wait = label, Wait(label, self.now, peer, number)
 
     def leave(self, rank: int, reason: str) -> None:
@@ -82,7 +82,7 @@ def test_status_has_a_fixed_size() -> None:
     description = Description(*[long] * len(Description._fields))
     label = Label(1, description, long, dict.fromkeys(range(4096), 64))
     progress = job.progress[0]
-    progress.envelopes.update(label.sequence_numbers)
+    progress.last_sent.update(label.sequence_numbers)
     progress.closed.extend([label.sequence_numbers] * 1000)
     progress.latest, progress.wait = label, Wait(label, START, 1, 64)
     job.watchdogs[0].poll(START + 2)
@@ -112,7 +112,7 @@ def test_outdated_status_does_not_complete_a_cycle(frozen: int) -> None:
     job.block(frozen, peer)
     job.block(third, frozen)
     job.run(2)
-    job.progress[peer].envelopes[frozen] = 1
+    job.progress[peer].last_sent[frozen] = 1
     job.block(peer, third)
     job.run(20, frozen=frozen)
     job.run(20)  # Its watchdog may even run before its main thread does.
@@ -124,13 +124,13 @@ def test_cycle_through_a_stream(posted: bool) -> None:
     """Rank 0 is outside any exchange, and rank 2 waits for it. Rank 1 waits for rank 2."""
     job = Job(3, has_streams=True)
     first, second = job.progress[:2]
-    first.envelopes[1] = first.payloads[1] = second.envelopes[0] = 1
+    first.last_sent[1] = first.last_matched[1] = second.last_sent[0] = 1
     job.block(1, 2)
     assert second.latest is not None
     second.latest.sequence_numbers[0] = 1  # The exchange of rank 1 also involves rank 0.
     job.run(2)
     if posted:  # Rank 0 is merely late, and what rank 1 has told it is out of date.
-        second.payloads[0] = second.payloads[2] = job.progress[2].envelopes[1] = 1
+        second.last_matched[0] = second.last_matched[2] = job.progress[2].last_sent[1] = 1
         job.block(1, 2, number=2)
     job.block(2, 0)
     job.run(5)
@@ -142,12 +142,12 @@ def test_cycle_through_a_stream(posted: bool) -> None:
 def test_stream_is_told_by_a_rank_that_it_does_not_wait_for(holder: int, stranger: int) -> None:
     """Both ranks hold back a payload from rank 0, whose stream waits for only one of them."""
     job = Job(3, has_streams=True)
-    job.progress[0].envelopes[holder] = job.progress[0].payloads[holder] = 1
+    job.progress[0].last_sent[holder] = job.progress[0].last_matched[holder] = 1
     job.block(stranger, 0)
     job.block(holder, stranger)
     progress = job.progress[holder]
     assert progress.latest is not None
-    progress.latest.sequence_numbers[0] = progress.envelopes[0] = 1
+    progress.latest.sequence_numbers[0] = progress.last_sent[0] = 1
     job.run(5)
     assert {cause.error_type for cause in job.causes.values()} == {"ExchangeMismatch"}
 
@@ -156,7 +156,7 @@ def test_stream_is_told_by_a_rank_that_it_does_not_wait_for(holder: int, strange
 def test_rank_that_has_left_fails_only_the_waits_that_it_has_not_served(sent: bool) -> None:
     job = Job(2)
     job.block(0, 1)
-    job.progress[1].envelopes[0] = int(sent)
+    job.progress[1].last_sent[0] = int(sent)
     job.leave(1, "finished")
     job.run(3)
     assert [cause.error_type for cause in job.causes.values()] == ([] if sent else ["PeerLost"] * 2)

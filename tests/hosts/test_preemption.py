@@ -186,7 +186,8 @@ def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
             signal.pause()
 
     model = Preemptible(has_parts=has_parts)
-    model.exchange._timeout = 4
+    endpoint = model.exchange.endpoint
+    endpoint.settings = endpoint.settings._replace(timeout=4)
     model.visit = visit
     return model
 

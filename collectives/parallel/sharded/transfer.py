@@ -60,7 +60,7 @@ def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
     That is the dimension of ``target`` which the same ranks share, unless other ranks still share
     it in ``source``.
     """
-    if source.exchange._communicator is not target.exchange._communicator:
+    if source.exchange.endpoint.communicator is not target.exchange.endpoint.communicator:
         return {}
     destinations = {}
     for dim, old in source.splits.items():
@@ -106,7 +106,7 @@ def run_plan(
     if not plan.sends and not plan.receives:
         return []
     with communicating():
-        return communicate(exchange, plan, sent, expected, device=device)
+        return communicate(exchange.endpoint, plan, sent, expected, device=device)
 
 
 def spec_with_rows(x: Tensor, dim: int, rows: int) -> Spec:
