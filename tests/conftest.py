@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 import gc
+import importlib.metadata
 import os
+import sys
 from collections.abc import Iterator
 
 import pytest
-import torch._inductor.pattern_matcher  # noqa: F401 - Forked ranks that compile inherit the import.
+
+# Forked ranks inherit these modules, which each of them would otherwise import on first use.
+import torch._dynamo
+import torch._inductor.pattern_matcher
 import torch.distributed as dist
+import torch.distributed.checkpoint.state_dict  # noqa: F401
 from hypothesis import settings
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, transport
 from collectives.engine.communicator import State
 
-pytest_plugins = ["tests.support.plugin", "pytester", "tests.support.accelerator"]
+pytest_plugins = [
+    "tests.support.plugin",
+    "tests.support.slow",
+    "pytester",
+    "tests.support.accelerator",
+]
 
 settings.register_profile("deterministic", deadline=None, derandomize=True)
 settings.load_profile("deterministic")
@@ -26,8 +37,24 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
 
+def pytest_collectstart() -> None:
+    gc.disable()  # The imports create millions of objects, and almost no garbage.
+
+
+@pytest.hookimpl(tryfirst=True)  # The rank server, which is forked next, inherits these settings.
 def pytest_collection_finish() -> None:
     gc.freeze()  # Full collections would otherwise scan the modules of torch and transformers.
+    gc.enable()
+    cache_lightning_entry_points()
+
+
+def cache_lightning_entry_points() -> None:
+    """Keep each new Trainer or Fabric from reading the metadata of all installed packages."""
+    for package in ("lightning.fabric", "lightning_fabric"):
+        registry = sys.modules.get(f"{package}.utilities.registry")
+        if registry is not None:
+            installed = importlib.metadata.entry_points()
+            vars(registry)["entry_points"] = installed.select
 
 
 @pytest.fixture(params=["inline", "separate"])

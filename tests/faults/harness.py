@@ -32,6 +32,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # missing 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from tests.support import cuda_emulator
+from tests.support.forking import move_heap_to_huge_pages
 
 SAME_HOST, GLOO, ACCELERATOR = TRANSPORTS = ("same host", "gloo", "emulated CUDA")
 STALL = 0.5  # Seconds of waiting after which the watchdog starts its diagnosis.
@@ -346,6 +347,7 @@ def run_faults(cases: Sequence[tuple[Fault, str]], *, quick: bool) -> Iterator[R
     torch.set_num_threads(1)
     gc.collect()
     gc.freeze()  # Otherwise garbage collection in each worker would copy the shared pages.
+    move_heap_to_huge_pages()
     waiting, running = list(cases), list[Run]()
     root = tempfile.mkdtemp(prefix="faults-")
     while waiting or running:

@@ -1,7 +1,7 @@
 """A fork server that starts the ranks of ``@pytest.mark.ranks`` tests. Requires Linux or macOS.
 
 The server is forked from pytest right after collection, so it already has torch and every test
-loaded. It forks new ranks for each test, which takes a few milliseconds per rank.
+loaded. It forks new ranks for each test, which takes a few hundredths of a second per rank.
 """
 
 from __future__ import annotations
@@ -31,11 +31,14 @@ import torch
 import torch.distributed as dist
 from _pytest.assertion import pytest_runtest_protocol as explain_comparisons
 
+from tests.support.forking import move_heap_to_huge_pages
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _GRACE_SECONDS = 2.0  # How long peers may keep running after a rank has failed.
 _STACK_DUMP_SECONDS = 0.5  # How long a rank has to dump its stack after a timeout.
+_MANY_TESTS = 30  # From this many tests on, huge pages save more time than they cost.
 
 
 class Job(NamedTuple):
@@ -116,6 +119,8 @@ def _serve(connection: Connection, items: Mapping[str, pytest.Function]) -> NoRe
     os.setpgid(0, 0)  # Only the pytest process should receive Ctrl-C.
     warnings.simplefilter("ignore")
     gc.freeze()  # Garbage collection in a rank would otherwise trigger copy-on-write.
+    if len(items) >= _MANY_TESTS:
+        move_heap_to_huge_pages()
     try:
         while True:
             job: Job = pickle.loads(connection.recv_bytes())

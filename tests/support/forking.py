@@ -1,0 +1,27 @@
+"""Makes forks of a process that has imported torch cheaper."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from pathlib import Path
+
+_MADV_COLLAPSE = 25
+
+
+def move_heap_to_huge_pages() -> None:
+    """Back the memory that this process has allocated so far with huge pages, if Linux can.
+
+    A fork copies one page table entry per page, and its exit releases them. For a heap of 500 MB,
+    that is 128,000 entries with pages of 4 KB, but 250 with pages of 2 MB. This call takes about a
+    second, and halves the cost of a short-lived fork. It has no effect before Linux 6.1.
+    """
+    if sys.platform != "linux":
+        return
+    libc = ctypes.CDLL(None)
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        addresses, permissions, _offset, _device, _inode, *name = line.split()
+        is_heap = permissions == "rw-p" and name in ([], ["[heap]"])
+        if is_heap:
+            start, end = (int(address, 16) for address in addresses.split("-"))
+            libc.madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_COLLAPSE)
