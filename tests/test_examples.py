@@ -25,6 +25,7 @@ def outputs(path: Path) -> list[str]:
     return ["".join("".join(x["text"]) for x in cell.get("outputs", [])) for cell in cells]
 
 
+@pytest.mark.slow
 def test_saved_notebook_output_is_current(tmp_path: Path) -> None:
     result = tmp_path / "result.ipynb"
     execute = "from nbclient.cli import main; main()"

@@ -50,6 +50,7 @@ def test_table_lists_exactly_the_tested_cells_with_their_symbols() -> None:
     symbols: dict[tuple[str, ...], set[str]] = {}
     for item in collect_tests():
         assert item.get_closest_marker("cell") is not None, item.nodeid
+        assert item.get_closest_marker("slow") is None, item.nodeid  # The table has no such symbol.
         own = {symbol for name, symbol in SYMBOLS.items() if item.get_closest_marker(name)}
         for mark in item.iter_markers("cell"):
             symbols[mark.args] = symbols.get(mark.args, own) & own

@@ -127,6 +127,7 @@ class Program:
         return (y * grad_output.to(ring.device)).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize(
     "seeds", [range(200), pytest.param(range(200, 1000), marks=pytest.mark.matrix)], ids=str

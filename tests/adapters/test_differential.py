@@ -44,7 +44,10 @@ from tests.support.recipe import full_weights
 
 # Lightning warns about worker counts, existing checkpoint folders and mid-epoch resumption, and its
 # CLI uses deprecated jsonargparse API.
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
+    pytest.mark.slow_except("test_fabric_setup_dataloaders_is_unaffected[ranks=2]"),
+]
 
 SAMPLES: Any = list(range(17))
 

@@ -64,6 +64,7 @@ def fit(net: Net, **options: Any) -> str:
     return output.getvalue()
 
 
+@pytest.mark.slow_except("ranks=2-0-1")
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("sanity_steps", [0, 2])
@@ -142,6 +143,7 @@ def test_nothing_is_reported_if_training_does_not_exchange() -> None:
     assert logger.rows == {}
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2)
 def test_profiler_prints_one_table_on_rank_0(rank: int) -> None:
     printed = fit(Net(), profiler="simple", max_epochs=2, limit_val_batches=1)

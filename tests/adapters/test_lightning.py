@@ -119,6 +119,7 @@ CONFIGURATIONS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3, timeout=100)
 def test_loss_is_joined_automatically(world_size: int) -> None:
     for name, options in CONFIGURATIONS.items():
@@ -141,6 +142,7 @@ def test_exception_propagates_to_other_ranks(rank: int) -> None:
         make_runtime("Trainer").fit(net, batches())
 
 
+@pytest.mark.slow_except("ranks=2-pytorch_lightning")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("namespace", FABRICS)
 def test_loggers_receive_increments_in_each_stage_and_after_tuning(
@@ -162,6 +164,7 @@ def test_loggers_receive_increments_in_each_stage_and_after_tuning(
             assert rows == dict.fromkeys(["1", "3", "5", "7"], "2.0")  # Forward and backward.
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2)
 def test_checkpoints_and_copies_contain_no_callback(
     rank: int, world_size: int, tmp_path: Path
@@ -206,6 +209,7 @@ def uneven_loaders(rank: int) -> list[DataLoader[Any]]:
     return [as_loader(torch.ones(count, 1)) for count in ((1, 2) if rank else (2, 1))]
 
 
+@pytest.mark.slow_except("ranks=2-validate")
 @pytest.mark.ranks(2, 3, timeout=60)
 @pytest.mark.parametrize("stage", ["validate", "test", "predict"])
 def test_ranks_in_different_evaluation_loaders_raise(stage: str, rank: int) -> None:
@@ -217,6 +221,7 @@ def test_ranks_in_different_evaluation_loaders_raise(stage: str, rank: int) -> N
         getattr(make_runtime("Trainer"), stage)(net, uneven_loaders(rank))
 
 
+@pytest.mark.slow_except("ranks=2-kept-0")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("first_batch", [0, 1])
 @pytest.mark.parametrize("setup", ["kept", "new in each step", "after mark_step"])
@@ -268,6 +273,7 @@ def test_valid_asymmetric_evaluation_is_not_a_mismatch(rank: int) -> None:
     assert totals == [2, 2, 2]
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
     net, trainer = make_net(), make_runtime("Trainer", accumulate_grad_batches=2)
@@ -293,6 +299,7 @@ def test_callback_is_prepended_and_belongs_to_the_trainers_package(namespace: st
     assert trainer.callbacks == [own]
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_skipped_batch_is_freed_and_does_not_affect_training(world_size: int) -> None:
     """Under DDP, Lightning only allows skipping a batch in manual optimization."""
@@ -316,6 +323,7 @@ def test_skipped_batch_is_freed_and_does_not_affect_training(world_size: int) ->
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_joined_loss_can_be_replaced_in_automatic_optimization(world_size: int) -> None:
     """A reentrant checkpoint would turn the absent gradient into zeros, and those into NaN."""
@@ -350,6 +358,7 @@ VIEWS: dict[str, Callable[[Tensor], Tensor]] = {
 }
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, timeout=100)
 def test_manual_backward_joins_a_view(world_size: int) -> None:
     def manual_backward(self: Any, loss: Tensor) -> None:
@@ -404,6 +413,7 @@ class ShortLivedExchanges:
         return [len({reference() for reference in kind} - {None}) for kind in kinds]
 
 
+@pytest.mark.slow_except("ranks=2-False")
 @pytest.mark.ranks(1, 2, timeout=100)
 @pytest.mark.parametrize("share_adapter", [False, True])
 def test_new_exchange_in_every_step_is_joined_logged_and_freed(
@@ -442,6 +452,7 @@ def test_exception_propagates_after_the_last_exchange_was_freed(rank: int) -> No
         make_runtime("Trainer").fit(net, batches())
 
 
+@pytest.mark.slow_except("ranks=2-fabric")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("kind", ["fabric", "module under fabric", "raw"])
 def test_new_exchanges_and_view_losses_without_a_trainer(kind: str, world_size: int) -> None:
@@ -499,6 +510,7 @@ class Gan(LightningModule):
         return [torch.optim.SGD(n.parameters(), 0.1) for n in (self.discriminator, self.generator)]
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_gan_with_halos_is_exact_with_suggested_fix(rank: int, world_size: int) -> None:
     gan, reference = Gan(distributed=True, join=True), Gan(distributed=False)
@@ -515,6 +527,7 @@ def test_gan_with_halos_is_exact_with_suggested_fix(rank: int, world_size: int) 
         trainer.fit(Gan(distributed=True), as_loader(noise))
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
     net = make_net(configure_model=lambda self: None)
@@ -529,6 +542,7 @@ def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
         FabricAdapter(fabric).context()
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=60)
 @pytest.mark.filterwarnings("ignore:.*ckpt_path")  # Lightning looks for a checkpoint to resume.
 def test_checkpoint_is_saved_when_one_rank_raises(rank: int, tmp_path: Path) -> None:
@@ -544,6 +558,7 @@ def test_checkpoint_is_saved_when_one_rank_raises(rank: int, tmp_path: Path) -> 
     assert torch.load(saver.ckpt_path)["global_step"] == 2
 
 
+@pytest.mark.slow_except("ranks=2-lightning.pytorch", "ranks=2-pytorch_lightning")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("namespace", FABRICS)
 def test_fabric_and_raw_ddp_match_single_process(namespace: str, world_size: int) -> None:
@@ -590,6 +605,7 @@ def test_training_on_an_accelerator_resumes_after_sigterm(tmp_path: Path) -> Non
     torch.testing.assert_close(resumed.nets.state_dict(), train_single_process(2, 1).state_dict())
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=60)
 def test_call_on_one_rank_is_not_taken_for_a_skipped_backward(rank: int) -> None:
     def training_step(self: Any, batch: list[Tensor], batch_idx: int) -> Any:  # noqa: ARG001

@@ -50,7 +50,15 @@ from tests.support.preemption import (
     loader,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+    pytest.mark.slow_except(
+        "test_sigterm_with_clipping_in_bf16[ranks=2]",
+        "test_requeue_signal_in_an_exchange[ranks=2-on]",
+        "test_handlers_run_on_all_ranks_and_are_restored",
+        "test_documented_loop_for_fabric[ranks=2]",
+    ),
+]
 
 SIGTERM = signal.SIGTERM
 REQUEUE = signal.SIGUSR1

@@ -50,7 +50,17 @@ from tests.support.parts import (
     own_warnings,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:::lightning"),
+    pytest.mark.slow_except(
+        "test_uneven_batches_raise_on_all_ranks[ranks=2]",
+        "test_batch_that_some_or_all_ranks_skip[ranks=2-1-ddp]",
+        "test_model_that_is_frozen_by_accident_is_noticed",
+        "test_ranks_with_different_parameters_name_rank_local",
+        "test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers",
+        "test_compat_is_joined_without_any_adapter[ranks=2-False]",
+    ),
+]
 
 
 class Stream(IterableDataset[Tensor]):

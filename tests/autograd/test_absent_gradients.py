@@ -151,6 +151,7 @@ def test_simulated_ranks(size: int) -> None:
     simulate(size, run_scenarios)
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=90)
 def test_real_ranks() -> None:
     run_scenarios(RawDDPAdapter())
@@ -205,6 +206,7 @@ class LateTerm(nn.Module):
         return self.exchange.join(self.always + (0 if weight is None else weight * term))
 
 
+@pytest.mark.slow_except("ranks=2-options0-None-first_gradient0")
 @pytest.mark.parametrize(
     ("options", "first_weight", "first_gradient"),
     [

@@ -260,6 +260,7 @@ def test_autograd(program: Program, size: int) -> None:
     Simulation(size, seed=size).run(check, program)
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3, timeout=90)
 def test_autograd_on_real_ranks() -> None:
     for program in PROGRAMS:
@@ -335,6 +336,7 @@ def test_long_chain_without_backward_warns_once(
 # ---- process-wide autograd state, which needs real ranks -----------------------------------------
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3)
 def test_forward_mode_exchanges_tangents() -> None:
     exchange = Exchange(lambda size: Ring(size, periodic=False), RawDDPAdapter())
@@ -376,6 +378,7 @@ def test_autocast_and_anomaly_mode_change_nothing() -> None:
 # ---- torch.compile (test_laws.py covers fullgraph=True for every operation) ----------------------
 
 
+@pytest.mark.slow_except("ranks=1")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Dynamo reads .grad of non-leaf tensors.
 @pytest.mark.ranks(1, 2, timeout=120)
 def test_untraceable_operations_cause_graph_breaks() -> None:

@@ -30,6 +30,14 @@ from collectives.utils import torch_internals
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment
 
+pytestmark = pytest.mark.slow_except(
+    "test_data_that_requires_grad_on_one_rank[ranks=2]",
+    "test_a_frozen_model",
+    "test_lightning_needs_no_join",
+    "test_a_rank_that_is_late_finds_the_mismatch",
+    "test_only_managed_parameters_get_zeros[ranks=2-False]",
+)
+
 
 @pytest.fixture(autouse=True)
 def wait_for_slow_ranks(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -218,6 +218,7 @@ def check_on_rank(adapter: Adapter, program: Program, expected: Outcome) -> None
     ring.mark_step()
 
 
+@pytest.mark.slow_except("joined-3-range(0, 6)", "grad-2-range(0, 6)", "penalty-2-range(0, 6)")
 @pytest.mark.parametrize(
     "seeds", [range(6), pytest.param(range(6, 100), marks=pytest.mark.matrix)], ids=str
 )
@@ -240,6 +241,7 @@ def check_real_rank(size: int, seeds: range) -> None:
         check_on_rank(RawDDPAdapter(), program, run_in_one_process(program))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=120)
 def test_real_ranks(world_size: int) -> None:
     check_real_rank(world_size, range(100, 103))

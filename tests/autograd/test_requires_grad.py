@@ -318,6 +318,7 @@ def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.Monke
         run()
 
 
+@pytest.mark.slow_except("ranks=2-grad mode")
 @pytest.mark.filterwarnings("ignore:None of the inputs")
 @pytest.mark.parametrize(
     "difference", ["grad mode", "no checkpoint", "reentrant", "reentrant no_grad"]

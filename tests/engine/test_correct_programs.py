@@ -116,6 +116,7 @@ def test_simulated_ranks(seeds: range) -> None:
         simulate(program.mesh.size, lambda a, program: program.run([a, a], 0), program, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("same_host", "seeds"),
     [

@@ -35,6 +35,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.slow
 def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> None:
     command = [sys.executable, "-c", ABANDONS_CALLS]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

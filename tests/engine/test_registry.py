@@ -30,6 +30,7 @@ def count_descriptors_and_threads() -> int:
     return sum(len(list(Path("/proc/self", kind).iterdir())) for kind in ("fd", "task"))
 
 
+@pytest.mark.slow_except("ranks=2-False")
 @pytest.mark.parametrize("mismatch", [False, True])
 @pytest.mark.ranks(2, 3, timeout=90)
 def test_destroyed_groups_leak_no_descriptors_or_threads(rank: int, mismatch: bool) -> None:
@@ -123,6 +124,7 @@ def port() -> int:
         return int(server.getsockname()[1])
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, backend=None)
 def test_caught_error_is_not_raised_again_at_exit(rank: int, world_size: int, port: int) -> None:
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))

@@ -143,6 +143,7 @@ def test_error_from_before_a_restart_is_ignored(monkeypatch: pytest.MonkeyPatch)
     assert "possibly from an earlier run: rank 0 raised ValueError" in str(error)
 
 
+@pytest.mark.slow_except("ranks=2--60")
 @pytest.mark.parametrize("skew", [-60, 60])
 @pytest.mark.ranks(2, 3)
 def test_clock_skew_is_harmless(rank: int, skew: int, monkeypatch: pytest.MonkeyPatch) -> None:

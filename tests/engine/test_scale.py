@@ -52,6 +52,7 @@ class Job:
                     watchdog.poll(self.now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["all_gather", "ring"])
 def test_traffic_per_rank_does_not_depend_on_the_world_size(pattern: str) -> None:
     """Rank 0 is 4 s late. The others wait for it directly, or in a chain."""
@@ -90,6 +91,7 @@ def test_status_has_a_fixed_size() -> None:
     assert 0 < job.store.largest_value < 8000
 
 
+@pytest.mark.slow_except("3")
 @pytest.mark.parametrize("length", [3, 10, 64])
 def test_cycle_is_named_within_seconds_among_4096_ranks(length: int) -> None:
     job = Job(4096)

@@ -101,6 +101,7 @@ def shift_until_it_fails(exchange: Exchange) -> None:
         assert exchange.rank == 1
 
 
+@pytest.mark.slow_except("ranks=2-on-truncated")
 @pytest.mark.parametrize("case", ["truncated", "overlong", "only a key", "extra bits"])
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.ranks(2)

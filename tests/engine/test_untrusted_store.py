@@ -285,6 +285,7 @@ def test_peer_with_another_protocol_gets_the_message_about_versions(key: str) ->
         meet(TamperedStore(key, lambda _: b'{"protocol": 8}'))
 
 
+@pytest.mark.slow_except("ranks=2-updates")
 @pytest.mark.parametrize("key", ["updates", "failure//0"])
 @pytest.mark.ranks(2)
 def test_first_exchange_reports_a_malformed_store(key: str) -> None:

@@ -42,6 +42,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
         assert "even_steps" in line
 
 
+@pytest.mark.slow_except("ranks=2-on")
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.ranks(2, 3, 5)
 def test_timeout_names_the_rank_at_the_end_of_the_chain(
@@ -65,6 +66,7 @@ def test_timeout_names_the_rank_at_the_end_of_the_chain(
     dist.barrier()
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
     exchange, x = Exchange(Ring, RawDDPAdapter(), timeout=20.0), torch.ones(1)
@@ -73,6 +75,7 @@ def test_allocation_failure_reaches_all_ranks(rank: int) -> None:
         exchange.exchange(to_left=x, to_right=x, like=None if rank else too_large)
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_mismatch_fails_the_group_on_all_ranks(rank: int, world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
@@ -95,6 +98,7 @@ def test_abort_from_another_thread_ends_a_wait(rank: int) -> None:
     dist.barrier()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_closed_exchange_does_not_fail_its_successor(rank: int, world_size: int) -> None:
     for _ in range(2):

@@ -47,7 +47,7 @@ def print_report(faults: list[Fault], transports: list[str], *, quick: bool) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
     parser.add_argument("words", nargs="*", help="select faults by parts of their names")
-    parser.add_argument("--quick", action="store_true", help="check as `make test` does")
+    parser.add_argument("--quick", action="store_true", help="check as pytest does")
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]

@@ -44,6 +44,14 @@ def problems(request: pytest.FixtureRequest) -> Problems:
     return {(name, transport): found for name, transport, found in runs}
 
 
+@pytest.mark.slow_except(
+    "no fault-same host",
+    "skipped call-same host",
+    "larger tensor-gloo",
+    "SIGKILL-same host",
+    "uncaught exception-gloo",
+    "Ctrl-C-same host",
+)
 @pytest.mark.xdist_group("faults")  # One worker runs the fixture for all of them.
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 @pytest.mark.timeout(900)

@@ -209,6 +209,7 @@ def test_each_axis_of_a_mesh(name: str) -> None:
     simulate(6, program)
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3)
 def test_ddp_and_checkpointing_with_unequal_batches(rank: int, world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -421,6 +422,7 @@ def test_frozen_texts(name: str, frozen: set[int]) -> None:
     simulate(3, program)
 
 
+@pytest.mark.slow_except("one tile-ranks=2")
 @pytest.mark.usefixtures("tiles")
 @pytest.mark.ranks(2)
 def test_function_transforms_match_backward(rank: int) -> None:

@@ -15,6 +15,8 @@ from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
 from tests.support.operations import OPERATIONS, example
 
+pytestmark = pytest.mark.slow_except("test_convolution_with_halos_needs_no_recompilation")
+
 Call = Callable[..., Tensor]
 CALLS: dict[str, Call] = {
     **{name: operation.call for name, operation in OPERATIONS.items() if operation.compiles},

@@ -56,6 +56,7 @@ def test_values_and_gradients_match_single_process(name: str, size: int) -> None
     Simulation(size, seed=size).run(check, name)
 
 
+@pytest.mark.slow_except("ranks=2-on-inline", "ranks=3-off-separate")
 @pytest.mark.parametrize("inline", [True, False], ids=["inline", "separate"])
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.ranks(*SIZES, timeout=60)
@@ -157,6 +158,7 @@ NEEDS_COMPILER = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow_except("exchange-aot_eager", "all_gather-aot_eager", "halo_exchange-aot_eager")
 @pytest.mark.parametrize(
     ("name", "backend"), [*COMPILED, pytest.param("exchange", "inductor", marks=NEEDS_COMPILER)]
 )
@@ -164,6 +166,7 @@ def test_compiles_without_graph_breaks(name: str, backend: str) -> None:
     Simulation(1).run(compiled, name, backend)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=100)
 def test_compiled_operations_on_real_ranks() -> None:
     for name in ("exchange", "all_reduce"):
@@ -178,6 +181,7 @@ def with_own_input(operation: Operation) -> Operation:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, pytest.param(5, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("fullgraph", [True, False], ids=["one graph", "discovering"])
 def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
@@ -222,6 +226,7 @@ def check_irregular(
     torch.testing.assert_close(actual, expected, atol=1e-12, rtol=1e-12)
 
 
+@pytest.mark.slow_except("open ring")
 @pytest.mark.parametrize("topology", IRREGULAR, ids=["graph", "open ring"])
 def test_irregular_graphs_in_eager_and_asynchronous_mode(topology: Topology) -> None:
     for name, operation in IRREGULAR[topology].items():
@@ -229,6 +234,7 @@ def test_irregular_graphs_in_eager_and_asynchronous_mode(topology: Topology) -> 
     simulate(topology.size, check_irregular, topology, IRREGULAR[topology], run_all, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", IRREGULAR, ids=["graph", "open ring"])
 def test_irregular_graphs_in_compiled_mode(topology: Topology) -> None:
     """One graph holds all operations, because compiling is slow."""

@@ -123,6 +123,7 @@ def test_ring_algorithms_for_large_tensors(name: str) -> None:
     simulate(3, check, name, MAX_DIRECT_BYTES * 3 // 5)
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=120)
 def test_real_ranks() -> None:
     for name in CASES:

@@ -209,6 +209,7 @@ def test_leaving_before_the_exchange_of_a_step_raises_by_the_next_step(
     simulate(size, program, list(range(size)))
 
 
+@pytest.mark.slow_except("ranks=2-True")
 @pytest.mark.parametrize("sized", [True, False])
 @pytest.mark.ranks(2, 3)
 def test_rank_that_leaves_the_loop_and_finishes_fails_its_peers(rank: int, sized: bool) -> None:
@@ -277,6 +278,7 @@ class WrongLength(list[int]):
         return 5
 
 
+@pytest.mark.slow_except("ranks=3-3-first-only 3")
 @pytest.mark.parametrize(
     ("count", "when", "actual"),
     [(3, "first", "only 3"), (3, "last", "only 3"), (7, "last", "more")],

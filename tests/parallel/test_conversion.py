@@ -198,6 +198,7 @@ def test_a_checkpoint_runs_in_one_process(kind: str, tmp_path: Path) -> None:
     assert_plain(Module.load_from_checkpoint(tmp_path / "last.ckpt").model(X))
 
 
+@pytest.mark.slow_except("ranks=2-context")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_model_outlives_its_job(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -150,6 +150,7 @@ class Augmented(LightningModule):
         return torch.optim.SGD(self.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(2, 3, 4, timeout=60)
 def test_remedies_for_different_random_crops_work(world_size: int) -> None:

@@ -205,6 +205,7 @@ def test_unused_output_leaves_gradients_none() -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow_except("ranks=2-training")
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("entry", ["training", "ensemble forecast", "shard"])
 def test_dropout_masks_are_consistent_without_a_common_seed(
@@ -245,6 +246,7 @@ def test_ranks_draw_the_same_crop_from_python_and_numpy(rank: int) -> None:
     assert draw() == expected
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 4)
 def test_metrics_count_each_sample_once_with_the_documented_options(world_size: int) -> None:
     from torchmetrics import ConfusionMatrix
@@ -282,6 +284,7 @@ class Classifier(LightningModule):
         return torch.optim.SGD(self.parameters())
 
 
+@pytest.mark.slow_except("ranks=3")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers and eval mode.
 @pytest.mark.ranks(3, 4)
 def test_trainer(world_size: int) -> None:
@@ -293,6 +296,7 @@ def test_trainer(world_size: int) -> None:
     assert relative_error(module.gradients, expected_gradients(training=training)) < 1e-10
 
 
+@pytest.mark.slow_except("ranks=2-64-true-1e-10")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("precision", "tolerance"), [("64-true", 1e-10), ("bf16-mixed", 0.1)])
 def test_fabric(precision: Any, tolerance: float) -> None:

@@ -37,8 +37,15 @@ PLACEMENTS = {str(mesh): Placement(mesh) for mesh in MESHES}
 PLACEMENTS["zigzag"] = Placement((3,), zigzag=True, may_gather=True)
 PLACEMENTS["one or two rows each"] = Placement((5,), may_gather=True)
 PLACEMENTS["an empty shard"] = Placement((3,), uneven=True)
+QUICK_PLACEMENTS = ("(3,)", "(2, 2)")  # The others are slow tests.
 
-every_placement = pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=list(PLACEMENTS))
+every_placement = pytest.mark.parametrize(
+    "placement",
+    [
+        pytest.param(placement, id=name, marks=() if name in QUICK_PLACEMENTS else pytest.mark.slow)
+        for name, placement in PLACEMENTS.items()
+    ],
+)
 every_mesh = pytest.mark.parametrize("mesh", MESHES, ids=str)
 half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 rank_counts = pytest.mark.parametrize("size", [2, 5, pytest.param(32, marks=pytest.mark.matrix)])

@@ -1,11 +1,16 @@
-"""Pytest plugin: ``slow_except`` marks all but a few cases of a parametrized test as ``slow``. ::
+"""Pytest plugin for the marker ``slow``, whose tests ``make test`` leaves to ``make test-slow``.
+
+``slow_except`` marks all tests as slow but the ones that it names. On a function, it takes the IDs
+of cases. Here ``make test`` runs ``test_shift[ranks=2-ring]``, but not the other five cases::
 
     @pytest.mark.slow_except("ranks=2-ring")
-    @pytest.mark.ranks(2, 3, 5)
     @pytest.mark.parametrize("topology", ["ring", "chain"])
+    @pytest.mark.ranks(2, 3, 5)
     def test_shift(topology): ...
 
-Here ``make test`` runs ``test_shift[ranks=2-ring]``, and ``make test-slow`` the other five cases.
+On a module, it takes the names of functions or of single cases::
+
+    pytestmark = pytest.mark.slow_except("test_gather", "test_shift[ranks=2-ring]")
 """
 
 from __future__ import annotations
@@ -17,27 +22,29 @@ import pytest
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: `make test-slow` runs it instead of `make test`")
-    config.addinivalue_line(
-        "markers", "slow_except(*ids): all cases of this test are slow, except those with these IDs"
-    )
+    config.addinivalue_line("markers", "slow_except(*names): all other tests or cases are slow")
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    collected = yield
-    if isinstance(collected, list) and collected:  # These are the cases of one test function.
-        _mark_slow_cases(collected)
-    return collected
-
-
-def _mark_slow_cases(cases: list[pytest.Function]) -> None:
-    marker = cases[0].get_closest_marker("slow_except")
-    if marker is None:
-        return
-    unknown = set(marker.args) - {case.callspec.id for case in cases}
-    if unknown:
-        name = cases[0].originalname
-        pytest.fail(f"{name}: slow_except() names no such case: {sorted(unknown)}", pytrace=False)
-    for case in cases:
-        if case.callspec.id not in marker.args:
-            case.add_marker(pytest.mark.slow)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Apply ``slow_except`` to the tests of a module. A name that matches nothing is an error."""
+    report = yield
+    tests = [node for node in report.result if isinstance(node, pytest.Function)]
+    requested: set[str] = set()
+    matched: set[str] = set()
+    for test in tests:
+        for marker in list(test.iter_markers("slow_except")):
+            # A marker of a module must match one of its tests, and that of a function a case.
+            is_on_function = marker in test.own_markers
+            names = set(marker.args)
+            if is_on_function:
+                names = {f"{test.originalname}[{case}]" for case in marker.args}
+            matches = names & {test.name, test.originalname}
+            if not matches:
+                test.add_marker(pytest.mark.slow)
+            requested |= names
+            matched |= matches
+    if requested != matched:
+        report.outcome = "failed"
+        report.longrepr = f"slow_except() names unknown tests: {sorted(requested - matched)}"
+    return report

@@ -1,4 +1,4 @@
-"""Tests for the ``ranks`` marker. Each one runs a nested pytest session."""
+"""Tests for the markers ``ranks`` and ``slow_except``. Each one runs a nested pytest session."""
 
 from __future__ import annotations
 
@@ -137,3 +137,34 @@ def test_invalid_marker_usage_is_rejected(
     outcome = {"failed": 1} if argument == "capsys" else {"errors": 1}
     text = run(pytester, f"@pytest.mark.{marker}\ndef test_body({argument}): pass", **outcome)
     pytest.LineMatcher(text.splitlines()).fnmatch_lines([message])
+
+
+SLOW_EXCEPT = """
+import pytest
+
+pytestmark = pytest.mark.slow_except("test_kept", "test_sizes[2]", "test_cases")
+
+def test_kept(): ...
+
+def test_other(): ...
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_sizes(size): ...
+
+@pytest.mark.slow_except("b")
+@pytest.mark.parametrize("case", ["a", "b"])
+def test_cases(case): ...
+"""
+
+
+def test_slow_except_marks_all_other_tests(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(SLOW_EXCEPT)
+    items, _ = pytester.inline_genitems("-p", "tests.support.slow", "-p", "no:unraisableexception")
+    slow = {item.name for item in items if item.get_closest_marker("slow")}
+    assert slow == {"test_other", "test_sizes[1]", "test_cases[a]"}
+
+
+def test_slow_except_rejects_an_unknown_name(pytester: pytest.Pytester) -> None:
+    source = SLOW_EXCEPT.replace('slow_except("b")', 'slow_except("c")')
+    output = run(pytester, source, "-p", "tests.support.slow", errors=1)
+    assert "names unknown tests: ['test_cases[c]']" in output

@@ -202,6 +202,7 @@ def start(name: str = "doctor", **environ: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "table"), [("doctor", "^0 .* GB/s\n1 .* GB/s$"), ("bench", "^ +0 1 .* GB/s$")]
 )
@@ -218,6 +219,7 @@ def test_each_pair_of_ranks_is_measured(capsys: pytest.CaptureFixture[str]) -> N
     assert [line.split()[:2] for line in lines] == [["0", "1"], ["0", "2"], ["1", "2"]]
 
 
+@pytest.mark.slow
 def test_sigterm_prints_a_partial_report(listener: socket.socket) -> None:
     address = listener.getsockname()
     listener.close()

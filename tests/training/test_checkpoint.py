@@ -39,6 +39,7 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=100)
 @pytest.mark.parametrize("weights_only", [False, True])
 def test_model_checkpoint_whose_name_has_a_ranks_own_metric(
@@ -87,6 +88,7 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
     assert second < first / 100
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3, timeout=100)
 def test_bad_checkpoints_raise_on_all_ranks(rank: int, tmp_path: Path) -> None:
     def save_on_two(adapter: Adapter) -> None:
@@ -120,6 +122,7 @@ def test_bad_checkpoints_raise_on_all_ranks(rank: int, tmp_path: Path) -> None:
             read_checkpoint(tmp_path / name)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_load_from_checkpoint_gives_a_replica_but_not_a_spread_model(
     rank: int, tmp_path: Path
@@ -182,6 +185,7 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
         assert trainer.global_step == 8
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=120)
 def test_all_parts_are_saved_when_one_rank_raises(
     rank: int, world_size: int, tmp_path: Path

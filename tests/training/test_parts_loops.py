@@ -97,6 +97,7 @@ def train_with_fabric(job: Experts, rank: int, size: int, path: Path, **options:
         check_test_loss(model, wrapped, clipped_reference(job, size).fit(epoch + 1))
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
 def test_fabric_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
     for job in jobs_for(world_size):
@@ -129,6 +130,7 @@ def train_with_torch(job: Experts, rank: int, size: int, path: Path, device: str
         check_test_loss(model, wrapped, clipped_reference(job, size).fit(epoch + 1))
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
 def test_plain_ddp_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
     for job in jobs_for(world_size):
@@ -210,6 +212,7 @@ def test_refusals_under_fabric(rank: int) -> None:
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias")
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_refusals_with_plain_ddp(rank: int) -> None:
     def marked() -> Net:
@@ -242,6 +245,7 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
         rank_local(linear(0), exchange, linear(0))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow_except("ranks=2-copy")
 @pytest.mark.ranks(2, timeout=120)
 @pytest.mark.parametrize("order", ["compile first", "DDP first", "copy"])
 def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> None:
@@ -326,6 +330,7 @@ def test_copy_of_a_part_that_gets_no_rows_still_takes_part_in_the_average(reentr
     assert simulate(4, program) == [0.25] * 4
 
 
+@pytest.mark.slow_except("ranks=2-container-fabric")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("runtime", ["fabric", "raw"])
 @pytest.mark.parametrize("variant", ["container", "nested marks", "assign"])

@@ -53,7 +53,17 @@ from tests.support.parts import (
     own_warnings,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning"),
+    pytest.mark.slow_except(
+        "test_life_cycle_matches_one_process[ranks=2]",
+        "test_gradients_have_the_right_scale_without_clipping[ranks=2]",
+        "test_manual_optimization[ranks=2]",
+        "test_tensors_that_differ_but_are_not_named_warn",
+        "test_gossip_without_the_mark_raises",
+        "test_refusals",
+    ),
+]
 
 
 @pytest.mark.ranks(1, 2, 3, 4, timeout=200)

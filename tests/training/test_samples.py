@@ -410,6 +410,7 @@ def make_trainer(namespace: str, **options: Any) -> Any:
     )
 
 
+@pytest.mark.slow_except("ranks=4-lightning.pytorch")
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("namespace", ["lightning.pytorch", "pytorch_lightning"])
 def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None:
@@ -431,6 +432,7 @@ def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None
     refused("rows, but its batch has", outputs, loader, module.exchange)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
     namespace = "lightning.pytorch"
@@ -470,6 +472,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         expect(gather_samples(own, loader, exchange), range(7))
 
 
+@pytest.mark.slow_except("ranks=2-1.0-12 outputs for 10")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("limit", "message"), [(1.0, "12 outputs for 10"), (3, "5 outputs for 3")])
 def test_outputs_of_the_sanity_check_are_refused(limit: float, message: str) -> None:

@@ -61,6 +61,7 @@ def wait_for_unsent_message(transport: HostTransport, seconds: float) -> None:
     transport.post([message], "")[0].wait(after(seconds))
 
 
+@pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, 5)
 def test_order_distinguishes_the_two_neighbors(rank: int, world_size: int) -> None:
     left, right = (rank - 1) % world_size, (rank + 1) % world_size
@@ -120,6 +121,7 @@ def test_exchanges_across_hosts_start_no_threads(
     start.assert_not_called()
 
 
+@pytest.mark.slow_except("ranks=2-envelope-on")
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.parametrize("moment", ["envelope", "payload"])
 @pytest.mark.ranks(2)
@@ -216,6 +218,7 @@ def test_timeout_leaves_the_connection_open_for_the_cause(rank: int) -> None:
     dist.barrier()
 
 
+@pytest.mark.slow_except("ranks=2-1")
 @pytest.mark.parametrize("missing", [1, 8, 9, 500])
 @pytest.mark.ranks(2)
 def test_message_that_is_shorter_than_it_claims_is_refused(rank: int, missing: int) -> None:

@@ -46,12 +46,14 @@ def test_ulysses_with_grouped_and_indivisible_heads(size: int, heads: int, kv_he
     assert local_heads == {heads, heads // size, -(-heads // size)}  # The first is the reference.
 
 
+@pytest.mark.slow
 @refuses_gathers
 def test_with_fewer_heads_than_ranks_keys_and_values_are_gathered() -> None:
     with gather_debug_mode("warn", 2048), pytest.warns(GatherWarning):
         assert sharding_error(small_model("gpt_oss"), BATCHES[1:], 5) < 1e-5
 
 
+@pytest.mark.slow_except("size0-axis0")
 @pytest.mark.parametrize(
     ("size", "axis"), [((2, 2), (0, 1)), ((2, 3), (1, 0)), ((1, 2), (0, 1)), ((2, 1), (0, 1))]
 )
@@ -61,6 +63,7 @@ def test_ring_and_ulysses_on_two_axes(size: tuple[int, int], axis: tuple[int, in
     assert sharding_error(small_model("mistral"), batches, size, axis=axis) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4, timeout=120)
 @refuses_gathers
 def test_attention_dropout_has_the_right_distribution(world_size: int) -> None:
@@ -96,6 +99,7 @@ def test_attention_dropout_has_the_right_distribution(world_size: int) -> None:
     torch.testing.assert_close(gradient(use_reentrant=False), gradient())
 
 
+@pytest.mark.slow
 @refuses_gathers
 def test_custom_attention_functions_see_all_heads_and_tokens() -> None:
     from transformers import AttentionInterface

@@ -82,6 +82,7 @@ def case(compile_: Callable[..., Any], checkpoints: str, order: str, *, slow: bo
     return pytest.param(compile_, checkpoints, order, marks=[pytest.mark.matrix] if slow else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compile_", "checkpoints", "order"),
     [

@@ -42,9 +42,17 @@ from tests.support.language_models import (
 from tests.support.lightnings import GroupEnvironment
 from tests.support.sharded import gather_debug_mode
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"
-)
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"),
+    pytest.mark.slow_except(
+        "test_loss_and_gradients[(2,)-linear]",
+        "test_loss_and_gradients[(2, 2)-scaled]",
+        "test_architectures[capped]",
+        "test_batch_without_labels",
+        "test_other_uses_of_the_logits_are_refused[z-loss]",
+        "test_fsdp2[ranks=2-root]",
+    ),
+]
 
 BATCH = make_batch("padded")
 HEADS = {"linear": "llama", "scaled": "cohere"}  # Only the first can use linear_cross_entropy.

@@ -35,6 +35,7 @@ from tests.support.language_models import (
 from tests.support.sharded import gather_debug_mode
 
 
+@pytest.mark.slow_except("mamba2")
 @pytest.mark.parametrize("name", ["mamba2", "gpt_oss"])
 @refuses_gathers
 def test_autograd_grad_autocast_and_short_sequences(name: str) -> None:
@@ -52,6 +53,7 @@ def test_autograd_grad_autocast_and_short_sequences(name: str) -> None:
     assert sharding_error(small_model(name), batches[:1], 2, with_autocast) < 0.03
 
 
+@pytest.mark.slow
 @refuses_gathers
 def test_a_convolution_sends_only_its_halo() -> None:
     original = small_model("lfm2", layer_types=["conv", "conv"])

@@ -39,6 +39,7 @@ from tests.support.language_models import (
 )
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("use_reentrant", [False, True])
 def test_gradient_checkpointing(use_reentrant: bool) -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -57,6 +58,7 @@ def test_bf16(dtype: torch.dtype) -> None:
     assert sharding_error(small_model().to(dtype), BATCHES, 2, step) < 0.02
 
 
+@pytest.mark.slow
 def test_a_checkpoint_replays_a_layer_as_it_ran_despite_later_calls() -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
         model.gradient_checkpointing_enable({"use_reentrant": False})
@@ -67,6 +69,7 @@ def test_a_checkpoint_replays_a_layer_as_it_ran_despite_later_calls() -> None:
     assert sharding_error(small_model("jamba"), BATCHES[:1], 2, step) < 1e-5
 
 
+@pytest.mark.slow
 def test_outputs_from_inside_the_layers() -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
         output = model(**batch, output_router_logits=True, output_attentions=True)
@@ -79,6 +82,7 @@ def test_outputs_from_inside_the_layers() -> None:
     assert sharding_error(small_model("mixtral", output_router_logits=True), BATCHES) < 1e-5
 
 
+@pytest.mark.slow_except("(1, 2)")
 @meshes
 @refuses_gathers
 def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, int]) -> None:
@@ -99,6 +103,7 @@ def test_calls_can_be_backpropagated_separately() -> None:
     check(small_model(), job, (1, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("lora", [False, True])
 @refuses_gathers
@@ -128,6 +133,7 @@ def test_double_backward_is_refused() -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4, timeout=120)
 @refuses_gathers
 def test_dropout_with_ranks_that_were_seeded_differently(world_size: int) -> None:

@@ -68,6 +68,7 @@ def test_lora() -> None:
     assert simulate(2, program) == [6, 6]
 
 
+@pytest.mark.slow
 def test_peft_methods_that_depend_on_the_full_sequence() -> None:
     from peft import LoraConfig, PrefixTuningConfig, PromptTuningConfig, get_peft_model
 
@@ -135,6 +136,7 @@ def test_custom_loss() -> None:
     assert sharding_error(model, BATCHES) < 1e-5
 
 
+@pytest.mark.slow
 def test_other_arguments() -> None:
     plain, padded, _ = BATCHES
     batches: list[Any] = [
@@ -189,6 +191,7 @@ def test_a_cache_is_whole_or_cannot_be_used() -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 def test_generation_copies_and_saved_model(tmp_path: Path) -> None:
     original = small_model("mistral")
     model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter(alone=True)))
@@ -267,6 +270,9 @@ def test_dpo(shape: tuple[int, int]) -> None:
     check(small_model(), job, shape)
 
 
+@pytest.mark.slow_except(
+    "-llama-(1, 2)", "ForSequenceClassification-bert-(1, 2)", "ForTokenClassification-bert-(2, 2)"
+)
 @meshes
 @pytest.mark.parametrize("model_type", ["llama", "bert"])
 @pytest.mark.parametrize("head", ["", "ForSequenceClassification", "ForTokenClassification"])
@@ -324,6 +330,7 @@ def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers(
     assert sharding_error(model, batches) < 1e-5
 
 
+@pytest.mark.slow_except("(30, 11)-False")
 @refuses_gathers
 @pytest.mark.parametrize("use_cache", [False, True])
 @pytest.mark.parametrize("lengths", [(30, 11), (5, 0, 36)], ids=str)
@@ -354,6 +361,7 @@ def test_packed_documents_with_checkpoints_but_without_gradients() -> None:
     assert sharding_error(original, BATCHES[2:], 2, step) < 1e-5
 
 
+@pytest.mark.slow_except("plain")
 @pytest.mark.parametrize("variant", ["plain", "lora", "checkpointing", "pickle", "deepcopy"])
 def test_nothing_remains_after_remove_parallelism(variant: str) -> None:
     from peft import LoraConfig, get_peft_model

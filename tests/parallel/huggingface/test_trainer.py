@@ -51,12 +51,22 @@ tokenizers = pytest.importorskip("tokenizers")
 # These packages import their classes on first use. Forked ranks inherit them.
 TRAINERS = {name: getattr(trl, f"{name}Trainer") for name in ("SFT", "DPO", "KTO", "Reward")}
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
-    "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
-    "ignore:This DataLoader will create",  # more workers than cores
-    "ignore:Grad strides do not match bucket view strides",  # SegFormer causes this in plain DDP.
-)
+pytestmark = [
+    pytest.mark.filterwarnings(
+        "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
+        "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
+        "ignore:This DataLoader will create",  # more workers than cores
+        "ignore:Grad strides do not match bucket view strides",  # SegFormer causes this in plain DDP.
+    ),
+    pytest.mark.slow_except(
+        "test_equals_one_process[ranks=2-plain]",
+        "test_equals_one_process[ranks=2-sft]",
+        "test_domain_parallel[ranks=2-classification]",
+        "test_a_plain_loop[ranks=2]",
+        "test_a_forgotten_line_raises",
+        "test_another_object_raises",
+    ),
+]
 
 Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

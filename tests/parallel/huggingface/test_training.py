@@ -124,6 +124,7 @@ def make_trainer(world_size: int, **options: Any) -> pl.Trainer:
     )
 
 
+@pytest.mark.slow_except("ranks=3")
 @pytest.mark.ranks(3, 4, timeout=120)
 def test_trainer_with_accumulation_checkpointing_and_validation(world_size: int) -> None:
     module = FineTune()
@@ -147,6 +148,7 @@ def test_fabric(world_size: int) -> None:
         train(model, fabric.setup_dataloaders(DataLoader(DATASET)))
 
 
+@pytest.mark.slow_except("ranks=2-lightning-gemma3")
 @pytest.mark.parametrize(
     ("runtime", "name"),
     [
@@ -184,6 +186,7 @@ def test_ulysses_hybrid_and_vision_language_models(runtime: str, name: str) -> N
     assert relative_error(weights(original) - weights(model), 0.5 * gradient) < 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4, timeout=120)
 def test_fsdp2_must_reduce_over_the_context_axis() -> None:
     exchange = Exchange(topology, RawDDPAdapter())

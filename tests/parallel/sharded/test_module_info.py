@@ -38,6 +38,7 @@ def modules(step: int = 1) -> Iterator[tuple[str, list[Call]]]:
         yield f"{info.name}.eval", list(calls_of(info, training=False))
 
 
+@pytest.mark.slow
 @in_own_process
 def test_some_modules() -> None:
     results = sweep(modules(step=4), calls=1, cases=1)

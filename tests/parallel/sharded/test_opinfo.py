@@ -54,6 +54,7 @@ def operations(step: int = 1) -> Iterator[tuple[str, list[Call]]]:
         yield op.full_name, list(calls_of(op))
 
 
+@pytest.mark.slow
 @in_own_process
 def test_some_operations() -> None:
     results = sweep(operations(step=4), calls=1, cases=1)

@@ -286,6 +286,7 @@ def on_one_rank(adapter: Adapter, writer: Writer, order: int) -> dict[str, list[
     return run(writer, order, split)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start", [0, *(pytest.param(n, marks=pytest.mark.matrix) for n in range(25, 1000, 25))]
 )

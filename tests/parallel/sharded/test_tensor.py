@@ -300,6 +300,7 @@ assert after[0] != before[0] and after[1] != before[1], "this test does not see 
 """
 
 
+@pytest.mark.slow
 def test_importing_changes_nothing_in_torch(pytestconfig: pytest.Config) -> None:
     command = [sys.executable, "-c", IMPORT_AND_USE]
     subprocess.run(command, cwd=pytestconfig.rootpath, timeout=200, check=True)

@@ -147,6 +147,7 @@ def test_dropout_is_independent_between_shards() -> None:
     assert len(exchange.all_gather(torch.rand(1)).unique()) == 1  # The generators still agree.
 
 
+@pytest.mark.slow_except("samples")
 @pytest.mark.parametrize("dim", [0, 1, 2], ids=["samples", "heads", "tokens"])
 def test_empty_shards_need_no_gather(dim: int) -> None:
     def attend(query: Tensor, key: Tensor, value: Tensor, **options: Any) -> Tensor:
@@ -199,6 +200,7 @@ def test_bias_for_each_head_divides_the_saved_memory(is_learned: bool) -> None:
     assert sum(simulate(4, program)) == saved_bytes(partial(attention, query, key, value, bias))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_padded", [False, True])
 def test_encoder_of_t5_is_exact_and_divides_its_memory(is_padded: bool) -> None:
     from transformers import T5Config, T5EncoderModel

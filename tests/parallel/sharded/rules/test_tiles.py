@@ -63,6 +63,7 @@ def random_window_function(rng: random.Random, ndim: int) -> Function:
     return rng.choice(functions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [80, pytest.param(1500, marks=pytest.mark.matrix)])
 def test_random_window_operations(count: int) -> None:
     for seed in range(count):
