@@ -56,7 +56,7 @@ pytestmark = [
         "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
         "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
         "ignore:This DataLoader will create",  # more workers than cores
-        "ignore:Grad strides do not match bucket view strides",  # SegFormer causes this in plain DDP.
+        "ignore:Grad strides do not match bucket view strides",  # SegFormer, also in plain DDP
     ),
     pytest.mark.slow_except(
         "test_equals_one_process[ranks=2-plain]",
