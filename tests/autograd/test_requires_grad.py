@@ -454,6 +454,7 @@ def check_compiled_ranks_meet_eager_ones(compiled: Collection[int]) -> None:
         assert_close(x.grad, expected if trainable[rank] else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [{0}, {1, 2}], ids=str)
 @pytest.mark.ranks(3, timeout=200)
 def test_compiled_ranks_meet_eager_ones(compiled: set[int]) -> None:

@@ -120,6 +120,7 @@ def test_backward_of_a_composite_operation_meets_only_that_of_the_same_call(name
         simulate(3, program, True)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_compiled_and_eager_ranks_share_a_checkpoint(rank: int) -> None:
     """A rank runs eagerly once it has hit the recompile limit, which its peers may not have."""

@@ -190,6 +190,7 @@ def test_selective_checkpointing_preserves_gradients(size: int, recomputed: Any)
     assert simulate(size, program) == [48.0] * size
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=200)
 def test_compiled_matches_eager() -> None:
     exchange = grid(RawDDPAdapter())

@@ -91,6 +91,7 @@ def test_key_order_and_opaque_static_data_may_differ_between_ranks(kind: Any) ->
     simulate(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())

@@ -56,6 +56,7 @@ def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
     check_model(*make_job()[:2], shape)
 
 
+@pytest.mark.slow_except("3-(2, 2, 2)")
 @pytest.mark.parametrize(
     ("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2)), (3, (2, 2, 2))], ids=str
 )
