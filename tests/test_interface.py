@@ -79,8 +79,8 @@ def test_public_members_of_exchange() -> None:
     assert members == set(EXCHANGE_MEMBERS.split())
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # Without a cache, mypy first analyzes torch and Lightning.
+@pytest.mark.slow
 def test_mypy_accepts_valid_calls_and_rejects_invalid_ones() -> None:
     # Running in the root directory shares the settings and the cache of `make lint`.
     command = [sys.executable, "-m", "mypy", "tests/support/typed_calls.py"]

@@ -40,14 +40,14 @@ from tests.support.language_models import (
 )
 from tests.support.sharded import gather_debug_mode
 
+HOW_TO = Path(__file__).parents[3] / "docs/howto/context_parallel.md"
+ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
+BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
+
 pytestmark = pytest.mark.slow_except(
     "test_architecture_behaves_as_documented[mistral]",
     "test_architectures_that_the_ring_cannot_serve[{'size': 3}-qwen3_5_text]",
 )
-
-HOW_TO = Path(__file__).parents[3] / "docs/howto/context_parallel.md"
-ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
-BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
 
 
 def documented_architectures() -> list[Any]:
