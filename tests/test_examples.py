@@ -28,6 +28,7 @@ def outputs(path: Path) -> list[str]:
     return printed
 
 
+@pytest.mark.slow
 def test_saved_notebook_output_is_current(tmp_path: Path) -> None:
     result = tmp_path / "result.ipynb"
     execute = "from nbclient.cli import main; main()"

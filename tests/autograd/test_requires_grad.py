@@ -318,6 +318,7 @@ def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.Monke
         run()
 
 
+@pytest.mark.slow_except("ranks=2-grad mode")
 @pytest.mark.filterwarnings("ignore:None of the inputs")
 @pytest.mark.parametrize(
     "difference", ["grad mode", "no checkpoint", "reentrant", "reentrant no_grad"]
@@ -453,6 +454,7 @@ def check_compiled_ranks_meet_eager_ones(compiled: Collection[int]) -> None:
         assert_close(x.grad, expected if trainable[rank] else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [{0}, {1, 2}], ids=str)
 @pytest.mark.ranks(3, timeout=200)
 def test_compiled_ranks_meet_eager_ones(compiled: set[int]) -> None:

@@ -90,6 +90,7 @@ def test_rows_of_a_mesh_may_run_different_numbers_of_exchanges() -> None:
     assert simulate(4, program) == [4] * 4
 
 
+@pytest.mark.slow_except("ranks=2-False")
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.ranks(2)
 def test_backward_meets_only_the_backward_of_the_same_exchange(rank: int, compiled: bool) -> None:
@@ -119,6 +120,7 @@ def test_backward_of_a_composite_operation_meets_only_that_of_the_same_call(name
         simulate(3, program, True)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_compiled_and_eager_ranks_share_a_checkpoint(rank: int) -> None:
     """A rank runs eagerly once it has hit the recompile limit, which its peers may not have."""
@@ -145,6 +147,7 @@ def test_grad_mode_of_the_start_decides(mode: Callable[[], AbstractContextManage
     simulate(2, program)
 
 
+@pytest.mark.slow_except("ranks=2-on")
 @pytest.mark.parametrize("same_host", ["on", "off"])
 @pytest.mark.ranks(2)
 def test_wait_does_not_depend_on_the_wait_of_the_peer(
