@@ -416,8 +416,8 @@ def _check_out(exchange: Exchange, x: Tensor, halos: Sequence[_Halo], out: Tenso
     """Check that ``out`` can hold the result, and aliases ``x`` only if ``x`` is its interior."""
     expected = (_padded_shape(x, halos), x.dtype, x.device, False)
     actual = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
-    is_expanded = 0 in out.stride()
-    if actual != expected or is_expanded or transforms_active():
+    # An expanded tensor has a stride of 0.
+    if actual != expected or 0 in out.stride() or transforms_active():
         message = (
             "out= cannot be used in torch.func transforms, and must be a"
             f" non-expanded tensor with (shape, dtype, device, requires_grad) = {expected}"
