@@ -302,7 +302,7 @@ class Exchange(Generic[TopologyT_co]):
             (time that the host was blocked). Each also appears per operation, as in
             ``shift/bytes``. Local copies and control messages are not counted.
         """
-        self.endpoint.bind()
+        self.endpoint.communicator  # noqa: B018 - This binds, as in `topology`.
         total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
         for operation, counted in list(self.endpoint.statistics.items()):
             for name, value in counted.as_dict().items():
@@ -342,22 +342,21 @@ class Exchange(Generic[TopologyT_co]):
     ) -> None:
         is_clean_exit = isinstance(error, SystemExit) and not error.code
         if error is None or is_clean_exit:
-            self.endpoint.close_and_report()
+            with self.endpoint.reporting_errors():
+                self.close()
         else:
             self.endpoint.close(error)
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the endpoint, because a process group cannot be copied. A copy binds again."""
-        state = dict(self.__dict__)
-        endpoint = state.pop("endpoint")
-        state["settings"] = endpoint.settings
-        state["flags"] = {name: getattr(endpoint, name) for name in _COPIED_FLAGS}
-        return state
+        flags = {name: getattr(self.endpoint, name) for name in _COPIED_FLAGS}
+        return {**vars(self), "endpoint": (self.endpoint.settings, flags)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.endpoint = Endpoint(self, state.pop("settings"))
-        vars(self.endpoint).update(state.pop("flags"))
+        settings, flags = state["endpoint"]
         vars(self).update(state)
+        self.endpoint = Endpoint(self, settings)
+        vars(self.endpoint).update(flags)
 
     if not TYPE_CHECKING:  # A type checker should keep reporting these mistakes.
 

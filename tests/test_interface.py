@@ -93,6 +93,12 @@ def test_public_members_of_exchange() -> None:
     assert members == set(EXCHANGE_MEMBERS.split())
 
 
+def run_script(script: str) -> str:
+    """Return the output of a new interpreter, which has not imported what the tests have."""
+    command = [sys.executable, "-c", textwrap.dedent(script)]
+    return subprocess.check_output(command, cwd=ROOT, text=True, timeout=120).strip()
+
+
 def test_eager_exchanges_do_not_import_dynamo() -> None:
     script = """
         import sys, torch
@@ -109,9 +115,42 @@ def test_eager_exchanges_do_not_import_dynamo() -> None:
         simulate(2, program)
         print(sorted({"torch._dynamo", "sympy"} & set(sys.modules)))
     """
-    command = [sys.executable, "-c", textwrap.dedent(script)]
-    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
-    assert output.strip() == "[]"
+    assert run_script(script) == "[]"
+
+
+@pytest.mark.slow
+def test_importing_dynamo_later_does_not_keep_the_default_group_alive() -> None:
+    script = """
+        import gc, weakref, torch, torch.distributed as dist
+        import collectives
+
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        group = weakref.ref(dist.group.WORLD)
+        torch.optim.SGD([torch.ones(1)])  # This imports Dynamo.
+        dist.destroy_process_group()
+        gc.collect()
+        print(group())
+    """
+    assert run_script(script) == "None"
+
+
+def test_stats_binds_in_compiled_code() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    add_count = torch.compile(lambda x: x + exchange.stats()["exchanges"], backend="eager")
+    assert add_count(torch.ones(1)).item() == 1
+
+
+def test_subclass_keeps_its_attributes_and_its_close() -> None:
+    class Logged(Exchange):
+        settings = "open"
+
+        def close(self) -> None:
+            self.settings = "closed"
+            super().close()
+
+    with Logged(Ring, RawDDPAdapter(device="cpu")) as exchange:
+        pass
+    assert copy.deepcopy(exchange).settings == "closed"
 
 
 def test_shallow_copy_of_an_exchange_is_independent() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 import zlib
 from collections import defaultdict
+from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -19,7 +20,7 @@ from .registry import registry
 from .statistics import Statistics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from ..runtime.context import Adapter
     from .call import Call
@@ -150,11 +151,12 @@ class Endpoint:
         communicator.progress.closed.append(self.sequence_numbers)
         communicator.run_deferred()
 
-    def close_and_report(self) -> None:
-        """Call :meth:`close`, and tell the other ranks if that raises."""
+    @contextmanager
+    def reporting_errors(self) -> Iterator[None]:
+        """Tell the other ranks of an exception in this block, even if it closes the endpoint."""
         communicator = self._bound
         try:
-            self.close()
+            yield
         except BaseException as error:
             if communicator is not None:
                 _report(communicator, error)

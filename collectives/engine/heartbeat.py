@@ -28,7 +28,7 @@ from ..utils.records import encode, parse
 from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
 from .diagnosis import remedy_for_absence
-from .progress import USUAL_TIMEOUT, Cause, RankStatus, Status
+from .progress import USUAL_TIMEOUT, Cause, PublishedStatus, Status
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Straggler(NamedTuple):
         return self.asker, self.rank
 
     @classmethod
-    def from_chain(cls, chain: Sequence[RankStatus]) -> Straggler:
+    def from_chain(cls, chain: Sequence[PublishedStatus]) -> Straggler:
         """Describe the end of a chain of ranks, each of which waits for the next."""
         for _, status in chain:
             if status.broken_link is not None:
@@ -315,7 +315,7 @@ class Heartbeat:
             return Straggler("unknown", self._rank, "the ranks are connecting")
         chain = self._watchdog.chain_of(wait)
         if not chain:
-            chain = [RankStatus(peer, Status())]
+            chain = [PublishedStatus(peer, Status())]
         published = chain[0].status
         # gloo sends nothing while it connects, so only the store knows about such a rank.
         if wait.is_connecting or published.is_connecting:

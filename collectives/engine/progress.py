@@ -129,7 +129,7 @@ class Status(NamedTuple):
         return f"{text}.\n{remedy_for_absence(self.description)}"
 
 
-class RankStatus(NamedTuple):
+class PublishedStatus(NamedTuple):
     """A rank, and the status that it has published."""
 
     rank: int

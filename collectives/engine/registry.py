@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
+# Dynamo imports this module, whose default arguments capture the default process group if there is
+# one. That group, and its sockets, would then outlive destroy_process_group().
+import torch.distributed.nn.functional
+
 from ..errors import ContextError
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank

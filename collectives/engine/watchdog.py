@@ -41,7 +41,7 @@ from ..utils.timeouts import patience, start_daemon
 from .description import digest, format_ranks
 from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
 from .envelope import truncate
-from .progress import Cause, RankStatus, Status
+from .progress import Cause, PublishedStatus, Status
 from .store import StoreHealth
 
 if TYPE_CHECKING:
@@ -83,11 +83,11 @@ class _Holder(NamedTuple):
     sequence_number: int
 
 
-class _Chain(NamedTuple):
+class _WaitChain(NamedTuple):
     """A wait of this rank, and the ranks that a poll has found it to depend on."""
 
     wait: Wait | None
-    ranks: list[RankStatus]
+    ranks: list[PublishedStatus]
 
 
 class Watchdog:
@@ -122,7 +122,7 @@ class Watchdog:
         self._activity: object = None  # The exchange and the wait that the last poll saw.
         self._quiet_since = 0.0
         self._next_poll = 0.0
-        self._chain = _Chain(wait=None, ranks=[])
+        self._chain = _WaitChain(wait=None, ranks=[])
         self._has_warned = False
         self._stopped = threading.Event()
 
@@ -176,7 +176,7 @@ class Watchdog:
                 return
             time.sleep(_READERS_POLL_INTERVAL)
 
-    def chain_of(self, wait: Wait) -> list[RankStatus]:
+    def chain_of(self, wait: Wait) -> list[PublishedStatus]:
         """Return the peer of this wait with its status at the last poll. This never blocks.
 
         If this rank or its peer is connecting, no heartbeats pass between them. The list then goes
@@ -227,7 +227,7 @@ class Watchdog:
             cause = self._read(Cause, "cause") or self._check_peer(status, wait)
         return cause or self._find_cycle(status)
 
-    def _blocked_rank(self, question: str) -> RankStatus | None:
+    def _blocked_rank(self, question: str) -> PublishedStatus | None:
         """Return the rank that has asked, if it waits for something that this one has not sent.
 
         Args:
@@ -245,7 +245,7 @@ class Watchdog:
             last_sent = self._progress.last_sent.get(rank, 0)
         if last_sent >= waiter.sequence_number:
             return None
-        return RankStatus(rank, waiter)
+        return PublishedStatus(rank, waiter)
 
     # ---- streams ---------------------------------------------------------------------------------
 
@@ -312,10 +312,10 @@ class Watchdog:
         if wait.peer is None:
             return None
         peer_status = self._get_status(wait.peer)
-        ranks = [RankStatus(wait.peer, peer_status)]
+        ranks = [PublishedStatus(wait.peer, peer_status)]
         if wait.is_connecting or peer_status.is_connecting:
             ranks = list(self._follow(status))
-        self._chain = _Chain(wait, ranks)
+        self._chain = _WaitChain(wait, ranks)
 
         exit_reason = peer_status.exit_reason
         if exit_reason and wait.is_connecting:  # The peer may be gone, and unable to answer.
@@ -345,7 +345,7 @@ class Watchdog:
         these waits can end before the next one does, then none of them has ended. The wait of a
         stream need not block its host, but the cycle still proves that the calls are out of order.
         """
-        cycle = [RankStatus(self._rank, status)]
+        cycle = [PublishedStatus(self._rank, status)]
         for member in self._follow(status):
             # It is enough if one rank finds the cycle, so leave that to the one with the smallest
             # digest. Digests are in a random order, so most ranks stop after a few statuses.
@@ -366,7 +366,7 @@ class Watchdog:
             return None
         return Cause("ExchangeMismatch", self._rank, _describe_cycle(cycle))
 
-    def _follow(self, status: Status) -> Iterator[RankStatus]:
+    def _follow(self, status: Status) -> Iterator[PublishedStatus]:
         """Yield the rank that ``status`` waits for, the one that this rank waits for, and so on."""
         visited = {self._rank}
         while len(visited) < _MAX_HOPS:
@@ -375,7 +375,7 @@ class Watchdog:
                 return
             visited.add(rank)
             status = self._get_status(rank)
-            yield RankStatus(rank, status)
+            yield PublishedStatus(rank, status)
 
     # ---- store access ----------------------------------------------------------------------------
 
@@ -448,7 +448,7 @@ def _pairs_around(cycle: list[T]) -> list[tuple[T, T]]:
     return list(zip(cycle, successors, strict=True))
 
 
-def _describe_cycle(cycle: list[RankStatus]) -> str:
+def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     """Return the error message for a cycle that begins with this rank."""
     ranks = sorted(member.rank for member in cycle)
     waiting = f"{format_ranks(ranks)} are waiting for each other"
@@ -464,7 +464,7 @@ def _describe_cycle(cycle: list[RankStatus]) -> str:
     return text
 
 
-def _diagnose_cycle(cycle: list[RankStatus]) -> Diagnosis | None:
+def _diagnose_cycle(cycle: list[PublishedStatus]) -> Diagnosis | None:
     """Return the most telling difference between the calls of a rank and of its peer."""
     sides = [Side(rank, status.description) for rank, status in cycle]
     in_same_step = []

@@ -479,7 +479,7 @@ class _Problem(NamedTuple):
     is_grouped: bool
 
 
-class _Comparison(NamedTuple):
+class _KernelResults(NamedTuple):
     """The results of a kernel and the right ones, in the order of ``_RESULT_NAMES``."""
 
     actual: Tensors
@@ -488,7 +488,7 @@ class _Comparison(NamedTuple):
 
 def _passes(
     name: str,
-    compare: Callable[[_Problem, bool], _Comparison],
+    compare: Callable[[_Problem, bool], _KernelResults],
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -521,19 +521,19 @@ def _compare_dense(
     kernel: Kernel,
     problem: _Problem,
     is_causal: bool,  # noqa: FBT001
-) -> _Comparison:
+) -> _KernelResults:
     queries, keys = _TEST_LENGTHS[is_causal][0]
     inputs = _test_inputs(problem, batch_size=2, queries=queries, keys=keys)
     tiles = [_as_tile(x, problem) for x in inputs]
     actual = _run_test(kernel, tiles, is_causal=is_causal)
     expected = _run_test(_UNFUSED, inputs, is_causal=is_causal)
-    return _Comparison(actual, expected)
+    return _KernelResults(actual, expected)
 
 
 def _compare_packed(
     problem: _Problem,
     is_causal: bool,  # noqa: FBT001
-) -> _Comparison:
+) -> _KernelResults:
     query_counts = []
     key_counts = []
     sequences = []
@@ -550,7 +550,7 @@ def _compare_packed(
     packed = [_as_tile(x, problem) for x in _concatenate(sequences)]
     actual = _run_test(kernel, packed, is_causal=is_causal)
     expected = _concatenate(results)
-    return _Comparison(actual, expected)
+    return _KernelResults(actual, expected)
 
 
 def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:

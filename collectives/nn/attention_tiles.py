@@ -71,7 +71,7 @@ class Segment(NamedTuple):
         return slice(start, stop)
 
 
-class _Piece(NamedTuple):
+class _GlobalTile(NamedTuple):
     """A tile in global positions, which may be empty."""
 
     queries: range
@@ -239,7 +239,7 @@ def _cover(
                 )
 
 
-def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Piece]:
+def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_GlobalTile]:
     """Cover the pairs with ``query - left <= key <= query + right``; some pieces may be empty.
 
     The queries are cut into strips, in which each edge of the band is either diagonal or vertical.
@@ -280,13 +280,13 @@ def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Pi
         if is_right_diagonal:
             full_stop = right_edge
             lower_keys = range(right_edge, right_edge + height)
-            yield _Piece(strip, lower_keys, "lower")
+            yield _GlobalTile(strip, lower_keys, "lower")
         if is_left_diagonal:
             full_start = left_edge + height - 1
             upper_keys = range(left_edge, full_start)
-            yield _Piece(strip[:-1], upper_keys, "upper")
+            yield _GlobalTile(strip[:-1], upper_keys, "upper")
         full_keys = range(full_start, full_stop)
-        yield _Piece(strip, full_keys, "full")
+        yield _GlobalTile(strip, full_keys, "full")
         start = stop
 
 

@@ -17,7 +17,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # not in __al
 
 from ..transport import interfaces
 from ..transport.address import default_address, external_addresses, gloo_interfaces
-from ..transport.interfaces import Endpoint, family_of, is_loopback
+from ..transport.interfaces import SocketAddress, family_of, is_loopback
 from .finding import Finding
 
 # These limit the sockets that a rank opens at once.
@@ -28,7 +28,7 @@ _MAX_ALTERNATIVES = 8
 class Listener(NamedTuple):
     """A listening socket, and the name of its interface."""
 
-    endpoint: Endpoint
+    endpoint: SocketAddress
     interface: str
 
 

@@ -32,7 +32,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  
 from ..utils import records
 from ..utils.reporting import RankAndSize, at_rank
 from . import interfaces
-from .interfaces import Endpoint, InterfaceAddress, family_of, is_loopback
+from .interfaces import InterfaceAddress, SocketAddress, family_of, is_loopback
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -371,7 +371,7 @@ class AddressSearch:
         unreachable: dict[str, list[str]] = defaultdict(list)
         for rank, host in neighbors.items():
             key = self._key("endpoints", rank)
-            endpoints = self._read(list[Endpoint], key)
+            endpoints = self._read(list[SocketAddress], key)
             endpoints = endpoints[:_MAX_CANDIDATES]  # Anyone may have written this list.
             failures = interfaces.probe(endpoints, self._probe_seconds, needs_one=True)
             unreachable[host] += [endpoint.address for endpoint in failures]

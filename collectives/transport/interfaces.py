@@ -30,7 +30,7 @@ class InterfaceAddress(NamedTuple):
     address: str
 
 
-class Endpoint(NamedTuple):
+class SocketAddress(NamedTuple):
     """The IP address and the port of a listening socket."""
 
     address: str
@@ -141,7 +141,7 @@ def network_identity() -> str:
     return sha256(repr(facts).encode()).hexdigest()[:16]
 
 
-def listen(addresses: Iterable[str], sockets: ExitStack) -> list[Endpoint]:
+def listen(addresses: Iterable[str], sockets: ExitStack) -> list[SocketAddress]:
     """Listen on a free port of each address, until ``sockets`` is closed.
 
     The kernel completes the connections of :func:`probe`. They are never accepted or read.
@@ -152,13 +152,13 @@ def listen(addresses: Iterable[str], sockets: ExitStack) -> list[Endpoint]:
             server = socket.create_server((address, 0), family=family_of(address))
             sockets.enter_context(server)
             port = server.getsockname()[1]
-            endpoints.append(Endpoint(address, port))
+            endpoints.append(SocketAddress(address, port))
     return endpoints
 
 
 def probe(
-    endpoints: Sequence[Endpoint], timeout: float, *, needs_one: bool = False
-) -> dict[Endpoint, str]:
+    endpoints: Sequence[SocketAddress], timeout: float, *, needs_one: bool = False
+) -> dict[SocketAddress, str]:
     """Connect to endpoints on other hosts, all at once, and return the reason for each failure.
 
     Args:
@@ -202,7 +202,7 @@ def probe(
     return failures
 
 
-def _check_remote(endpoint: Endpoint, own_addresses: Collection[str]) -> str:
+def _check_remote(endpoint: SocketAddress, own_addresses: Collection[str]) -> str:
     """Return why an endpoint from another rank cannot lead to its host, or an empty string."""
     try:
         address = ipaddress.ip_address(endpoint.address)
@@ -218,7 +218,7 @@ def _check_remote(endpoint: Endpoint, own_addresses: Collection[str]) -> str:
     return ""
 
 
-def _start_connecting(endpoint: Endpoint, sockets: ExitStack) -> socket.socket:
+def _start_connecting(endpoint: SocketAddress, sockets: ExitStack) -> socket.socket:
     client = sockets.enter_context(socket.socket(family_of(endpoint.address)))
     client.settimeout(0)
     with suppress(BlockingIOError):

@@ -245,7 +245,10 @@ def inline_or_skip(function: F) -> F:
 
 
 def hide_from_dynamo(function: F, reason: str | None) -> F:
-    """Do what ``torch.compiler.disable`` does, without importing Dynamo."""
+    """Like ``torch.compiler.disable``, but without importing Dynamo.
+
+    Unlike there, passing the result itself to ``torch.compile`` does not compile the function.
+    """
 
     @wraps(function)
     @inline_or_skip

@@ -45,7 +45,7 @@ from collectives.tools.finding import Finding
 from collectives.tools.reachability import Attempt, Listener, Network
 from collectives.training import agreement
 from collectives.transport import address, interfaces
-from collectives.transport.interfaces import Endpoint
+from collectives.transport.interfaces import SocketAddress
 from collectives.utils import torch_internals
 from collectives.utils.records import (
     MAX_RECORD_BYTES,
@@ -337,7 +337,7 @@ def test_any_value_under_a_key_of_the_fsdp2_check(key: str, data: st.DataObject)
 def test_any_report_to_the_doctor(data: st.DataObject) -> None:
     with mock.patch("collectives.tools.doctor._CHECKS", []):
         job = Checkup(Launch("test", 0, 2, 0, 0, one_host=True, job=""), 20.0)
-    listener = Listener(Endpoint("192.0.2.1", 5000), "eth0")
+    listener = Listener(SocketAddress("192.0.2.1", 5000), "eth0")
     report = job.report._replace(
         findings=(Finding("a problem", "a remedy"),),
         network=Network("host", listener, "a reason", [listener], "1-2"),

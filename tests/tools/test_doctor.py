@@ -27,7 +27,7 @@ from collectives.tools import doctor
 from collectives.tools.bench import measure_pairs
 from collectives.tools.doctor import Checkup, RankStatus
 from collectives.tools.reachability import Attempt, Listener, Network
-from collectives.transport.interfaces import Endpoint
+from collectives.transport.interfaces import SocketAddress
 
 PAIR = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 
@@ -163,10 +163,10 @@ def test_failed_test_exchange_is_reported(rank: int, tmp_path: Path) -> None:
 
 
 def test_loopback_address_in_multi_host_job_is_reported() -> None:
-    loopback = Listener(Endpoint("127.0.1.1", 40000), "lo")
+    loopback = Listener(SocketAddress("127.0.1.1", 40000), "lo")
     alternatives = [
-        Listener(Endpoint("172.17.0.1", 40001), "docker0"),
-        Listener(Endpoint("192.0.2.1", 40002), "eth1"),
+        Listener(SocketAddress("172.17.0.1", 40001), "docker0"),
+        Listener(SocketAddress("192.0.2.1", 40002), "eth1"),
     ]
     network = Network("first", loopback, "the hostname resolves to it", alternatives, "1-2")
     attempt = Attempt(peer=0, failure="both hosts have this address", reachable_interfaces=["eth1"])

@@ -17,7 +17,7 @@ from torch.distributed import HashStore, PrefixStore  # type: ignore[attr-define
 
 from collectives.transport import address, interfaces
 from collectives.transport.address import AddressSearch, Candidates, Decision, Offer, decide
-from collectives.transport.interfaces import Endpoint, InterfaceAddress
+from collectives.transport.interfaces import InterfaceAddress, SocketAddress
 from collectives.utils.records import encode
 
 HOST = [
@@ -120,10 +120,14 @@ def test_addresses_of_this_machine_are_listed() -> None:
 
 @pytest.mark.parametrize(
     "endpoint",
-    [Endpoint("127.0.0.1", 80), Endpoint("example.invalid", 80), Endpoint("::1", 1 << 16)],
+    [
+        SocketAddress("127.0.0.1", 80),
+        SocketAddress("example.invalid", 80),
+        SocketAddress("::1", 1 << 16),
+    ],
 )
 def test_probe_opens_no_socket_for_an_endpoint_that_is_not_remote(
-    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+    endpoint: SocketAddress, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(socket, "socket")
     assert list(interfaces.probe([endpoint], timeout=1)) == [endpoint]
@@ -186,11 +190,13 @@ def search_on(
     opened: list[str] = []
     store = HashStore()
 
-    def listen(addresses: Iterable[str], _: ExitStack) -> list[Endpoint]:
+    def listen(addresses: Iterable[str], _: ExitStack) -> list[SocketAddress]:
         opened.extend(addresses)
-        return [Endpoint(x, 1) for x in addresses]
+        return [SocketAddress(x, 1) for x in addresses]
 
-    def probe(endpoints: Sequence[Endpoint], *_: object, **__: object) -> dict[Endpoint, str]:
+    def probe(
+        endpoints: Sequence[SocketAddress], *_: object, **__: object
+    ) -> dict[SocketAddress, str]:
         return {x: "no answer" for x in endpoints if x.address.startswith(dead_network)}
 
     def run(rank: int) -> str:
