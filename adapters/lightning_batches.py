@@ -24,9 +24,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from adapters.lightning_state import flatten_loaders
 from collectives.errors import ExchangeMismatch
-from collectives.integration import is_instance
+from collectives.integration import flatten_loaders, is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

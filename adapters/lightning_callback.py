@@ -1,9 +1,9 @@
 """The callback through which :class:`~adapters.lightning.LightningAdapter` follows a Trainer.
 
-:func:`install_callback` adds :class:`ExchangeHooks` to a run, and that class has the hooks in the
-order in which Lightning calls them. Where Lightning has no hook, the callback overrides a method of
-a loop or of the strategy until the run ends. Each such function takes the object and its original
-method, followed by the arguments of that method.
+:func:`install_callback` adds :class:`ExchangeHooks` to a run, and that class has the hooks. Where
+Lightning has no hook, the callback overrides a method of a loop or of the strategy until the run
+ends. Each such function takes the object and its original method, followed by the arguments of that
+method.
 """
 
 from __future__ import annotations

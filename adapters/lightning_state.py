@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
 from typing import Any
 
 from collectives import Context
-from collectives.integration import GroupChoice, complete_context
+from collectives.integration import GroupChoice, complete_context, flatten_loaders
 
 
 def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -> Context:
@@ -34,21 +33,6 @@ def running_loaders(trainer: Any) -> list[object]:
     else:
         loaders = trainer.val_dataloaders
     return [loader for loader in flatten_loaders(loaders) if loader is not None]
-
-
-def flatten_loaders(loaders: Any) -> list[object]:
-    """Return the loaders in nested containers. A subclass of a container may itself be a loader."""
-    is_named_tuple = isinstance(loaders, tuple) and hasattr(loaders, "_fields")
-    if type(loaders) in (dict, OrderedDict, defaultdict):
-        children = loaders.values()
-    elif type(loaders) in (list, tuple, deque) or is_named_tuple:
-        children = loaders
-    else:
-        return [loaders]
-    flat = []
-    for child in children:
-        flat += flatten_loaders(child)
-    return flat
 
 
 def count_evaluation_batches(trainer: Any, loader: object) -> int | None:

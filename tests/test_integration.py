@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -10,7 +11,8 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.errors import ExchangeError, PeerLost
-from collectives.integration import Tracker
+from collectives.integration import Tracker, flatten_loaders
+from collectives.utils.torch_internals import pytree
 
 
 def test_tracker_counts_traffic_but_keeps_nothing_of_a_freed_exchange() -> None:
@@ -45,3 +47,13 @@ def test_reported_exception_fails_ranks_that_wait_for_others(
         with pytest.raises(PeerLost, match="bad batch"):
             exchange.permute(torch.ones(1), [(2, 1)])
     torch.distributed.barrier()
+
+
+def test_loaders_in_a_registered_container_are_found() -> None:
+    @dataclass
+    class Loaders:
+        images: range
+        texts: range
+
+    pytree.register_dataclass(Loaders)
+    assert flatten_loaders([Loaders(range(1), range(2))]) == [range(1), range(2)]

@@ -24,6 +24,7 @@ framework that does not. :func:`leave_groups` reports an exception in groups tha
 **Following a training loop.** A :class:`Tracker` joins the loss, frees the graphs of a step,
 measures the traffic and reports exceptions. Through a :class:`Coordinator`, the ranks compare their
 progress between steps. A :class:`RollCall` tells beforehand whether all of them take part.
+:func:`flatten_loaders` finds the data loaders whose lengths they should compare.
 
 **Ranks that differ.** A :class:`DDPGuard` keeps ``DistributedDataParallel`` from hanging when ranks
 have or use different parameters. :func:`find_parts` returns what :func:`~collectives.rank_local`
@@ -44,7 +45,7 @@ from ..training.parts import find_parts
 from ..utils.classes import is_instance
 from ..utils.overrides import override, restore
 from .binding import complete_context, find_context
-from .coordination import Coordinator, RollCall
+from .coordination import Coordinator, RollCall, flatten_loaders
 from .job import Job, leave_groups
 from .models import DDPGuard, is_all_local, unsync_scaler
 from .tracker import Tracker
@@ -62,6 +63,7 @@ __all__ = [  # noqa: RUF022 - The reference lists them in this order.
     "Tracker",
     "Coordinator",
     "RollCall",
+    "flatten_loaders",
     # Ranks that differ
     "DDPGuard",
     "find_parts",

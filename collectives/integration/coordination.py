@@ -15,6 +15,7 @@ from ..training.agreement import PATIENCE, counters, gather_integers, make_patie
 from ..utils.records import add_to_counter
 from ..utils.reporting import rank_error
 from ..utils.settings import MAX_TIMEOUT
+from ..utils.torch_internals import pytree
 
 if TYPE_CHECKING:
     import torch
@@ -129,3 +130,14 @@ class RollCall:
             raise ContextError("RollCall: expected a default process group, got none")
         what = f"the count of {self._name} that rank {group.rank()} read from the store"
         return add_to_counter(counters(group), self._name, increment, what)
+
+
+def flatten_loaders(loaders: object) -> list[object]:
+    """Return the data loaders in nested containers, including those registered as pytrees.
+
+    Example:
+        >>> flatten_loaders({"images": range(4), "texts": [range(2), range(3)]})
+        [range(0, 4), range(0, 2), range(0, 3)]
+    """
+    leaves: list[object] = pytree.tree_leaves(loaders)
+    return leaves

@@ -116,7 +116,7 @@ def test_wait_fraction_leaves_out_the_time_of_validation(monkeypatch: pytest.Mon
     assert logger.series("wait_fraction") == dict.fromkeys([3, 7, 11, 15], 0.25)
 
 
-def count_only_calls(statistics: Any, *_: object) -> None:
+def count_only_calls(statistics: Any, *_: object, **__: object) -> None:
     statistics.exchanges += 1
 
 
