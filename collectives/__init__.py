@@ -15,8 +15,9 @@ rank. In a LightningModule::
         from_left, from_right = self.exchange.exchange(to_left=x, to_right=x)
         return (x * (from_left + from_right)).mean()
 
-Fabric has ``adapters.fabric.FabricAdapter``, and torchrun ``adapters.raw_ddp.RawDDPAdapter``. With
-these two, write ``exchange.join(loss).backward()``. To try a call, simulate the ranks:
+Fabric has ``adapters.fabric.FabricAdapter``, and torchrun ``adapters.raw_ddp.RawDDPAdapter``.
+There, join the loss yourself, as in ``fabric.backward(exchange.join(loss))`` or
+``exchange.join(loss).backward()``. To try a call, simulate the ranks:
 
     >>> import torch
     >>> from collectives import Exchange, Ring

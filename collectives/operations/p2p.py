@@ -66,8 +66,8 @@ pytree.register_pytree_node(
 )
 
 
-def _explain_positional_arguments(method: F) -> F:
-    """Show the right call to a user who passes both directions by position, which is ambiguous."""
+def _explain_directions(method: F) -> F:
+    """Show the right call to a user who passes the directions by position, or only one of them."""
     name = method.__name__
 
     @wraps(method)
@@ -76,6 +76,11 @@ def _explain_positional_arguments(method: F) -> F:
             raise TypeError(
                 f"{name}: the directions are keyword arguments; call"
                 f" exchange.{name}(to_left=a, to_right=b)"
+            )
+        if ("to_left" in kwargs) != ("to_right" in kwargs):
+            raise TypeError(
+                f"{name}: expected both to_left= and to_right=; pass None for the other direction,"
+                " or call exchange.shift(x)"
             )
         return method(self, **kwargs)
 
@@ -137,7 +142,7 @@ def shift(
     return cast("T", received)
 
 
-@_explain_positional_arguments
+@_explain_directions
 def exchange(
     self: Exchange,
     *,
@@ -255,7 +260,7 @@ def start_shift(
     return pending.then(lambda trees: cast("T", trees[0]))
 
 
-@_explain_positional_arguments
+@_explain_directions
 def start_exchange(
     self: Exchange,
     *,

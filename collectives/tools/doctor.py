@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple, NoReturn, TypeVar
@@ -85,6 +86,17 @@ def check_library_settings() -> Iterator[Finding]:
         check_settings()
     except ArgumentError as error:
         yield Finding(str(error), remedy="")
+
+
+def check_adapters_package() -> Iterator[Finding]:
+    """Warn if another package named ``adapters`` hides ours. This imports neither of them."""
+    spec = find_spec("adapters")
+    if spec is None:
+        return
+    directories = spec.submodule_search_locations or []
+    if not any(Path(directory, "raw_ddp.py").exists() for directory in directories):
+        message = f"the name adapters refers to {spec.origin}, which hides this library's adapters"
+        yield Finding(message, "rename it, or install this library without -e", problem=False)
 
 
 def check_address() -> Iterator[Finding]:
@@ -189,6 +201,7 @@ def check_gpu() -> Iterator[Finding]:
 _CHECKS = (
     check_launcher,
     check_library_settings,
+    check_adapters_package,
     check_address,
     check_interface,
     check_nccl_interface,

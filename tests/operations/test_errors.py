@@ -207,6 +207,7 @@ class Model(torch.nn.Module):
     [
         (lambda e: e.exchange(X, X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
         (lambda e: e.start_exchange(X, to_right=X), TypeError, "start_exchange(to_left=a,"),
+        (lambda e: e.exchange(to_left=X), TypeError, "exchange.shift(x)"),
         (lambda e: e(to_left=X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
         (lambda e: e.world_size, AttributeError, "exchange.size"),
         (

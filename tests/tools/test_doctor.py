@@ -74,6 +74,17 @@ def test_invalid_variable_is_reported_once(environ: dict[str, str], expected: st
     assert expected in problem
 
 
+def test_another_package_named_adapters_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert list(doctor.check_adapters_package()) == []
+    (tmp_path / "adapters.py").write_text("raise RuntimeError")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "adapters", raising=False)
+    (finding,) = doctor.check_adapters_package()
+    assert str(tmp_path) in finding.message
+
+
 def test_port_in_use_is_reported(listener: socket.socket) -> None:
     environ = {**PAIR, "MASTER_PORT": str(listener.getsockname()[1])}
     (problem,) = run_checks(environ)
