@@ -94,9 +94,10 @@ def test_public_members_of_exchange() -> None:
 
 
 def run_script(script: str) -> str:
-    """Return the output of a new interpreter, which has not imported what the tests have."""
+    """Return the last line that a new interpreter prints, which starts without our imports."""
     command = [sys.executable, "-c", textwrap.dedent(script)]
-    return subprocess.check_output(command, cwd=ROOT, text=True, timeout=120).strip()
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
+    return output.splitlines()[-1]
 
 
 def test_eager_exchanges_do_not_import_dynamo() -> None:

@@ -102,7 +102,8 @@ class CollectiveCall:
 
             steps = Steps(self._exchange, self._group, subject, indices, device, leaves)
             # Outside of its destination, gather returns no tensors.
-            for index, result in zip(indices, algorithm(steps, leaves, *arguments), strict=False):
+            for position, result in enumerate(algorithm(steps, leaves, *arguments)):
+                index = indices[position]
                 dtype = self.tensors[index].dtype
                 results[index] = result.to(dtype)
         in_order = [results[index] for index in range(len(results))]
