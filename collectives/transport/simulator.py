@@ -22,6 +22,7 @@ import torch
 
 from ..errors import ExchangeClosed, ExchangeMismatch
 from ..utils.reporting import RankAndSize, rank_error
+from ..utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
 from . import memory_of
 
 if TYPE_CHECKING:
@@ -122,6 +123,7 @@ class World:
         self._ready = deque(range(size))  # The ranks that can run.
         self._waiting: dict[int, Sequence[_PostedMessage]] = {}  # What each blocked rank waits for.
         self._running = 0  # The rank that has the turn.
+        self._initial_mode_flags = dispatch_mode_flags()
 
         self._error: _SharedError | None = None
         self._failure: BaseException | None = None  # The first exception that escaped a program.
@@ -330,8 +332,15 @@ class World:
                 return self._paused.get(timeout=0.5)
 
     def _pause(self, rank: int) -> None:
-        self._paused.put(None)
-        self._await_turn(rank)
+        # The ranks leave their dispatch modes in any order, so each needs flags of its own. One
+        # that stayed set would keep torch 2.9 from compiling anything afterward.
+        own_flags = dispatch_mode_flags()
+        set_dispatch_mode_flags(self._initial_mode_flags)
+        try:
+            self._paused.put(None)
+            self._await_turn(rank)
+        finally:
+            set_dispatch_mode_flags(own_flags)
 
     def _await_turn(self, rank: int) -> None:
         self._turns[rank].get()

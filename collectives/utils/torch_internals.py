@@ -530,6 +530,20 @@ def sdpa_backend(query: Tensor, key: Tensor, value: Tensor) -> SDPBackend:
 dispatch_modes_active = torch._C._len_torch_dispatch_stack
 disable_dispatch_modes = _python_dispatch._disable_current_modes
 
+# The stack of modes is thread-local, but these variables, which describe it, are global.
+_DISPATCH_MODE_FLAGS = [name for name in vars(_python_dispatch) if name.startswith("_is_in_")]
+
+
+def dispatch_mode_flags() -> dict[str, bool]:
+    """Return the variables that entering a dispatch mode sets, and that leaving it restores."""
+    return {name: getattr(_python_dispatch, name) for name in _DISPATCH_MODE_FLAGS}
+
+
+def set_dispatch_mode_flags(flags: Mapping[str, bool]) -> None:
+    """Restore a result of :func:`dispatch_mode_flags`."""
+    vars(_python_dispatch).update(flags)
+
+
 # No public function tells whether a profiler is running, and an unconditional record_function would
 # slow small exchanges down by a third.
 profiler_enabled: Callable[[], bool] = torch.autograd._profiler_enabled  # type: ignore[attr-defined]

@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from collectives import Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeMismatch, PeerLost
 from collectives.testing import SimulatedAdapter, Simulation, Traffic, check_adjoint, simulate
 from collectives.transport import Message, Work
+from collectives.utils.torch_internals import dispatch_mode_flags
 
 
 @pytest.fixture(autouse=True)
@@ -307,3 +309,16 @@ def test_check_adjoint_detects_a_wrong_gradient(size: int) -> None:
             check_adjoint(exchange, lambda x: exchange.shift(x + x.detach()), x)
 
     simulate(size, program)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_dispatch_modes_of_the_ranks_leave_no_trace(seed: int) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        assert not any(dispatch_mode_flags().values())
+        with FlopCounterMode(display=False):
+            exchange.shift(torch.ones(1))
+            assert any(dispatch_mode_flags().values())
+
+    simulate(3, program, seed=seed)
+    assert not any(dispatch_mode_flags().values())
