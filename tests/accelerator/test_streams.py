@@ -26,7 +26,7 @@ def delay_stream() -> None:
     torch.cuda._sleep(50_000_000)
 
 
-@accelerator.ranks(max(1, torch.cuda.device_count()))
+@accelerator.ranks(max(1, accelerator.count_gpus()))
 def test_exchange_waits_for_the_current_stream_on_all_gpus(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     with torch.cuda.stream(torch.cuda.Stream()):

@@ -12,6 +12,7 @@ the emulator, a test also fails if it is skipped, or if the emulator reports a f
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import inspect
 import os
@@ -78,6 +79,18 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
         return marked
 
     return decorate
+
+
+def count_gpus() -> int:
+    """Return the number of GPUs, without making the ranks that are forked later unusable.
+
+    Without a driver, torch asks the CUDA runtime, after which Lightning refuses to fork.
+    """
+    try:
+        ctypes.CDLL("libnvidia-ml.so.1")
+    except OSError:
+        return 0
+    return torch.cuda.device_count()
 
 
 def require(world_size: int) -> None:

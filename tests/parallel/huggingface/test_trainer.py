@@ -547,6 +547,7 @@ def test_a_scheduler_steps_once_per_replica(rank: int, world_size: int, tmp_path
 
 
 @pytest.mark.filterwarnings("ignore:.*Profiler clears events")
+@pytest.mark.filterwarnings("ignore:with_modules is deprecated")  # accelerate, on torch 2.16
 @ranks(4)
 def test_methods_that_read_the_global_state_count_replicas(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 4):
