@@ -39,12 +39,16 @@ The adapter for the Trainer of transformers also imports ``replicate_batches`` f
 ``collectives.parallel.integration``, so that the other adapters do not load ``parallel``.
 """
 
-from ..runtime.bind import GroupChoice, check_not_in_dataloader_worker
+from ..runtime.bind import (
+    GroupChoice,
+    check_not_in_dataloader_worker,
+    complete_context,
+    find_context,
+)
 from ..training.ddp import needs_ddp
 from ..training.parts import find_parts
 from ..utils.classes import is_instance
 from ..utils.overrides import override, restore
-from .binding import complete_context, find_context
 from .coordination import Coordinator, RollCall, flatten_loaders
 from .job import Job, leave_groups
 from .models import DDPGuard, is_all_local, unsync_scaler

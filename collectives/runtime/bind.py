@@ -1,7 +1,7 @@
 """Selects the process group of an adapter and validates it against ``torch.distributed``.
 
-All adapters go through :func:`bind`. It rejects configurations that would otherwise be silently
-wrong, such as launched processes that each run as an independent job.
+All adapters go through :func:`find_context` or :func:`complete_context`. These reject setups
+that would be silently wrong, such as launched processes that each run as an independent job.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class GroupAdapter:
     def context(self) -> Context:
         """Return the current rank, world size, device and process group."""
         hint = "Call torch.distributed.init_process_group() first"
-        return bind_torch(self._choice, "script", hint, device=self._device)
+        return find_context(self._choice, source="script", hint=hint, device=self._device)
 
 
 def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
@@ -159,22 +159,35 @@ def is_lightning_module(candidate: object) -> bool:
     return is_instance(candidate, "LightningModule")
 
 
-def bind_torch(
+def find_context(
     choice: GroupChoice,
+    *,
     source: str,
     hint: str,
-    *,
     device: torch.device | None = None,
     rank_and_size: tuple[int, int] | None = None,
 ) -> Context:
-    """Return the validated context of a process that uses ``torch.distributed`` directly.
+    """Return the context of this process according to ``torch.distributed`` and the launcher.
+
+    Without a launcher or a process group, it is that of a single process. Nothing is communicated.
 
     Args:
-        choice: The user's choice of process group.
-        source: The name of the runtime, for error messages.
-        hint: The remedy to suggest in error messages.
+        choice: The process group that the user has asked for.
+        source: The name of the framework in error messages, such as ``"Trainer"``.
+        hint: What error messages advise, as a sentence without its period.
         device: The device of the exchanged tensors. Defaults to that of the process group.
-        rank_and_size: The global rank and world size, if the user specified them.
+        rank_and_size: The global rank and the world size according to the framework, if it knows
+            them. They are compared with those of the default process group.
+
+    Raises:
+        ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or
+            if this process cannot use the chosen group.
+
+    Example:
+        >>> from collectives.integration import GroupChoice
+        >>> context = find_context(GroupChoice(), source="MyTrainer", hint="Call launch() first")
+        >>> context.rank, context.size
+        (0, 1)
     """
     if choice.alone:
         rank_and_size = (0, 1)
@@ -187,13 +200,36 @@ def bind_torch(
         size=size,
         local_rank=local_rank,
         node_rank=node_rank,
-        device=torch.device("cpu"),  # The real device depends on the group, which bind() finds.
+        device=torch.device("cpu"),  # The real device depends on the group, which is found next.
         group=None,
         source=source,
     )
-    context = bind(reported, choice, hint)
+    context = _bind(reported, choice, hint)
     device = _resolve_device(device, context.group)
     return replace(context, device=device)
+
+
+def complete_context(
+    reported: Context, choice: GroupChoice, *, hint: str, strategy: object = None
+) -> Context:
+    """Check what a framework reports about this process, and add the process group.
+
+    Args:
+        reported: The global rank, world size, local rank, node rank and device according to the
+            framework, with ``group=None``.
+        choice: The process group that the user has asked for.
+        hint: What error messages advise, as a sentence without its period.
+        strategy: The object whose ``device_mesh`` attribute, if it has one, is the ``DeviceMesh``
+            that the ``mesh_axis`` of ``choice`` refers to.
+
+    Returns:
+        A context with the chosen group, and with the rank and the size within that group.
+
+    Raises:
+        ContextError: As in :func:`find_context`.
+    """
+    reported = replace(reported, device=with_index(reported.device))
+    return _bind(reported, choice, hint=hint, strategy=strategy)
 
 
 def _default_rank_and_size() -> tuple[int, int]:
@@ -225,7 +261,7 @@ def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> 
     return with_index(device)
 
 
-def bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
+def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
     """Validate a runtime's context and fill in its process group.
 
     Args:

@@ -36,7 +36,7 @@ from ..engine.registry import registry
 from ..engine.rendezvous import Rendezvous
 from ..errors import ArgumentError, CollectivesError, ContextError
 from ..exchange import Exchange
-from ..runtime.bind import GroupChoice, bind_torch
+from ..runtime.bind import GroupChoice, find_context
 from ..runtime.context import Context
 from ..runtime.device import accelerator_kind, pick_device
 from ..runtime.launch import Launch, address_of, find_launch, unfinished_launch
@@ -580,7 +580,7 @@ class _DefaultGroup:
     """An adapter for the default process group."""
 
     def context(self) -> Context:
-        return bind_torch(GroupChoice(), "doctor", "")
+        return find_context(GroupChoice(), source="doctor", hint="")
 
 
 def _measure(exchange: Exchange, count: int) -> float:

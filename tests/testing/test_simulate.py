@@ -311,8 +311,9 @@ def test_check_adjoint_detects_a_wrong_gradient(size: int) -> None:
     simulate(size, program)
 
 
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
-def test_dispatch_modes_of_the_ranks_leave_no_trace(seed: int) -> None:
+def test_dispatch_modes_of_the_ranks_leave_no_trace(size: int, seed: int) -> None:
     def program(adapter: SimulatedAdapter) -> None:
         exchange = Exchange(Ring, adapter)
         assert not any(dispatch_mode_flags().values())
@@ -320,5 +321,5 @@ def test_dispatch_modes_of_the_ranks_leave_no_trace(seed: int) -> None:
             exchange.shift(torch.ones(1))
             assert any(dispatch_mode_flags().values())
 
-    simulate(3, program, seed=seed)
+    simulate(size, program, seed=seed)
     assert not any(dispatch_mode_flags().values())
