@@ -26,9 +26,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Apply ``slow_except`` to the tests of a module. A name that matches nothing is an error."""
     report = yield
+    if not isinstance(collector, pytest.Module):
+        return report  # The session reports only those tests that the command line names.
     tests = [node for node in report.result if isinstance(node, pytest.Function)]
     requested: set[str] = set()
     matched: set[str] = set()

@@ -164,6 +164,12 @@ def test_slow_except_marks_all_other_tests(pytester: pytest.Pytester) -> None:
     assert slow == {"test_other", "test_sizes[1]", "test_cases[a]"}
 
 
+@pytest.mark.parametrize("name", ["test_other", "test_sizes[2]", "test_cases[a]"])
+def test_slow_except_allows_selecting_one_test(pytester: pytest.Pytester, name: str) -> None:
+    path = pytester.makepyfile(HEADER + SLOW_EXCEPT)
+    run(pytester, SLOW_EXCEPT, "-p", "tests.support.slow", f"{path}::{name}", passed=1)
+
+
 def test_slow_except_rejects_an_unknown_name(pytester: pytest.Pytester) -> None:
     source = SLOW_EXCEPT.replace('slow_except("b")', 'slow_except("c")')
     output = run(pytester, source, "-p", "tests.support.slow", errors=1)
