@@ -135,6 +135,21 @@ def test_importing_dynamo_later_does_not_keep_the_default_group_alive() -> None:
     assert run_script(script) == "None"
 
 
+@pytest.mark.slow
+def test_importing_the_library_late_does_not_keep_the_default_group_alive() -> None:
+    script = """
+        import gc, weakref, torch.distributed as dist
+
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        group = weakref.ref(dist.group.WORLD)
+        import collectives
+        dist.destroy_process_group()
+        gc.collect()
+        print(group())
+    """
+    assert run_script(script) == "None"
+
+
 def test_stats_binds_in_compiled_code() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
     add_count = torch.compile(lambda x: x + exchange.stats()["exchanges"], backend="eager")

@@ -14,10 +14,6 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-# Dynamo imports this module, whose default arguments capture the default process group if there is
-# one. That group, and its sockets, would then outlive destroy_process_group().
-import torch.distributed.nn.functional
-
 from ..errors import ContextError
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
@@ -35,6 +31,11 @@ if TYPE_CHECKING:
     from ..runtime.context import Context
     from ..transport import Transport
     from .progress import Cause
+
+# Dynamo imports this module later, and its default arguments capture the default process group,
+# which then outlives destroy_process_group(). An import before there is a group prevents that.
+if not dist.is_initialized():
+    import torch.distributed.nn.functional
 
 _SIGNAL_GRACE = 0.4  # Seconds in which an exchange may still complete after Ctrl-C.
 _EXIT_GRACE = 20  # Whole seconds for the rest of the exit, if a thread is blocked in NCCL.

@@ -78,7 +78,7 @@ class Topology(ABC):
         """
         matrix = self.mixing_matrix()
         is_nonnegative = bool(matrix.min() >= 0)
-        return is_nonnegative and _rows_sum_to_one(matrix) and _rows_sum_to_one(matrix.T)
+        return is_nonnegative and _rows_sum_to_one(matrix) and _columns_sum_to_one(matrix)
 
     def spectral_gap(self) -> float:
         """Return 1 minus the second largest eigenvalue magnitude of the mixing matrix.
@@ -91,7 +91,7 @@ class Topology(ABC):
             TopologyError: Neither the rows nor the columns of the mixing matrix sum to 1.
         """
         matrix = self.mixing_matrix()
-        if not _rows_sum_to_one(matrix) and not _rows_sum_to_one(matrix.T):
+        if not _rows_sum_to_one(matrix) and not _columns_sum_to_one(matrix):
             raise TopologyError(
                 "spectral_gap: each rank's weights, including its self-weight, must sum to 1, got"
                 f" {matrix.sum(axis=1)}; omit self_weights= or use graph.metropolis()"
@@ -194,5 +194,10 @@ def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, .
 
 
 def _rows_sum_to_one(matrix: NDArray[np.float64]) -> bool:
-    errors = np.abs(matrix.sum(axis=1) - 1)
+    row_sums = matrix.sum(axis=1)
+    errors = np.abs(row_sums - 1)
     return bool(errors.max() <= ROUNDING)
+
+
+def _columns_sum_to_one(matrix: NDArray[np.float64]) -> bool:
+    return _rows_sum_to_one(matrix.T)

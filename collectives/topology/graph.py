@@ -275,7 +275,11 @@ def powers_of_two(size: int) -> list[int]:
 
 def shifted_edges(size: int, hop: int) -> list[tuple[int, int]]:
     """Return an edge from every rank to ``rank + hop``, wrapping around."""
-    return [(rank, (rank + hop) % size) for rank in range(size)]
+    edges = []
+    for rank in range(size):
+        destination = (rank + hop) % size
+        edges.append((rank, destination))
+    return edges
 
 
 def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:

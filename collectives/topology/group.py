@@ -82,7 +82,8 @@ def group_along(
         for member in ranks:
             lines.extend(mesh.along(index, member))
         ranks = lines
-    return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=ranks.index(rank))
+    position = ranks.index(rank)
+    return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=position)
 
 
 def whole_group(topology: Topology, rank: int) -> Group:

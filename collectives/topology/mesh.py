@@ -88,10 +88,8 @@ class Cartesian(Topology):
     def coords(self, rank: SupportsIndex) -> tuple[int, ...]:
         """Return the coordinate of ``rank`` on each axis."""
         rank = self._check_rank(rank)
-        coords = []
-        for axis, extent in enumerate(self.shape):
-            stride = self._stride(axis)
-            coords.append(rank // stride % extent)
+        ndim = len(self.shape)
+        coords = [self._coordinate(rank, axis) for axis in range(ndim)]
         return tuple(coords)
 
     def rank_of(self, coords: Sequence[SupportsIndex]) -> int:
@@ -115,7 +113,7 @@ class Cartesian(Topology):
         rank = self._check_rank(rank)
         extent = self.shape[index]
         stride = self._stride(index)
-        coordinate = rank // stride % extent
+        coordinate = self._coordinate(rank, index)
         first = rank - coordinate * stride
         end = first + extent * stride
         return tuple(range(first, end, stride))
@@ -165,13 +163,17 @@ class Cartesian(Topology):
         """
         extent = self.shape[axis]
         stride = self._stride(axis)
-        old_coordinate = rank // stride % extent
+        old_coordinate = self._coordinate(rank, axis)
         new_coordinate = old_coordinate + distance
         if self.periodic_axes[axis]:
             new_coordinate %= extent
         if not 0 <= new_coordinate < extent:
             return None
         return rank + (new_coordinate - old_coordinate) * stride
+
+    def _coordinate(self, rank: int, axis: int) -> int:
+        steps = rank // self._stride(axis)
+        return steps % self.shape[axis]
 
     def _stride(self, axis: int) -> int:
         """Return the difference between the ranks of two neighbors along ``axis``."""

@@ -48,12 +48,15 @@ def plot_edges(
     positions = _place_ranks(size, columns)
     xs, ys = zip(*positions, strict=True)
     left = min(xs) - _MARGIN
+    right = max(xs) + _MARGIN
     bottom = min(ys) - _MARGIN
-    panel_width = max(xs) + _MARGIN - left
-    height = max(ys) + _MARGIN - bottom
+    top = max(ys) + _MARGIN
+    panel_width = right - left
+    height = top - bottom
     width = panel_width * len(panels)
     if ax is None:
-        _, ax = pyplot.subplots(figsize=_figure_size(width, height), layout="constrained")
+        figsize = _figure_size(width, height)
+        _, ax = pyplot.subplots(figsize=figsize, layout="constrained")
     diameter = _rank_diameter(ax, width, height)
 
     for step, edges in enumerate(panels):
@@ -65,7 +68,7 @@ def plot_edges(
             ax.text(offset, bottom + 0.1, f"step {step}", color=_GRAY, ha="center")
     ax.set_title(title, size="medium")
     ax.set_xlim(left, left + width)
-    ax.set_ylim(bottom, bottom + height)
+    ax.set_ylim(bottom, top)
     ax.set_aspect("equal")
     ax.set_axis_off()
     return ax

@@ -52,7 +52,8 @@ class Schedule(Topology):
         for topology in given:
             if isinstance(topology, Topology) and not isinstance(topology, Schedule):
                 graphs.append(topology.to_graph())  # noqa: PERF401
-        if not graphs or len(graphs) != len(given):
+        has_invalid = len(graphs) != len(given)
+        if not graphs or has_invalid:
             raise TopologyError(
                 f"Schedule.cycle: expected at least one Graph, Mesh or Ring, got {given!r}"
             )
