@@ -128,7 +128,7 @@ def write_gpu_report(parts: Sequence[str], file: Path) -> list[str]:
         sections.append(f"## {part}\n\n{text}")
         # The file is written after each part, so that it survives a hang in a later one.
         file.write_text("\n\n".join(sections) + "\n", encoding="utf-8")
-    print(f"Wrote {file}. Please send it to us.")
+    print(f"Wrote {file}. Please attach it to an issue.")
     return failed
 
 

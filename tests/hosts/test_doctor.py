@@ -1,4 +1,4 @@
-"""The doctor must name the cause of a network problem, and its remedy must work (case C3)."""
+"""The doctor must name the cause of a network problem, and its remedy must work."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def add_dead_end(cluster: Cluster, host: int, name: str, address: str) -> None:
     cluster.run(host, *f"ip link set {name} up".split())
 
 
-# ---- NCCL (case C1) ------------------------------------------------------------------------------
+# ---- NCCL ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.accelerator
@@ -359,7 +359,7 @@ def test_adapter_points_to_the_doctor_where_gloo_itself_fails() -> None:
         assert "run `python -m collectives doctor`" in job.output()
 
 
-# ---- one launch per host (case C2) ---------------------------------------------------------------
+# ---- one launch per host -------------------------------------------------------------------------
 
 
 def variables_of_own_launch(launcher: str, host: int) -> dict[str, object]:
