@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
 
 from collectives.errors import ContextError
 from collectives.integration import (
@@ -73,6 +74,8 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     override(strategy, "load_checkpoint", _load_checkpoint)
     override(strategy, "teardown", _teardown)
     override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
+    # private Lightning API. In every run, this method follows setup() and configure_model().
+    override(trainer._checkpoint_connector, "_restore_modules_and_callbacks", _restore)
 
 
 def continue_alone(strategy: Any) -> None:
@@ -97,6 +100,42 @@ def _unless_broken(
     if args:
         return args[0]
     return kwargs.get("obj", kwargs.get("decision"))
+
+
+def _restore(connector: Any, load: Method, *args: Any, **kwargs: Any) -> None:
+    """Complete the averaged copies of the model, before a checkpoint is loaded into them."""
+    trainer = connector.trainer
+    is_marked = find_parts(trainer.lightning_module) is not None
+    if is_marked and trainer.state.fn == "fit":
+        for callback in trainer.callbacks:
+            if is_instance(callback, "WeightAveraging", "StochasticWeightAveraging"):
+                _complete_average(callback, trainer)
+    load(*args, **kwargs)
+
+
+def _complete_average(callback: Any, trainer: Any) -> None:
+    """Let a callback copy the model again, if its copy lacks the parts that ``setup`` has built.
+
+    Lightning sets up the callbacks before the module. They would then average and save only the
+    tensors of their copy, and pair them with the module's by position.
+    """
+    module = trainer.lightning_module
+    average = callback._average_model  # private Lightning API
+    if isinstance(average, AveragedModel):
+        average = average.module
+    if average is None or _shapes(average) == _shapes(module):
+        return
+    # The callback calls configure_model(), which may call rank_local. That asks for the hook.
+    module._current_fx_name = "setup"  # private Lightning API
+    try:
+        callback.setup(trainer, module, "fit")
+    finally:
+        module._current_fx_name = None
+
+
+def _shapes(module: nn.Module) -> list[tuple[str, torch.Size]]:
+    tensors = [*module.named_parameters(), *module.named_buffers()]
+    return [(name, x.size()) for name, x in tensors]
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:

@@ -105,7 +105,10 @@ class Endpoint:
         if self._bound is not None and self._bound.usable():
             return
         if self.is_closed:
-            raise ExchangeClosed(f"{self} was closed; create a new Exchange")
+            raise ExchangeClosed(
+                f"{self} was closed; create a new Exchange, and repeat the calls that were given"
+                " this one, such as rank_local"
+            )
         check_settings()
         self._bound = None
         self.calls = {}

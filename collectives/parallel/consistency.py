@@ -102,11 +102,11 @@ def check_same_sample(
         exchange,
         operation,
         "the ranks that split a sample hold different samples",
-        "with a Trainer of transformers or a subclass, create the Exchange with"
+        f"{sampler} to every DataLoader, and seed a random dataset identically on these ranks."
+        " With a Trainer of transformers or a subclass, instead create the Exchange with"
         f" HFTrainerAdapter(trainer, replicate={replicate!r}). In a loop with accelerate, use"
         f" HFTrainerAdapter(accelerator, replicate={replicate!r}, model=model), and convert the"
-        f" model before accelerator.prepare(). Otherwise, {sampler} to every"
-        " DataLoader. For random augmentations in its workers, also pass"
+        " model before accelerator.prepare(). For random augmentations in a loader's workers, pass"
         " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
         " Lightning's seed_everything(), which seeds the workers of each rank differently."
         " Without workers, seed torch, NumPy and random identically on these ranks. Draw"

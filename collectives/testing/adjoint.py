@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..engine.messages import differentiable
 from ..operations.trees import flatten, unflatten
-from ..utils.reporting import at_rank
+from ..utils.reporting import at_rank, rank_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -45,6 +45,7 @@ def check_adjoint(
 
     Raises:
         AssertionError: If the error exceeds ``tolerance``.
+        ArgumentError: If the inputs are zero on all ranks, which any backward would pass.
 
     Example:
         >>> def program(adapter):
@@ -74,6 +75,8 @@ def check_adjoint(
         local_products = torch.stack(products).to(exchange.device)
         forward, backward, *squared_norms = exchange.all_reduce(local_products).tolist()
     output_norm, cotangent_norm, input_norm, gradient_norm = [x**0.5 for x in squared_norms]
+    if input_norm == 0:
+        _check_is_empty(exchange, variables)
     # By the Cauchy-Schwarz inequality, neither product exceeds this scale.
     scale = max(output_norm * cotangent_norm, input_norm * gradient_norm)
     if scale == 0:
@@ -84,6 +87,19 @@ def check_adjoint(
         f" above {tolerance:.3g} {at_rank(exchange)}"
     )
     return float(error)
+
+
+def _check_is_empty(exchange: Exchange, zeros: Sequence[Tensor]) -> None:
+    """Raise on all ranks if any has elements, since both products vanish for zeros."""
+    own_count = sum(x.numel() for x in zeros)
+    count = exchange.all_reduce(torch.tensor(own_count, device=exchange.device))
+    if count > 0:
+        raise rank_error(
+            exchange,
+            "check_adjoint",
+            "the inputs are zero on all ranks, so any backward would pass",
+            "pass random values",
+        )
 
 
 def _new_leaf(tensor: Tensor) -> Tensor:

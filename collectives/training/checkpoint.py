@@ -26,7 +26,7 @@ import zlib
 from collections import OrderedDict
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
 
 import torch
 from fsspec.core import url_to_fs
@@ -445,6 +445,21 @@ def check_is_whole(path: Path, checkpoint: Mapping[str, Any]) -> None:
         raise CheckpointError(f"{path} holds only one rank's part; pass its directory instead")
 
 
+def check_is_resolved(state_dict: Mapping[str, Any]) -> None:
+    """Raise if a state dict is from one file of a directory, and refers to that of rank 0."""
+    for key, value in state_dict.items():
+        if _is_reference(value):
+            raise CheckpointError(
+                f"load_state_dict: {key} is stored only in rank0.ckpt, but these weights are from"
+                " the file of another rank; pass the directory as ckpt_path=, or take them from"
+                " read_checkpoint(directory)[rank]"
+            )
+
+
+def _is_reference(value: object) -> TypeGuard[str]:
+    return isinstance(value, str) and value.startswith(_REFERENCE)
+
+
 def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
     if not _exists(_file(path, 0)):
         previous = f"{path}.previous"
@@ -489,7 +504,7 @@ def _read_other(
         )
 
     def resolve(value: object) -> object:
-        if isinstance(value, str) and value.startswith(_REFERENCE):
+        if _is_reference(value):
             name = value.removeprefix(_REFERENCE)
             return first_header["shared"][name]
         return value

@@ -74,7 +74,8 @@ def rank_local(
         exchange: An Exchange over all ranks, with the adapter of the runtime.
         names: Submodules, parameters or buffers, such as ``"head"`` or ``"blocks.*.expert"``. They
             may have different shapes, and may exist on only some ranks. Under a Trainer, they may
-            be created later, such as in ``setup``.
+            be created later, such as in ``setup``. A tensor that is tied to one of theirs is local
+            under all its names.
         axis: The mesh axis along which the parts differ. Along the other axes, they are data
             parallel. By default, every rank has a part of its own.
 
@@ -629,6 +630,7 @@ class LocalParts:
 
     def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
+        checkpoints.check_is_resolved(state_dict)
         if origin is not None:
             self._is_new = False
         place = None

@@ -311,6 +311,19 @@ def test_check_adjoint_detects_a_wrong_gradient(size: int) -> None:
     simulate(size, program)
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_check_adjoint_refuses_zeros_but_not_empty_tensors(size: int) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        count = 2 if exchange.rank == 0 else 0
+        zeros = torch.zeros(count, dtype=torch.float64)
+        with pytest.raises(ArgumentError, match="zero on all ranks"):
+            check_adjoint(exchange, lambda x: x + x.detach(), zeros)
+        assert check_adjoint(exchange, exchange.shift, zeros[:0]) == 0
+
+    simulate(size, program)
+
+
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
 def test_dispatch_modes_of_the_ranks_leave_no_trace(size: int, seed: int) -> None:

@@ -143,6 +143,12 @@ def test_load_from_checkpoint_gives_a_replica_but_not_a_spread_model(
     deliberate.load_state_dict(dict(first.state_dict()))
     make_trainer().test(deliberate, loader(rank))
 
+    with pytest.raises(CheckpointError, match=r"trunk.weight is stored only in rank0.ckpt"):
+        Module.load_from_checkpoint(tmp_path / "rank1.ckpt", job=EXPERTS, part=(1, 2))
+    second = Module(EXPERTS, part=(1, 2))
+    second.load_state_dict(read_checkpoint(tmp_path)[1]["state_dict"])
+    assert_same(second.state_dict(), Reference(EXPERTS, 2).fit().state(1))
+
 
 class Failing(Module):
     """The last rank fails at the start of the second epoch."""

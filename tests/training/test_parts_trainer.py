@@ -26,7 +26,7 @@ from collectives import (
     rank_local,
     read_checkpoint,
 )
-from collectives.errors import ArgumentError, ContextError, ExchangeMismatch
+from collectives.errors import ArgumentError, ContextError, ExchangeClosed, ExchangeMismatch
 from tests.support import accelerator
 from tests.support.parts import (
     CLIP,
@@ -185,6 +185,71 @@ def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> No
     first = Module.load_from_checkpoint(path / "rank0.ckpt", job=job, part=(0, 2))
     with pytest.raises(Exception, match="the weights are part 0 of 2"):
         make_trainer().test(first, loader(rank))
+
+
+class BuiltInSetup(Module):
+    """Builds its weights after the callbacks have copied it."""
+
+    configure_model = pl.LightningModule.configure_model
+
+    def setup(self, stage: str) -> None:  # noqa: ARG002 - Lightning passes it by name.
+        if not list(self.children()):
+            self.job.build(self, self.global_rank, self.trainer.world_size)
+
+
+class MarkedInConfigureModel(BuiltInSetup):
+    """Calls ``rank_local`` in a hook that ``WeightAveraging`` calls too."""
+
+    def configure_model(self) -> None:
+        if list(self.children()):
+            self.job.mark(self, self.exchange)
+
+
+AVERAGERS = {
+    "ema": lambda: callbacks.EMAWeightAveraging(decay=0.5),
+    "swa": lambda: callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=1),
+}
+
+
+@pytest.mark.ranks(1, 2, timeout=200)
+@pytest.mark.parametrize("averager", AVERAGERS)
+def test_weight_averaging_covers_parts_that_are_built_in_setup(
+    rank: int, world_size: int, tmp_path: Path, averager: str
+) -> None:
+    def fit(module: Module, epochs: int, **options: Any) -> None:
+        path = tmp_path / f"{type(module).__name__}-{epochs}.ckpt"
+        saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
+        trainer = make_trainer(max_epochs=epochs, callbacks=[AVERAGERS[averager](), saver])
+        trainer.fit(module, loader(rank), **options)
+
+    def saved(name: str) -> Any:
+        return read_checkpoint(tmp_path / name, weights_only=False)[rank]["state_dict"]
+
+    job = JOBS["classes"]
+    early = Module(job, part=(rank, world_size))
+    fit(early, 2)
+    for late in (BuiltInSetup(job), MarkedInConfigureModel(job, marked=False)):
+        fit(late, 2)
+        assert_same(late.state_dict(), early.state_dict())
+        assert_same(saved(f"{type(late).__name__}-2.ckpt"), saved("Module-2.ckpt"))
+
+    early = Module(job, part=(rank, world_size))
+    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", weights_only=False)
+    late = BuiltInSetup(job)
+    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", weights_only=False)
+    assert_same(late.state_dict(), early.state_dict())
+
+
+@pytest.mark.ranks(2)
+def test_mark_follows_a_new_exchange_when_it_is_repeated(rank: int) -> None:
+    module = Module(EXPERTS)
+    module.exchange.close()
+    module.exchange = Exchange(Ring, LightningAdapter(module))
+    with pytest.raises(ExchangeClosed, match=r"repeat the calls .* such as rank_local"):
+        make_trainer().fit(copy.deepcopy(module), loader(rank))
+    EXPERTS.mark(module, module.exchange)
+    make_trainer().fit(module, loader(rank))
+    assert_same(module.state_dict(), Reference(EXPERTS, 2).fit().state(rank))
 
 
 class Overflowing(Module):
