@@ -74,8 +74,9 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     override(strategy, "load_checkpoint", _load_checkpoint)
     override(strategy, "teardown", _teardown)
     override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
-    # private Lightning API. In every run, this method follows setup() and configure_model().
-    override(trainer._checkpoint_connector, "_restore_modules_and_callbacks", _restore)
+    connector = trainer._checkpoint_connector  # private Lightning API
+    # In every run, this method follows setup() and configure_model().
+    override(connector, "_restore_modules_and_callbacks", _restore)
 
 
 def continue_alone(strategy: Any) -> None:
@@ -130,7 +131,7 @@ def _complete_average(callback: Any, trainer: Any) -> None:
     try:
         callback.setup(trainer, module, "fit")
     finally:
-        module._current_fx_name = None
+        module._current_fx_name = None  # private Lightning API
 
 
 def _shapes(module: nn.Module) -> list[tuple[str, torch.Size]]:

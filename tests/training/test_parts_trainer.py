@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -205,7 +206,7 @@ class MarkedInConfigureModel(BuiltInSetup):
             self.job.mark(self, self.exchange)
 
 
-AVERAGERS = {
+AVERAGERS: dict[str, Callable[[], Any]] = {
     "ema": lambda: callbacks.EMAWeightAveraging(decay=0.5),
     "swa": lambda: callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=1),
 }
