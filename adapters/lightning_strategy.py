@@ -10,11 +10,12 @@ from __future__ import annotations
 import weakref
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
 from collectives.errors import ContextError
@@ -69,6 +70,7 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     """Extend a Trainer's strategy. This must precede the strategy's ``setup``."""
     strategy = trainer.strategy
     _check_supported(strategy, parts)
+    override(strategy, "setup", _setup)
     override(strategy, "model_to_device", _model_to_device)
     override(strategy, "save_checkpoint", _save_checkpoint)
     override(strategy, "load_checkpoint", _load_checkpoint)
@@ -106,37 +108,80 @@ def _unless_broken(
 def _restore(connector: Any, load: Method, *args: Any, **kwargs: Any) -> None:
     """Complete the averaged copies of the model, before a checkpoint is loaded into them."""
     trainer = connector.trainer
-    is_marked = find_parts(trainer.lightning_module) is not None
-    if is_marked and trainer.state.fn == "fit":
-        for callback in trainer.callbacks:
-            if is_instance(callback, "WeightAveraging", "StochasticWeightAveraging"):
-                _complete_average(callback, trainer)
+    if find_parts(trainer.lightning_module) is not None:
+        _complete_averages(trainer)
     load(*args, **kwargs)
 
 
-def _complete_average(callback: Any, trainer: Any) -> None:
-    """Let a callback copy the model again, if its copy lacks the parts that ``setup`` has built.
+def _complete_averages(trainer: Any) -> None:
+    """Let the callbacks copy the model again, if a copy lacks the parts that ``setup`` has built.
 
     Lightning sets up the callbacks before the module. They would then average and save only the
     tensors of their copy, and pair them with the module's by position.
     """
     module = trainer.lightning_module
-    average = callback._average_model  # private Lightning API
-    if isinstance(average, AveragedModel):
-        average = average.module
-    if average is None or _shapes(average) == _shapes(module):
+    averages = _find_averages(trainer)
+    is_incomplete = any(_shapes(average.model) != _shapes(module) for average in averages)
+    # The ranks decide together, because a callback's setup may communicate.
+    if not trainer.strategy.reduce_boolean_decision(is_incomplete, all=False):
         return
     # The callback calls configure_model(), which may call rank_local. That asks for the hook.
     module._current_fx_name = "setup"  # private Lightning API
     try:
-        callback.setup(trainer, module, "fit")
+        for average in averages:
+            average.callback.setup(trainer, module, stage=trainer.state.fn)
     finally:
         module._current_fx_name = None  # private Lightning API
 
 
+def _setup(_strategy: Any, setup: Method, trainer: Any) -> None:
+    """Start the averages from the weights with which this rank starts to train.
+
+    The callbacks have copied the module before the rank got its part and DDP's shared weights. They
+    validate with that copy until their first update.
+    """
+    setup(trainer)
+    module = trainer.lightning_module
+    is_new_fit = trainer.state.fn == "fit" and trainer.ckpt_path is None
+    if not is_new_fit or find_parts(module) is None:
+        return
+    current = _tensors(module)
+    for average in _find_averages(trainer):
+        if average.has_updates:
+            continue
+        for name, copy in _tensors(average.model).items():
+            if name in current and not is_lazy(copy):
+                copy.detach().copy_(current[name].detach())
+
+
+class _Average(NamedTuple):
+    """A callback for weight averaging, and its copy of the module."""
+
+    callback: Any
+    model: nn.Module
+    has_updates: bool
+
+
+def _find_averages(trainer: Any) -> list[_Average]:
+    averages = []
+    for callback in trainer.callbacks:
+        if not is_instance(callback, "WeightAveraging", "StochasticWeightAveraging"):
+            continue
+        model = getattr(callback, "_average_model", None)  # private Lightning API
+        if isinstance(model, AveragedModel):
+            averages.append(_Average(callback, model.module, bool(model.n_averaged)))
+        elif model is not None:
+            updates = getattr(callback, "n_averaged", None)
+            averages.append(_Average(callback, model, bool(updates)))
+    return averages
+
+
+def _tensors(module: nn.Module) -> dict[str, Tensor]:
+    return dict([*module.named_parameters(), *module.named_buffers()])
+
+
 def _shapes(module: nn.Module) -> list[tuple[str, torch.Size]]:
-    tensors = [*module.named_parameters(), *module.named_buffers()]
-    return [(name, x.size()) for name, x in tensors]
+    return [(name, x.size()) for name, x in _tensors(module).items()]
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:

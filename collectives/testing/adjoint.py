@@ -134,6 +134,7 @@ def _dot(left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
     """Return the real part of the inner product of two lists of tensors, in float64."""
     total = torch.zeros((), dtype=torch.float64, device="cpu")
     for a, b in zip(left, right, strict=True):
-        product = (a.conj() * b).sum()
-        total = total + product.real.to("cpu", torch.float64)
+        wide = torch.promote_types(a.dtype, torch.float64)  # Products underflow in float16.
+        product = (a.to("cpu", wide).conj() * b.to("cpu", wide)).sum()
+        total = total + product.real
     return total

@@ -320,6 +320,8 @@ def test_check_adjoint_refuses_zeros_but_not_empty_tensors(size: int) -> None:
         with pytest.raises(ArgumentError, match="zero on all ranks"):
             check_adjoint(exchange, lambda x: x + x.detach(), zeros)
         assert check_adjoint(exchange, exchange.shift, zeros[:0]) == 0
+        tiny = torch.full((2,), 1e-4, dtype=torch.float16)  # Its squares underflow in this dtype.
+        assert check_adjoint(exchange, exchange.shift, tiny) < 1e-12
 
     simulate(size, program)
 

@@ -242,6 +242,72 @@ def test_weight_averaging_covers_parts_that_are_built_in_setup(
 
 
 @pytest.mark.ranks(2)
+def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
+    rank: int, tmp_path: Path
+) -> None:
+    path = tmp_path / "swa.ckpt"
+    trained = BuiltInSetup(JOBS["classes"])
+    trainer = make_trainer(max_epochs=2, callbacks=[AVERAGERS["swa"]()])
+    trainer.fit(trained, loader(rank))
+    trainer.save_checkpoint(path)
+    fresh = BuiltInSetup(JOBS["classes"])
+    trainer = make_trainer(callbacks=[AVERAGERS["swa"]()])
+    trainer.test(fresh, loader(rank), ckpt_path=path, weights_only=False)
+    assert_same(fresh.state_dict(), trained.state_dict())
+
+
+class ChangedInSetup(Module):
+    """Changes its weights after the callbacks have copied it, and differently on each rank."""
+
+    def setup(self, stage: str) -> None:  # noqa: ARG002 - Lightning passes it by name.
+        with torch.no_grad():
+            for parameter in self.parameters():
+                parameter.add_(1 + self.global_rank)
+
+    def on_train_start(self) -> None:
+        self.initial = copy.deepcopy(self.state_dict())
+
+
+@pytest.mark.ranks(2)
+def test_average_starts_from_the_weights_with_which_training_starts(rank: int) -> None:
+    module = ChangedInSetup(JOBS["classes"], part=(rank, 2))
+    never_updated = callbacks.EMAWeightAveraging(update_starting_at_step=1000)
+    make_trainer(callbacks=[never_updated]).fit(module, loader(rank))
+    assert_same(module.state_dict(), module.initial)
+
+
+class GrowsOnOneRank(Module):
+    """Only rank 1 has more tensors after ``setup`` than before."""
+
+    def setup(self, stage: str) -> None:  # noqa: ARG002 - Lightning passes it by name.
+        if self.global_rank == 1:
+            self.register_buffer("extra", torch.zeros(1))
+
+
+class CountsSetups(callbacks.EMAWeightAveraging):
+    """Takes the stage only by name, as Lightning passes it."""
+
+    setups = 0
+
+    def setup(self, trainer: Any, pl_module: Any, *_: object, **stage: Any) -> None:
+        super().setup(trainer, pl_module, **stage)
+        self.setups += 1
+
+
+class WeightAveraging(pl.Callback):
+    """A user's callback, which has only the name of Lightning's."""
+
+
+@pytest.mark.ranks(2)
+def test_all_ranks_repeat_the_setup_of_an_average(rank: int) -> None:
+    module = GrowsOnOneRank(JOBS["classes"], part=(rank, 2), marked=False)
+    rank_local(module, module.exchange, *module.job.names, "extra")
+    averager = CountsSetups()
+    make_trainer(callbacks=[averager, WeightAveraging()]).fit(module, loader(rank))
+    assert averager.setups == 2
+
+
+@pytest.mark.ranks(2)
 def test_mark_follows_a_new_exchange_when_it_is_repeated(rank: int) -> None:
     module = Module(EXPERTS)
     module.exchange.close()
