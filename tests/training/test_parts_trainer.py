@@ -268,9 +268,11 @@ class ChangedInSetup(Module):
         self.initial = copy.deepcopy(self.state_dict())
 
 
-@pytest.mark.ranks(2)
-def test_average_starts_from_the_weights_with_which_training_starts(rank: int) -> None:
-    module = ChangedInSetup(JOBS["classes"], part=(rank, 2))
+@pytest.mark.ranks(1, 2, 3, 5)
+def test_average_starts_from_the_weights_with_which_training_starts(
+    rank: int, world_size: int
+) -> None:
+    module = ChangedInSetup(JOBS["classes"], part=(rank, world_size))
     never_updated = callbacks.EMAWeightAveraging(update_starting_at_step=1000)
     make_trainer(callbacks=[never_updated]).fit(module, loader(rank))
     assert_same(module.state_dict(), module.initial)
