@@ -135,23 +135,31 @@ def _complete_averages(trainer: Any) -> None:
 
 
 def _setup(_strategy: Any, setup: Method, trainer: Any) -> None:
-    """Start the averages from the weights with which this rank starts to train.
+    """Keep a new average equal to the module, while the rank gets its part and DDP's weights.
 
-    The callbacks have copied the module before the rank got its part and DDP's shared weights. They
-    validate with that copy until their first update.
+    The callbacks have copied the module before that, and validate with the copy until their first
+    update. A tensor that already differs was loaded or set on purpose, and keeps its value.
     """
-    setup(trainer)
     module = trainer.lightning_module
-    is_new_fit = trainer.state.fn == "fit" and trainer.ckpt_path is None
-    if not is_new_fit or find_parts(module) is None:
-        return
-    current = _tensors(module)
-    for average in _find_averages(trainer):
-        if average.has_updates:
-            continue
-        for name, copy in _tensors(average.model).items():
-            if name in current and not is_lazy(copy):
-                copy.detach().copy_(current[name].detach())
+    averages = [] if find_parts(module) is None else _find_averages(trainer)
+    before = _tensors(module)
+    copies = []
+    for average in averages:
+        for name, tensor in _tensors(average.model).items():
+            if name in before and _is_copy(tensor, before[name]):
+                copies.append((name, tensor))
+    setup(trainer)
+    after = _tensors(module)
+    for name, tensor in copies:
+        tensor.detach().copy_(after[name].detach())
+
+
+def _is_copy(tensor: Tensor, original: Tensor) -> bool:
+    if is_lazy(tensor) or is_lazy(original) or tensor.shape != original.shape:
+        return False
+    if tensor.layout != torch.strided:
+        return True  # torch cannot compare sparse tensors, and the callbacks cannot average them.
+    return torch.allclose(tensor, original.to(tensor), rtol=0, atol=0, equal_nan=True)
 
 
 class _Average(NamedTuple):
@@ -159,7 +167,6 @@ class _Average(NamedTuple):
 
     callback: Any
     model: nn.Module
-    has_updates: bool
 
 
 def _find_averages(trainer: Any) -> list[_Average]:
@@ -169,10 +176,9 @@ def _find_averages(trainer: Any) -> list[_Average]:
             continue
         model = getattr(callback, "_average_model", None)  # private Lightning API
         if isinstance(model, AveragedModel):
-            averages.append(_Average(callback, model.module, bool(model.n_averaged)))
-        elif model is not None:
-            updates = getattr(callback, "n_averaged", None)
-            averages.append(_Average(callback, model, bool(updates)))
+            model = model.module
+        if model is not None:
+            averages.append(_Average(callback, model))
     return averages
 
 

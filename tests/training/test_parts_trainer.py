@@ -256,26 +256,86 @@ def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
     assert_same(fresh.state_dict(), trained.state_dict())
 
 
-class ChangedInSetup(Module):
-    """Changes its weights after the callbacks have copied it, and differently on each rank."""
+class StartsApart(Module):
+    """Starts with other shared weights on each rank, so that DDP replaces them."""
 
-    def setup(self, stage: str) -> None:  # noqa: ARG002 - Lightning passes it by name.
-        with torch.no_grad():
-            for parameter in self.parameters():
-                parameter.add_(1 + self.global_rank)
+    def __init__(self, rank: int, size: int) -> None:
+        super().__init__(EXPERTS, part=(rank, size))
+        self.trunk = linear(rank)
+        self.trunk.unused = nn.Parameter(torch.tensor([rank, torch.nan]), requires_grad=False)
 
     def on_train_start(self) -> None:
         self.initial = copy.deepcopy(self.state_dict())
 
 
+class NeverUpdated(callbacks.WeightAveraging):
+    """Leaves the module with the initial value of the average."""
+
+    def should_update(self, *_: object, **__: object) -> bool:
+        return False
+
+
+class StartsFromSevens(NeverUpdated):
+    """Initializes its average, as one that loads pretrained weights does."""
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        super().setup(trainer, pl_module, stage)
+        assert self._average_model is not None
+        for parameter in self._average_model.parameters():
+            nn.init.constant_(parameter, 7)
+
+
 @pytest.mark.ranks(1, 2, 3, 5)
+@pytest.mark.parametrize("precision", ["64-true", "bf16-true"])
 def test_average_starts_from_the_weights_with_which_training_starts(
-    rank: int, world_size: int
+    rank: int, world_size: int, precision: str
 ) -> None:
-    module = ChangedInSetup(JOBS["classes"], part=(rank, world_size))
-    never_updated = callbacks.EMAWeightAveraging(update_starting_at_step=1000)
-    make_trainer(callbacks=[never_updated]).fit(module, loader(rank))
-    assert_same(module.state_dict(), module.initial)
+    module = StartsApart(rank, world_size)
+    make_trainer(callbacks=[NeverUpdated()], precision=precision).fit(module, loader(rank))
+    torch.testing.assert_close(module.state_dict(), module.initial, atol=0, rtol=0, equal_nan=True)
+
+
+@pytest.mark.ranks(1, 2, 3)
+def test_average_that_the_user_has_initialized_is_kept(rank: int, world_size: int) -> None:
+    module = StartsApart(rank, world_size)
+    make_trainer(callbacks=[StartsFromSevens()]).fit(module, loader(rank))
+    for parameter in module.parameters():
+        assert_same(parameter, torch.full_like(parameter, 7))
+
+
+@pytest.mark.ranks(2, 3)
+def test_resumed_average_without_updates_is_kept(
+    rank: int, world_size: int, tmp_path: Path
+) -> None:
+    path = tmp_path / "first.ckpt"
+    saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
+    first = StartsApart(rank, world_size)
+    make_trainer(callbacks=[NeverUpdated(), saver]).fit(first, loader(rank))
+    resumed = StartsApart(rank, world_size)
+    trainer = make_trainer(callbacks=[NeverUpdated()], max_epochs=2)
+    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=False)
+    torch.testing.assert_close(resumed.state_dict(), first.initial, atol=0, rtol=0, equal_nan=True)
+
+
+@pytest.mark.ranks(1, backend=None, timeout=200)
+def test_average_of_a_second_forked_fit_starts_from_the_own_part() -> None:
+    def make(**options: Any) -> pl.Trainer:
+        return pl.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy="ddp_fork",
+            max_epochs=1,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            **options,
+        )
+
+    module = Spawned(SpawnedExperts(), part=(0, 2))
+    make().fit(module)
+    expected = make().test(module)
+    make(callbacks=[NeverUpdated()]).fit(module)
+    assert make().test(module) == expected
 
 
 class GrowsOnOneRank(Module):
