@@ -145,6 +145,8 @@ def _setup(_strategy: Any, setup: Method, trainer: Any) -> None:
     before = _tensors(module)
     copies = []
     for average in averages:
+        if not is_instance(average.callback, "WeightAveraging"):
+            continue  # SWA does not use its copy before the first update.
         for name, tensor in _tensors(average.model).items():
             if name in before and _is_copy(tensor, before[name]):
                 copies.append((name, tensor))

@@ -149,7 +149,7 @@ def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
     size = 0
     for name, x in tensors.items():
         bucket[name] = x
-        size += x.nbytes
+        size += x.numel() * x.element_size()  # Sparse tensors have no nbytes.
         if size >= _BUCKET_BYTES:
             yield bucket
             bucket = {}

@@ -338,6 +338,48 @@ def test_average_of_a_second_forked_fit_starts_from_the_own_part() -> None:
     assert make().test(module) == expected
 
 
+@pytest.mark.ranks(1, 2)
+def test_swa_accepts_buffers_that_cannot_be_written(rank: int, world_size: int) -> None:
+    plain = Module(EXPERTS, part=(rank, world_size))
+    expanded = Module(EXPERTS, part=(rank, world_size))
+    ones = torch.ones(3).expand(4, 3)
+    expanded.get_submodule("expert").register_buffer("ones", ones, persistent=False)
+    for module in (plain, expanded):
+        make_trainer(callbacks=[AVERAGERS["swa"]()], max_epochs=2).fit(module, loader(rank))
+    assert_same(expanded.state_dict(), plain.state_dict())
+
+
+def with_adjacency(job: Experts, part: tuple[int, int], adjacency: Tensor) -> Module:
+    module = Module(job, part=part)
+    module.get_submodule("expert").register_buffer("adjacency", adjacency)
+    return module
+
+
+@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr], ids=["coo", "csr"])
+def test_part_may_have_a_sparse_buffer(
+    rank: int, world_size: int, tmp_path: Path, layout: torch.layout
+) -> None:
+    part = (rank, world_size)
+    adjacency = torch.eye(2 + rank).to_sparse(layout=layout)
+    trainer = make_trainer()
+    trainer.fit(with_adjacency(EXPERTS, part, adjacency), loader(rank))
+    trainer.save_checkpoint(tmp_path / "first.ckpt")
+    module = with_adjacency(EXPERTS, part, adjacency * 5)
+    make_trainer(max_epochs=2).fit(module, loader(rank), ckpt_path=tmp_path / "first.ckpt")
+    state = module.state_dict()
+    assert_same(state.pop("expert.adjacency"), adjacency)
+    assert_same(state, Reference(EXPERTS, world_size).fit(2).state(rank))
+
+
+@pytest.mark.ranks(4)
+def test_part_with_copies_refuses_a_sparse_buffer(rank: int) -> None:
+    module = with_adjacency(MeshExperts(), (rank, 4), torch.eye(2).to_sparse())
+    with pytest.raises(ArgumentError, match="expected a dense tensor"):
+        make_trainer().fit(module, loader(rank))
+
+
 class GrowsOnOneRank(Module):
     """Only rank 1 has more tensors after ``setup`` than before."""
 
