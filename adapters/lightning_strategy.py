@@ -134,33 +134,48 @@ def _complete_averages(trainer: Any) -> None:
         module._current_fx_name = None  # private Lightning API
 
 
-def _setup(_strategy: Any, setup: Method, trainer: Any) -> None:
-    """Keep a new average equal to the module, while the rank gets its part and DDP's weights.
+def _setup(strategy: Any, setup: Method, trainer: Any) -> None:
+    """Keep an average equal to the module, while the rank gets its part and DDP's weights.
 
     The callbacks have copied the module before that, and validate with the copy until their first
-    update. A tensor that already differs was loaded or set on purpose, and keeps its value.
+    update. A tensor that already differs from the module's keeps its value, as in plain Lightning.
     """
+    copies = _find_copies(trainer)
+    setup(trainer)
+    if not copies:
+        return
+    if strategy.root_device.type == "cuda":
+        torch.cuda.synchronize(strategy.root_device)  # DDP has broadcast on a side stream.
+    originals = _tensors(trainer.lightning_module)
+    with torch.no_grad():
+        for name, copy in copies:
+            # configure_optimizers() may have renamed or replaced the tensor.
+            original = originals.get(name)
+            if original is not None and original.shape == copy.shape:
+                copy.copy_(original)
+
+
+def _find_copies(trainer: Any) -> list[tuple[str, Tensor]]:
+    """Return the names and tensors of the averages that equal those of a marked module."""
     module = trainer.lightning_module
-    averages = [] if find_parts(module) is None else _find_averages(trainer)
-    before = _tensors(module)
+    if find_parts(module) is None:
+        return []
+    originals = _tensors(module)
     copies = []
-    for average in averages:
+    for average in _find_averages(trainer):
         if not is_instance(average.callback, "WeightAveraging"):
             continue  # SWA does not use its copy before the first update.
         for name, tensor in _tensors(average.model).items():
-            if name in before and _is_copy(tensor, before[name]):
+            if name in originals and _is_copy(tensor, originals[name]):
                 copies.append((name, tensor))
-    setup(trainer)
-    after = _tensors(module)
-    for name, tensor in copies:
-        tensor.detach().copy_(after[name].detach())
+    return copies
 
 
 def _is_copy(tensor: Tensor, original: Tensor) -> bool:
     if is_lazy(tensor) or is_lazy(original) or tensor.shape != original.shape:
         return False
     if tensor.layout != torch.strided:
-        return True  # torch cannot compare sparse tensors, and the callbacks cannot average them.
+        return True  # torch cannot compare sparse tensors, so they always follow the module.
     return torch.allclose(tensor, original.to(tensor), rtol=0, atol=0, equal_nan=True)
 
 

@@ -295,6 +295,31 @@ def test_average_starts_from_the_weights_with_which_training_starts(
     torch.testing.assert_close(module.state_dict(), module.initial, atol=0, rtol=0, equal_nan=True)
 
 
+@accelerator.ranks(2)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_average_starts_from_the_same_weights_on_accelerators(rank: int) -> None:
+    module = StartsApart(rank, 2)
+    make_trainer(callbacks=[NeverUpdated()], accelerator="gpu").fit(module, loader(rank))
+    assert_same(module.trunk.weight, linear(0).weight)
+
+
+class WrapsLate(Module):
+    """Renames its part in the strategy's ``setup``, as ``torch.compile`` would."""
+
+    def configure_optimizers(self) -> Any:
+        self.expert: nn.Module = nn.Sequential(self.expert)
+        return super().configure_optimizers()
+
+
+@pytest.mark.ranks(1)
+def test_average_survives_the_renaming_of_tensors() -> None:
+    plain = Module(EXPERTS, part=(0, 1))
+    wrapped = WrapsLate(EXPERTS, part=(0, 1))
+    for module in (plain, wrapped):
+        make_trainer(callbacks=[AVERAGERS["ema"]()]).fit(module, loader(0))
+    assert_same(list(wrapped.parameters()), list(plain.parameters()))
+
+
 @pytest.mark.ranks(1, 2, 3)
 def test_average_that_the_user_has_initialized_is_kept(rank: int, world_size: int) -> None:
     module = StartsApart(rank, world_size)
@@ -371,6 +396,25 @@ def test_part_may_have_a_sparse_buffer(
     state = module.state_dict()
     assert_same(state.pop("expert.adjacency"), adjacency)
     assert_same(state, Reference(EXPERTS, world_size).fit(2).state(rank))
+
+
+class ScalesLate(Module):
+    """Changes a sparse buffer in the strategy's ``setup``, as the arrival of a part does."""
+
+    def configure_optimizers(self) -> Any:
+        self.get_buffer("expert.adjacency").mul_(3)
+        return super().configure_optimizers()
+
+
+@pytest.mark.ranks(1)
+def test_sparse_buffer_of_an_average_follows_the_module() -> None:
+    module = ScalesLate(EXPERTS, part=(0, 1))
+    module.get_submodule("expert").register_buffer("adjacency", torch.eye(2).to_sparse())
+    averager = NeverUpdated()
+    make_trainer(callbacks=[averager]).fit(module, loader(0))
+    assert averager._average_model is not None
+    adjacency = averager._average_model.get_buffer("module.expert.adjacency")
+    assert_same(adjacency.to_dense(), 3 * torch.eye(2))
 
 
 @pytest.mark.ranks(4)
