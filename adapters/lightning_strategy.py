@@ -138,7 +138,7 @@ def _setup(strategy: Any, setup: Method, trainer: Any) -> None:
     """Keep an average equal to the module, while the rank gets its part and DDP's weights.
 
     The callbacks have copied the module before that, and validate with the copy until their first
-    update. A tensor that already differs from the module's keeps its value, as in plain Lightning.
+    update. A dense tensor that differs from the module's keeps its value, as in plain Lightning.
     """
     copies = _find_copies(trainer)
     setup(trainer)
@@ -164,7 +164,7 @@ def _find_copies(trainer: Any) -> list[tuple[str, Tensor]]:
     copies = []
     for average in _find_averages(trainer):
         if not is_instance(average.callback, "WeightAveraging"):
-            continue  # SWA does not use its copy before the first update.
+            continue  # SWA does not validate with its copy, and its first update overwrites it.
         for name, tensor in _tensors(average.model).items():
             if name in originals and _is_copy(tensor, originals[name]):
                 copies.append((name, tensor))
