@@ -303,6 +303,26 @@ def test_average_starts_from_the_same_weights_on_accelerators(rank: int) -> None
     assert_same(module.trunk.weight, linear(0).weight)
 
 
+@pytest.mark.ranks(4, timeout=100)
+def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_path: Path) -> None:
+    def fit(hooks: list[Any], epochs: int, **options: Any) -> Module:
+        module = Module(FloatExperts(), part=(rank, 4))
+        settings = {"precision": "bf16-mixed", "max_epochs": epochs, **CLIPPED}
+        make_trainer(callbacks=hooks, **settings).fit(module, loader(rank), **options)
+        return module
+
+    initial = fit([NeverUpdated()], 1)
+    first_copy = linear(1 + rank % 2).float()
+    assert_same(initial.get_parameter("expert.0.weight"), first_copy.weight)
+
+    path = tmp_path / "first.ckpt"
+    saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
+    fit([AVERAGERS["ema"](), saver], 1)
+    resumed = fit([AVERAGERS["ema"]()], 2, ckpt_path=path, weights_only=False)
+    uninterrupted = fit([AVERAGERS["ema"]()], 2)
+    assert_same(resumed.state_dict(), uninterrupted.state_dict())
+
+
 class WrapsLate(Module):
     """Renames its part in the strategy's ``setup``, as ``torch.compile`` would."""
 
