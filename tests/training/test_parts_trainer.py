@@ -402,6 +402,7 @@ def with_adjacency(job: Experts, part: tuple[int, int], adjacency: Tensor) -> Mo
 
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor")  # torch.load, on torch 2.16
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr], ids=["coo", "csr"])
 def test_part_may_have_a_sparse_buffer(
     rank: int, world_size: int, tmp_path: Path, layout: torch.layout
