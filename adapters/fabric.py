@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import distributed as dist
 
-from adapters.duck_typing import has_attributes
-from adapters.lightning_state import read_context
-from adapters.lightning_strategy import extend_fabric
+from .duck_typing import has_attributes
+from .lightning_state import read_context
+from .lightning_strategy import extend_fabric
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context
 

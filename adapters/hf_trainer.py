@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import torch
 
-from adapters.duck_typing import has_attributes
+from .duck_typing import has_attributes
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context
 from collectives.parallel.integration import replicate_batches

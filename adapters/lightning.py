@@ -23,16 +23,16 @@ from weakref import WeakSet
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from adapters.duck_typing import has_attributes
-from adapters.lightning_callback import (
+from .duck_typing import has_attributes
+from .lightning_callback import (
     configure_callbacks,
     connect,
     current_hook,
     find_trainer,
     install_callback,
 )
-from adapters.lightning_state import count_evaluation_batches, read_context, running_loaders
-from adapters.lightning_strategy import extend_trainer, is_spawned
+from .lightning_state import count_evaluation_batches, read_context, running_loaders
+from .lightning_strategy import extend_trainer, is_spawned
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 

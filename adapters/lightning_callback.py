@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.nn.parallel import DistributedDataParallel
 
-from adapters import lightning_safeguards
-from adapters.lightning_figures import Figures
-from adapters.lightning_safeguards import Safeguards, optimizes_something
-from adapters.lightning_signals import DeferredSignals
-from adapters.lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
+from . import lightning_safeguards
+from .lightning_figures import Figures
+from .lightning_safeguards import Safeguards, optimizes_something
+from .lightning_signals import DeferredSignals
+from .lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
 from collectives.errors import ExchangeError
 from collectives.integration import Tracker, find_parts, is_instance, override, restore
 

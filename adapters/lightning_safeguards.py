@@ -9,7 +9,7 @@ import torch
 from torch import distributed as dist
 from torch import nn
 
-from adapters.lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
+from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
 
 if TYPE_CHECKING:

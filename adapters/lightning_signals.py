@@ -20,7 +20,7 @@ import warnings
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from adapters.lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
+from .lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 from collectives.integration import is_instance
 
 if TYPE_CHECKING:
