@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from torch import distributed as dist
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import GroupChoice, find_context
 
 from .duck_typing import has_attributes
 from .lightning_state import read_context
 from .lightning_strategy import extend_fabric
-from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,8 +44,8 @@ class FabricAdapter:
     """Provides the rank, world size, device and process group of a Fabric.
 
     The adapter can be created before ``fabric.launch()``, because it queries Fabric at the first
-    exchange. On a single device without a process group, every exchange is a local copy. A deep
-    copy shares the Fabric. An unpickled adapter uses the default process group instead.
+    exchange. Without a process group, every exchange is a local copy. A deep copy shares the
+    Fabric. An unpickled adapter uses the default process group instead, if there is one.
 
     Call ``fabric.backward(exchange.join(loss))``. As usual in Fabric, gradients are averaged over
     ranks only if the forward pass goes through the module that ``fabric.setup()`` returned.
@@ -90,16 +89,10 @@ class FabricAdapter:
         """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: If ``fabric.launch()`` has not been called, or if Fabric is inconsistent
-                with ``torch.distributed`` or the launcher.
+            ContextError: If Fabric is inconsistent with ``torch.distributed`` or the launcher.
         """
         if self._fabric is not None:
             return read_context(self._fabric, self._choice, source="Fabric", hint=_HINT)
-        if not dist.is_initialized() and not self._choice.alone:
-            raise ContextError(
-                "FabricAdapter: expected a default process group, because an unpickled adapter has"
-                " no Fabric. Create a new FabricAdapter(fabric) in this process"
-            )
         return find_context(self._choice, source="process group", hint=_HINT)
 
     def adopt(self, parts: LocalParts) -> None:

@@ -17,11 +17,22 @@ direction, in which the Trainer's events reach the Exchange, starts in ``lightni
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING, Any, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import (
+    GroupChoice,
+    find_context,
+    find_parts,
+    is_instance,
+    override,
+    start_run,
+)
 
 from .duck_typing import has_attributes
 from .lightning_callback import (
@@ -33,11 +44,9 @@ from .lightning_callback import (
 )
 from .lightning_state import count_evaluation_batches, read_context, running_loaders
 from .lightning_strategy import extend_trainer, is_spawned
-from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     import torch
     from torch.distributed import ProcessGroup
@@ -50,6 +59,7 @@ _TRAINER_HINT = (
     "Use the exchange in setup() or later, and set the Trainer's devices= and strategy= to match"
     " the launched processes"
 )
+_ADAPTERS = "_exchange_adapters"  # The attribute of a module that holds its _Adapters.
 _FABRIC_HINT = "Call fabric.launch() before the first exchange"
 
 
@@ -80,9 +90,9 @@ class LightningAdapter:
     signal**, including your own that Lightning calls, until all ranks have ended the current batch.
     After SIGTERM, it also silences the handler for SIGCHLD. Both end with ``fit``.
 
-    The adapter can be created in the module's ``__init__``. It queries the Trainer (or Fabric) at
-    the first exchange, which must happen in ``setup()`` or later. On a single device without a
-    process group, every exchange is a local copy.
+    The adapter can be created in the module's ``__init__``, but the ranks are known only from
+    ``setup()`` on. Without a process group, as after ``load_from_checkpoint``, every exchange is a
+    local copy. So it is while a Trainer with a single device validates, tests or predicts.
 
     It wraps the module's ``configure_callbacks``, to add one callback to every run. That callback:
 
@@ -104,8 +114,9 @@ class LightningAdapter:
     - There is a warning if no rank gets a gradient.
     - If any rank receives one of the two signals, all ranks handle it after the same batch.
 
-    When the module is deep-copied or pickled, the new adapter refers to the new module. A module
-    without a Trainer uses the default process group.
+    The adapter does not keep the module alive. When the module is deep-copied or pickled, the new
+    adapter refers to the new module. A deep copy of only a part of it shares the adapter, and a
+    pickle of a part leaves the module out. Without a Trainer, the default process group is used.
 
     Args:
         module_or_trainer: The LightningModule (usually ``self``) or the Trainer.
@@ -114,13 +125,14 @@ class LightningAdapter:
             Defaults to all processes of the Trainer.
         mesh_axis: The dimension of the strategy's ``DeviceMesh`` to exchange along. With tensor
             parallelism, either this or ``group`` is required.
-        alone: If True, run as a single process and make every exchange a local copy, for example
-            in a unit test without a Trainer.
+        alone: If True, run as a single process even if the launcher started several.
 
     Raises:
         ArgumentError: If the first argument is neither a LightningModule nor a Trainer, or if more
             than one of ``group``, ``mesh_axis`` and ``alone`` is given.
     """
+
+    _reference: ref[Any] | None = None  # To the module. Its _Adapters set this, also in a copy.
 
     def __init__(
         self,
@@ -130,11 +142,10 @@ class LightningAdapter:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
-        # One of these two is set. They are Any because Lightning is not imported.
-        self._module: Any = None
-        self._trainer: Any = None
+        self._trainer: Any = None  # It is Any because Lightning is not imported.
         if is_instance(module_or_trainer, "LightningModule"):
-            self._module = module_or_trainer
+            adapters = vars(module_or_trainer).setdefault(_ADAPTERS, _Adapters(module_or_trainer))
+            adapters.add(self)
         elif has_attributes(module_or_trainer, "strategy", "global_rank", "current_epoch"):
             self._trainer = module_or_trainer
         else:
@@ -147,10 +158,17 @@ class LightningAdapter:
         self._exchanges: WeakSet[Exchange] = WeakSet()
         self._request_callback()
 
+    @property
+    def _module(self) -> Any:
+        """The LightningModule, unless the adapter was given a Trainer or has outlived it."""
+        if self._reference is None:
+            return None
+        return self._reference()
+
     def _request_callback(self) -> None:
         """Have the callback added to every later run of the Trainer, and to the current one."""
         if self._module is not None:
-            override(self._module, "configure_callbacks", configure_callbacks)
+            override(self._module, "configure_callbacks", _start_run)
         else:
             # The module is unknown until the Trainer connects it to its strategy.
             override(self._trainer.strategy, "connect", connect)
@@ -159,17 +177,14 @@ class LightningAdapter:
             install_callback(trainer)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> LightningAdapter:
-        """Share the Trainer, and refer to the module's copy if the module is being copied too."""
-        state = self.__getstate__()
-        state["_module"] = memo.get(id(self._module), self._module)
-        state["_trainer"] = self._trainer
-        copy = LightningAdapter.__new__(LightningAdapter)
-        copy.__setstate__(state)
-        return copy
+        """Return ``self``, unless the module is being copied too."""
+        if self._module is None or id(self._module) not in memo:
+            return self
+        return copy(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the state that is only valid in this process."""
-        return {**self.__dict__, "_trainer": None, "_exchanges": None}
+        """Exclude the module, and the state that is only valid in this process."""
+        return {"_trainer": None, "_choice": self._choice}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -179,8 +194,7 @@ class LightningAdapter:
         """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: If there is neither a Trainer nor a process group, or if the Trainer is
-                inconsistent with ``torch.distributed`` or the launcher.
+            ContextError: If the Trainer is inconsistent with ``torch.distributed`` or the launcher.
         """
         fabric = self._find_fabric()
         if fabric is not None:
@@ -188,15 +202,12 @@ class LightningAdapter:
             return read_context(fabric, self._choice, source="Fabric", hint=_FABRIC_HINT)
         trainer = self._find_trainer()
         if trainer is not None:
-            return read_context(trainer, self._choice, source="Trainer", hint=_TRAINER_HINT)
+            choice = self._choice
+            if choice.group is None and _evaluates_on_one_device(trainer):
+                choice = GroupChoice(alone=True)  # Rank 0 of a job may do so after training.
+            return read_context(trainer, choice, source="Trainer", hint=_TRAINER_HINT)
 
-        # The module is used without Lightning, as in a unit test or a plain loop.
-        if not dist.is_initialized() and not self._choice.alone:
-            raise ContextError(
-                "LightningAdapter: no Trainer: expected a module that is attached to a Trainer, or"
-                f" a default process group. {_TRAINER_HINT}. In a unit test without a Trainer, use"
-                " LightningAdapter(module, alone=True)"
-            )
+        # The module is used without Lightning, as for inference or in a plain loop.
         device = None
         if self._module is not None:
             device = self._module.device
@@ -318,6 +329,42 @@ class LightningAdapter:
         if trainer is None or trainer.state.status != "running":
             return None
         return trainer
+
+
+class _Adapters:
+    """The adapters of a module, which this object gives a weak reference to that module.
+
+    Only the module holds this object. The module is therefore part of a pickle or of a deep copy
+    only if it is in there anyway, and never because a submodule holds an Exchange.
+    """
+
+    def __init__(self, module: object, adapters: Iterable[LightningAdapter] = ()) -> None:
+        self._reference = ref(module)
+        self.adapters: WeakSet[LightningAdapter] = WeakSet()
+        for adapter in adapters:
+            self.add(adapter)
+
+    def add(self, adapter: LightningAdapter) -> None:
+        self.adapters.add(adapter)
+        adapter._reference = self._reference
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self._reference(), list(self.adapters))
+
+
+def _start_run(module: Any, configure: Callable[[], object]) -> object:
+    """Stand in for ``configure_callbacks``. The run may have other ranks than the previous one."""
+    trainer = find_trainer(module)
+    if trainer is not None:
+        device = trainer.strategy.root_device
+        for adapter in vars(module)[_ADAPTERS].adapters:
+            for exchange in adapter._exchanges:
+                start_run(exchange, world_size=trainer.world_size, device=device)
+    return configure_callbacks(module, configure)
+
+
+def _evaluates_on_one_device(trainer: Any) -> bool:
+    return trainer.world_size == 1 and trainer.state.fn in ("validate", "test", "predict")
 
 
 def _check_not_too_late(trainer: Any, parts: LocalParts) -> None:

@@ -9,8 +9,9 @@ import torch
 from torch import distributed as dist
 from torch import nn
 
-from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
+
+from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -53,10 +54,7 @@ class Safeguards:
             return None
         if trainer.world_size != dist.get_world_size():
             return None
-        # Without the safeguards, the ranks would wait in a collective with the strategy's timeout.
-        timeout = getattr(trainer.strategy, "_timeout", None)  # private Lightning API
-        seconds = 0.0 if timeout is None else timeout.total_seconds()
-        return Coordinator(trainer.strategy.root_device, timeout=seconds)
+        return Coordinator(trainer.strategy.root_device)
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch import distributed as dist
+
 from collectives import Context
-from collectives.integration import GroupChoice, complete_context, flatten_loaders
+from collectives.integration import GroupChoice, complete_context, find_context, flatten_loaders
 
 
 def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -> Context:
     """Return the validated context of a Trainer or Fabric, which have the same attributes."""
+    device = runtime.strategy.root_device
+    if not dist.is_initialized() and hasattr(runtime.strategy, "process_group_backend"):
+        # The strategy has yet to start its ranks, or they have ended. One that never has a process
+        # group, such as that of XLA, must not be taken for a single rank.
+        return find_context(choice, source=source, hint=hint, device=device)
     reported = Context(
         rank=runtime.global_rank,
         size=runtime.world_size,
         local_rank=runtime.local_rank,
         node_rank=runtime.node_rank,
-        device=runtime.strategy.root_device,
+        device=device,
         group=None,
         source=source,
     )

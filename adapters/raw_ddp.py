@@ -7,7 +7,6 @@ Accelerate and DeepSpeed.
 from __future__ import annotations
 
 import copy
-import os
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -89,8 +88,6 @@ class RawDDPAdapter:
         self._choice = GroupChoice(group, alone=alone)
         self._rank_and_size = _check_rank_and_size(rank, size)
         self._last_group: weakref.ref[ProcessGroup] | None = None
-        self._last_size = 1
-        self._pickling_pid: int | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the process group and the rank, which are only valid in this process."""
@@ -99,8 +96,6 @@ class RawDDPAdapter:
             "_job": copy.copy(self._job),  # The copy owns no group.
             "_rank_and_size": None,
             "_last_group": None,
-            "_last_size": 1,
-            "_pickling_pid": os.getpid(),
         }
 
     def __enter__(self) -> RawDDPAdapter:
@@ -111,7 +106,6 @@ class RawDDPAdapter:
         """
         check_not_in_dataloader_worker()
         if self._lacks_group():
-            self._check_not_pickled()
             self._job.start(rank_and_size=self._rank_and_size)
         return self
 
@@ -145,26 +139,21 @@ class RawDDPAdapter:
                 usable process group.
         """
         check_not_in_dataloader_worker()
+        rank_and_size = self._rank_and_size
         if self._lacks_group():
-            if self._last_size > 1:
-                raise ContextError(
-                    f"RawDDPAdapter: the process group of {self._last_size} ranks was destroyed."
-                    f" {_HINT}. To continue as a single process, create a new adapter"
-                )
-            self._check_not_pickled()
-            if self._rank_and_size is None:
+            if self._last_group is not None:  # The job has ended.
+                rank_and_size = None
+            elif rank_and_size is None:
                 self._job.check_launcher()
         context = find_context(
             self._choice,
             source="script",
             hint=_HINT,
             device=self._device,
-            rank_and_size=self._rank_and_size,
+            rank_and_size=rank_and_size,
         )
-        self._last_group = None
         if context.group is not None:
             self._last_group = weakref.ref(context.group)
-        self._last_size = context.size
         return context
 
     def adopt(self, parts: LocalParts) -> None:
@@ -192,14 +181,6 @@ class RawDDPAdapter:
 
     def _lacks_group(self) -> bool:
         return not dist.is_initialized() and not self._choice.alone
-
-    def _check_not_pickled(self) -> None:
-        """Raise in another process, where the launcher's variables may be those of its parent."""
-        if self._pickling_pid not in (None, os.getpid()):
-            raise ContextError(
-                "RawDDPAdapter: expected a default process group, because the adapter was"
-                f" pickled in another process. {_HINT}. For a single process, pass alone=True"
-            )
 
 
 def _check_rank_and_size(rank: int | None, size: int | None) -> tuple[int, int] | None:

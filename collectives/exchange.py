@@ -20,6 +20,7 @@ from .errors import ArgumentError
 from .operations import collective, halo, neighborhood, p2p, ring
 from .runtime.bind import GroupAdapter, group_of_device_mesh
 from .topology import Mesh, Topology
+from .utils.call_site import find_direct_caller
 from .utils.compiler import disable_compile
 from .utils.settings import check_timeout
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from .engine.communicator import Communicator
     from .runtime.context import Adapter
     from .topology.mesh import Periodic
 
@@ -36,7 +38,7 @@ E = TypeVar("E", bound="Exchange")
 TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
 
 # Besides the settings, a copy of an Exchange inherits these attributes of its endpoint.
-_COPIED_FLAGS = ("is_closed", "is_patient", "last_size")
+_COPIED_FLAGS = ("is_closed", "read_alone_at")
 
 
 class Exchange(Generic[TopologyT_co]):
@@ -46,6 +48,11 @@ class Exchange(Generic[TopologyT_co]):
     of an input. An Exchange binds to its process group on first use, so it can be created before
     the ranks are known, for example in ``LightningModule.__init__``. It can be pickled and
     deep-copied.
+
+    Without a process group, it acts as a single rank, unless a launcher has started several. Its
+    operations are then plain tensor operations, so a trained model can be loaded, run and exported
+    in one process. A topology of a fixed size shrinks to one rank. If a process group appears
+    later, the Exchange binds to it.
 
     Gradients are those of the **sum over ranks** of the losses. DDP divides by the world size, so a
     local mean loss gives the same gradient as a single process with the global batch.
@@ -59,7 +66,8 @@ class Exchange(Generic[TopologyT_co]):
             ``functools.partial`` instead of a lambda.
         adapter: Provides the rank, device and process group. See the ``adapters`` package.
         name: A label for error messages and profilers. It must be the same on all ranks.
-        timeout: The timeout of each exchange in seconds.
+        timeout: The timeout of each exchange in seconds. Defaults to that of the process group,
+            which ``DDPStrategy(timeout=)`` and ``init_process_group(timeout=)`` set.
         verify: Whether peers compare their calls on the host before they exchange tensors on an
             accelerator. It must be the same on all ranks. With ``False``, a mismatch is undefined
             behavior, and absent gradients arrive as zeros. Exchanges of CPU tensors are always
@@ -107,7 +115,7 @@ class Exchange(Generic[TopologyT_co]):
         adapter: Adapter,
         *,
         name: str | None = None,
-        timeout: float = 300.0,
+        timeout: float | None = None,
         verify: bool = True,
     ) -> None:
         _check_adapter(adapter)
@@ -118,7 +126,7 @@ class Exchange(Generic[TopologyT_co]):
             topology=topology,
             adapter=adapter,
             name=name or "",
-            timeout=check_timeout(timeout),
+            timeout=None if timeout is None else check_timeout(timeout),
             verify=verify,
         )
         self.endpoint = Endpoint(self, settings)  # All state is in there.
@@ -157,13 +165,13 @@ class Exchange(Generic[TopologyT_co]):
     @property
     def rank(self) -> int:
         """The rank of this process within the topology."""
-        rank = self.endpoint.communicator.rank
+        rank = self._read_ranks().rank
         return operator.index(rank)  # Dynamo must not make it symbolic.
 
     @property
     def size(self) -> int:
         """The number of ranks in the topology."""
-        size = self.endpoint.communicator.size
+        size = self._read_ranks().size
         return operator.index(size)  # Dynamo must not make it symbolic.
 
     @property
@@ -174,9 +182,17 @@ class Exchange(Generic[TopologyT_co]):
     @property
     def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
-        endpoint = self.endpoint
-        endpoint.communicator  # noqa: B018 - Unlike bind(), this also works in compiled code.
-        return endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
+        self._read_ranks()
+        return self.endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
+
+    def _read_ranks(self) -> Communicator:
+        """Bind for one of the properties. User code may keep their values, unlike the library."""
+        communicator = self.endpoint.communicator
+        if communicator.is_alone and not torch.compiler.is_dynamo_compiling():
+            line = find_direct_caller(depth=2)
+            if line is not None:
+                self.endpoint.note_read(line)
+        return communicator
 
     # ---- backward and steps ----------------------------------------------------------------------
 
@@ -302,7 +318,7 @@ class Exchange(Generic[TopologyT_co]):
             (time that the host was blocked). Each also appears per operation, as in
             ``shift/bytes``. Local copies and control messages are not counted.
         """
-        self.endpoint.communicator  # noqa: B018 - This binds, as in `topology`.
+        self.endpoint.communicator  # noqa: B018 - This binds, also in compiled code.
         total: defaultdict[str, float] = defaultdict(float, Statistics().as_dict())
         for operation, counted in list(self.endpoint.statistics.items()):
             for name, value in counted.as_dict().items():

@@ -20,6 +20,7 @@ from hypothesis import settings
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, transport
 from collectives.engine.communicator import State
+from collectives.runtime import bind
 
 pytest_plugins = [
     "tests.support.plugin",
@@ -66,7 +67,8 @@ def payloads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture(autouse=True)
 def reset_single_process_communicator() -> None:
-    """Keep the unjoined exchanges of one test out of the backward pass of the next."""
+    """Keep the failures and the process groups of one test out of the next."""
+    bind._Process.has_had_group = False
     Exchange(
         Ring, RawDDPAdapter(device="cpu", alone=True)
     ).endpoint.communicator.state = State.CLOSED

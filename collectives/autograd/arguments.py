@@ -150,7 +150,7 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
         and not x.is_nested
         and _has_storage(x)
     )
-    if is_ordinary:
+    if is_ordinary or communicator.is_alone:  # Without a group, any tensor can be copied.
         return x
     refusal = _find_refusal(x, communicator.device)
     if refusal is not None:

@@ -12,6 +12,8 @@ requires grad, even if the sender's does not. A rank knows only its neighbors' c
 rule could let one end of a pair record a backward exchange that the other never reaches. All ranks
 take part in a collective, so there only the tensors that require grad on some rank have a backward
 (see ``engine/flow.py``).
+
+A process without a group needs none of this, and only copies its tensors.
 """
 
 from __future__ import annotations
@@ -23,9 +25,11 @@ import torch
 from torch import Tensor
 
 from ..engine import request
-from ..engine.call import prepare_call
+from ..engine.call import check_copies, prepare_call
 from ..engine.flow import GradientFlow
+from ..engine.messages import local_copies, spec_of
 from ..engine.request import Options
+from ..utils.compiler import is_tracing
 from ..utils.torch_internals import (
     forward_ad_active,
     inside_backward,
@@ -35,7 +39,7 @@ from ..utils.torch_internals import (
 from . import compile as compiled
 from . import transforms
 from .absent import propagate_absence
-from .arguments import check_not_vectorized, make_call, send_tangents
+from .arguments import check_fill, check_not_vectorized, common_device, make_call, send_tangents
 from .sparse import to_dense
 from .token import (
     Link,
@@ -79,7 +83,9 @@ def communicate(
         ArgumentError: If an argument is invalid. Nothing has been sent in that case.
         ExchangeError: If communication fails.
     """
-    if torch.compiler.is_compiling():
+    if endpoint.communicator.is_alone:
+        return _copy_locally(endpoint, plan, tensors, expected, fill, device)
+    if is_tracing():
         return compiled.communicate(endpoint, plan, tensors, expected, fill, device)
     call, tensors = make_call(endpoint, plan, tensors, expected, fill, device)
     if transforms_active():
@@ -110,7 +116,7 @@ def start_communicate(
     Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
     computation between them overlaps with communication in both passes.
     """
-    if transforms_active() or forward_ad_active():
+    if endpoint.communicator.is_alone or transforms_active() or forward_ad_active():
         arrived = communicate(endpoint, plan, tensors, expected, fill=fill, device=device)
         return lambda: arrived
     call, tensors = make_call(endpoint, plan, tensors, expected, fill, device)
@@ -150,6 +156,34 @@ def start_gradient_exchange(
         endpoint, plan, tuple(sent), expected, device=device, grad=False, phase="backward"
     )
     return request.start(call, gradients, Options()).wait
+
+
+def _copy_locally(
+    endpoint: Endpoint,
+    plan: Plan,
+    tensors: Sequence[Tensor],
+    expected: Sequence[Spec] | None,
+    fill: float,
+    device: torch.device | None,
+) -> list[Tensor]:
+    """Run the plan of a process without a group in plain tensor code, which exporters can trace."""
+    communicator = endpoint.communicator
+    sent = [spec_of(x) for x in tensors]
+    if expected is None:
+        expected = sent
+    copies = local_copies(plan, rank=0)
+    if not is_tracing():
+        check_fill(communicator, plan.operation, expected, fill)
+        check_copies(communicator, plan, copies, sent, expected)
+    sources = {j: tensors[i] for i, j in copies}
+    results = []
+    for j, (shape, dtype) in enumerate(expected):
+        if j in sources:
+            results.append(sources[j].clone(memory_format=torch.contiguous_format))
+        else:
+            device = device or common_device(communicator, plan.operation, tensors)
+            results.append(torch.full(shape, fill, dtype=dtype, device=device))
+    return results
 
 
 def _needs_autograd(call: Call) -> bool:

@@ -80,7 +80,7 @@ def _deserialize(text: str) -> _Constants:
 @assume_constant_result
 def _is_exporting() -> bool:
     # When traced, is_exporting() is also true under torch.compile in torch 2.9.
-    return torch.compiler.is_exporting()
+    return torch.compiler.is_exporting() or torch.jit.is_tracing()
 
 
 def _as_tuples(plan: Plan) -> tuple[object, ...]:
@@ -100,7 +100,10 @@ def communicate(
 ) -> list[Tensor]:
     """Add an exchange to the graph that is being traced."""
     if _is_exporting():
-        raise ArgumentError("torch.export cannot export exchanges; export the code without them")
+        raise ArgumentError(
+            "exchanges between ranks cannot be exported or traced; do that in a process without a"
+            " process group, or call torch.distributed.destroy_process_group() first"
+        )
     communicator = endpoint.communicator
     order = communicator.order
     grad = torch.is_grad_enabled()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def join(communicator: Communicator, loss: Tensor) -> Tensor:
     """Return an alias of ``loss`` that depends on every exchange since the previous join."""
     if torch.compiler.is_dynamo_compiling():
-        return compiled.join(communicator, loss)
+        return loss if communicator.is_alone else compiled.join(communicator, loss)
     if not torch.is_grad_enabled() or transforms_active():
         return loss
     observer = communicator.loss_observer

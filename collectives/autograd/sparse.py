@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from ..utils.compiler import is_tracing
 from ..utils.torch_internals import forward_ad_active, transforms_active
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ def accept_sparse_gradients(results: Sequence[Tensor]) -> Sequence[Tensor]:
     The backward of ``cat``, ``view`` and ``to`` rejects sparse gradients, and whether an operation
     ends with one of these depends on the size and dtype of its input.
     """
-    if torch.compiler.is_compiling() or transforms_active() or forward_ad_active():
+    if is_tracing() or transforms_active() or forward_ad_active():
         return results
     differentiable = [x for x in results if x.requires_grad]
     if not differentiable:

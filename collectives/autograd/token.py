@@ -68,7 +68,7 @@ def apply_ordered(
     order = communicator.order
     # A checkpoint's recomputation repeats exchanges that are already on a chain.
     recomputing = not is_gradient and inside_backward()
-    if recomputing or not torch.is_grad_enabled():
+    if recomputing or communicator.is_alone or not torch.is_grad_enabled():
         link = Link(communicator, chain=None, is_freed=False)
         _, *outputs = function.apply(link, order.root_token, *args)
         return list(outputs)
@@ -94,7 +94,7 @@ def record_constant(communicator: Communicator, device: torch.device) -> None:
     ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
     do so, whatever else they have saved and whichever results they use.
     """
-    if not inside_checkpoint() or forward_ad_active():
+    if communicator.is_alone or not inside_checkpoint() or forward_ad_active():
         return
     if inside_backward():
         after_backward(communicator.order.record_backward_of_constants)
@@ -122,7 +122,7 @@ def keep_in_backward(communicator: Communicator, x: Tensor) -> Tensor:
     This gives a result that is partly computed locally the behavior of an exchange's results. DDP
     and FSDP wait for the backward pass to reach its parameters on all ranks, if it does on one.
     """
-    if transforms_active() or forward_ad_active():
+    if communicator.is_alone or transforms_active() or forward_ad_active():
         return x
     copy: Tensor = apply_ordered(_KeepInBackward, communicator, x)[0]
     return copy

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ..transport import eager_limit
 from ..utils.dissemination import dissemination
-from ..utils.reporting import rank_error
+from ..utils.reporting import Ranked, rank_error
 from .description import Description, digest
 from .envelope import MAX_GRADIENTS
 from .messages import (
@@ -191,7 +191,7 @@ class Call:
 
         self.fills = [j for j, transfer in enumerate(plan.receives) if transfer.peer is None]
         self.copies = local_copies(plan, self.communicator.rank)
-        self._check_copies()
+        check_copies(self.communicator, plan, self.copies, self.sent, self.expected)
 
     def _payloads(
         self, transfers: Sequence[Transfer], specs: Sequence[Spec], *, receive: bool
@@ -210,19 +210,6 @@ class Call:
             grad=self._compared_grad,
             receive=receive,
         )
-
-    def _check_copies(self) -> None:
-        """Compare what this rank sends to itself with what it expects, as an envelope would."""
-        for i, j in self.copies:
-            sent = self.sent[i]
-            expected = self.expected[j]
-            if sent != expected:
-                raise rank_error(
-                    self.communicator,
-                    self.plan.operation,
-                    f"like= expects {expected}, but this rank sends {sent} to itself",
-                    "pass a like= with the shape and dtype of the input",
-                )
 
     @property
     def endpoint(self) -> Endpoint:
@@ -302,6 +289,24 @@ class Call:
         if self.phase != "forward":
             words.append(self.phase)
         return " ".join(words)
+
+
+def check_copies(
+    where: Ranked,
+    plan: Plan,
+    copies: Sequence[tuple[int, int]],
+    sent: Sequence[Spec],
+    expected: Sequence[Spec],
+) -> None:
+    """Compare what a rank sends to itself with what it expects, as an envelope would."""
+    for i, j in copies:
+        if sent[i] != expected[j]:
+            raise rank_error(
+                where,
+                plan.operation,
+                f"like= expects {expected[j]}, but this rank sends {sent[i]} to itself",
+                "pass a like= with the shape and dtype of the input",
+            )
 
 
 def phase_of_gradient(phase: str) -> str:

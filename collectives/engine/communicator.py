@@ -10,7 +10,7 @@ import warnings
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -22,12 +22,14 @@ from ..transport.device import DeviceTransport, StagedTransport, bind_to_current
 from ..transport.host import HostTransport, backend_name, peer_has_exited
 from ..utils.call_site import find_call_site
 from ..utils.reporting import at_rank, rank_error
+from ..utils.settings import MAX_TIMEOUT
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
-from ..utils.torch_internals import inside_backward
+from ..utils.torch_internals import group_timeout, inside_backward
 from .description import Description, Label, describe, format_ranks
+from .diagnosis import LONGER_TIMEOUT
 from .heartbeat import Heartbeat
 from .order import BackwardOrder
-from .progress import USUAL_TIMEOUT, Cause, Progress, Wait
+from .progress import Cause, Progress, Wait
 from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
 from .store import default_store_health
 from .watchdog import Watchdog
@@ -44,8 +46,6 @@ _log = logging.getLogger("collectives")
 T = TypeVar("T")
 
 _GRACE = 2.0  # The extra seconds in which a setup step can report its own, more specific timeout.
-# Timeouts are enforced on the envelopes, so NCCL's own timeout is only a backstop.
-_MIN_PAYLOAD_TIMEOUT = 1800.0
 # This is logged as well as raised, because a blocked `finally` clause would hide the exception.
 _ABANDONED = "%s\nA thread is still blocked in NCCL; exit without calling destroy_process_group()"
 
@@ -79,6 +79,7 @@ class Communicator:
         device: The device of this rank.
 
     Attributes:
+        is_alone: Whether there is no process group, so that operations are plain tensor code.
         order: The token chain, which orders the exchanges of the backward pass.
         progress: Counts the exchanges, and records what this rank is waiting for.
         has_device_backend: Whether tensors on ``device`` travel over NCCL or its like.
@@ -97,8 +98,6 @@ class Communicator:
             reach it while the accelerator's runs another exchange. Either order is valid.
     """
 
-    _longest_user_timeout: ClassVar[float] = 0.0  # Over all groups of the process.
-
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
         self.device = device
         self.rank = 0
@@ -106,6 +105,7 @@ class Communicator:
         if transport is not None:
             self.rank = transport.rank
             self.size = transport.size
+        self.is_alone = transport is None
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.shared_failure: Cause | None = None
@@ -179,15 +179,15 @@ class Communicator:
                 kind=ExchangeError,
             )
 
-    def note_user_timeout(self, seconds: float) -> None:
-        """Record the timeout of an exchange that is not one of the library's own."""
-        if seconds > self._longest_user_timeout and self._host is not None:
-            Communicator._longest_user_timeout = seconds
-
     @property
-    def outage_timeout(self) -> float:
-        """The seconds for which the user has shown to tolerate a rank that does not answer."""
-        return self._longest_user_timeout or USUAL_TIMEOUT
+    def timeout(self) -> float:
+        """The current timeout of the user's process group, in seconds."""
+        if self._host is None or not self._host.alive():
+            return MAX_TIMEOUT  # There is no other process to wait for.
+        seconds = group_timeout(self._host.group, self.device)
+        if 0 < seconds < MAX_TIMEOUT:
+            return seconds
+        return MAX_TIMEOUT  # To torch, zero means that there is no timeout.
 
     def defer(self, function: Callable[[], object], dropped: str = "") -> None:
         """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
@@ -273,7 +273,8 @@ class Communicator:
             if unverified_timeout is None:
                 self._open_host(host, self._rendezvous, timeout)
             if self._device_transport is None and self.device.type != "cpu":
-                backstop = max(timeout, unverified_timeout or _MIN_PAYLOAD_TIMEOUT)
+                # With envelopes, which enforce the timeout, that of NCCL is only a backstop.
+                backstop = unverified_timeout or max(timeout, self.timeout)
                 self._device_transport = self._open_device(host, timeout, backstop)
         except BaseException as error:
             if isinstance(error, CollectivesError) and self._watchdog is None:
@@ -330,8 +331,7 @@ class Communicator:
         except CallTimeoutError as error:
             text = (
                 f"NCCL did not connect rank {self.rank} to {format_ranks(list(peers))} in time."
-                " Check the logs of the other ranks with NCCL_DEBUG=INFO. If connecting is only"
-                " slow, pass a longer timeout, as in Exchange(..., timeout=)."
+                f" Check the logs of the other ranks with NCCL_DEBUG=INFO. {LONGER_TIMEOUT}"
             )
             _log.warning(_ABANDONED, text)
             raise ExchangeTimeout(text) from error
@@ -439,7 +439,7 @@ class Communicator:
     def _waiting_for_group(self, *, warns: bool = True) -> Iterator[None]:
         """Record a wait outside of an exchange, so that the failure of another rank ends it."""
         label = Label(self.progress.count, Description("connect"), find_call_site(), {})
-        timeout = USUAL_TIMEOUT if warns else math.inf
+        timeout = self.timeout if warns else math.inf
         self.progress.wait = Wait(label, time.monotonic(), timeout=timeout)
         try:
             yield
@@ -474,8 +474,6 @@ class Communicator:
         if wait is not None:
             started = wait.since
         elapsed = time.monotonic() - started
-        if wait is not None and cause.is_rank_lost:
-            timeout = min(timeout, wait.outage_timeout)  # This is the limit that has applied.
         reporter = f" [reported by rank {cause.rank}]" if cause.rank != self.rank else ""
         # The cause comes first, because it is what the reader has to change.
         exchange = f"exchange #{label.number}" if str(label) in cause.text else label

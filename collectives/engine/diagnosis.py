@@ -15,6 +15,11 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from .description import Description
 
+LONGER_TIMEOUT = (
+    "If a rank is only slow, increase the timeout of the process group, as in"
+    " DDPStrategy(timeout=) or init_process_group(timeout=), or that of the Exchange if it has one."
+)
+
 _DISCOVER = "shapes='discover'"
 _WITH_LIKE = ("shift", "exchange", "permute", "neighbor_allgather", "neighbor_alltoall")
 _WITH_ONLY_DISCOVER = ("ring_pass", "broadcast", "scatter")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 import zlib
 from collections import defaultdict
@@ -10,9 +11,11 @@ from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
+import torch.distributed as dist
 
-from ..errors import ContextError, ExchangeClosed, TopologyError
-from ..topology import Topology
+from ..errors import ExchangeClosed, TopologyError
+from ..topology import Cartesian, Graph, Mesh, Ring, Schedule, Topology
+from ..utils.reporting import at_rank
 from ..utils.settings import check_settings
 from ..utils.torch_internals import assume_constant_result
 from .description import Description
@@ -22,7 +25,7 @@ from .statistics import Statistics
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from ..runtime.context import Adapter
+    from ..runtime.context import Adapter, Context
     from .call import Call
     from .communicator import Communicator
 
@@ -38,7 +41,7 @@ class Settings(NamedTuple):
     topology: Topology | Callable[[int], Topology]
     adapter: Adapter
     name: str
-    timeout: float
+    timeout: float | None
     verify: bool
 
 
@@ -58,9 +61,8 @@ class Endpoint:
         topology: The topology for the size of the group, once the endpoint has been bound.
         description: What all of its calls have in common: the name and the topology.
         read_step: Returns the position of the framework's training loop, if the adapter knows it.
-        is_patient: Whether it waits long for a rank that is slow, but not for one that is lost.
         is_closed: Whether the Exchange has been closed.
-        last_size: The number of ranks to which it was last bound, or 0.
+        read_alone_at: The user's line that has read the rank or the size without a process group.
         statistics: The counters of each operation.
         calls: The cache of :func:`prepare_call`.
         sequence_numbers: For each peer, the sequence number of the latest forward exchange.
@@ -75,9 +77,8 @@ class Endpoint:
         self.description = Description(name=settings.name)
         self.read_step: Callable[[], tuple[int, ...]] | None
         self.read_step = getattr(settings.adapter, "step", None)
-        self.is_patient = False
         self.is_closed = False
-        self.last_size = 0
+        self.read_alone_at = ""
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
         self.calls: dict[object, Call] = {}
         self.sequence_numbers: dict[int, int] = {}
@@ -88,6 +89,8 @@ class Endpoint:
         """The communicator of the process group. Reading this binds the endpoint if necessary."""
         if torch.compiler.is_dynamo_compiling():
             _bind_while_compiling(self.handle)
+            if self._bound.is_alone:  # type: ignore[union-attr]
+                dist.group.WORLD  # noqa: B018 - This guard recompiles the code once there is a group.
         elif self._bound is None or not self._bound.usable():
             self.bind()
         return self._bound  # type: ignore[return-value]  # It is not None at this point.
@@ -116,23 +119,36 @@ class Endpoint:
 
         adapter = self.settings.adapter
         context = adapter.context()
-        has_lost_group = context.size == 1 and self.last_size > 1
-        if has_lost_group and not context.alone:
-            raise ContextError(
-                f"this Exchange was bound to {self.last_size} ranks, but there is no process group"
-                " (it was destroyed, or this is a copy in another process). Initialize the"
-                " process group first, or pass alone=True to the adapter"
-            )
-        self.topology = _resolve_topology(self.settings.topology, context.size)
+        self.topology = _resolve_topology(self.settings.topology, context)
         topology_text = _describe_topology(self.topology)
         self.description = self.description._replace(topology=topology_text)
         self._bound = registry.get(context)
-        self.last_size = context.size
+        if self.read_alone_at and context.size > 1:
+            warnings.warn(
+                f"{self.read_alone_at} has read the rank, size or topology of {self} before there"
+                f" was a process group, and got those of a single rank {at_rank(context)}. If it"
+                " has kept them, read them later, for example in setup() or configure_model()",
+                stacklevel=2,
+            )
+            self.read_alone_at = ""
 
         owner = self._owner()
         attach = getattr(adapter, "attach", None)
         if attach is not None and owner is not None:
             attach(owner)
+
+    def unbind_unless(self, *, is_single: bool, device: torch.device) -> None:
+        """Ask the adapter again at the next use, unless the binding fits a run that starts."""
+        bound = self._bound
+        if bound is None:
+            return
+        if (bound.size == 1) != is_single or bound.device != device:
+            self._bound = None
+
+    def note_read(self, line: object) -> None:
+        """Remember a line that may keep the rank or the size, if these may yet change."""
+        if self.communicator.is_alone and not self.read_alone_at:
+            self.read_alone_at = str(line)
 
     def close(self, error: BaseException | None = None) -> None:
         """Unbind for good. The communicator stays open for the other endpoints.
@@ -194,8 +210,9 @@ def _report(communicator: Communicator, error: BaseException) -> None:
         communicator.forget_pending()
 
 
-def _resolve_topology(source: Topology | Callable[[int], Topology], size: int) -> Topology:
-    """Return the topology for a group of ``size`` ranks."""
+def _resolve_topology(source: Topology | Callable[[int], Topology], context: Context) -> Topology:
+    """Return the topology for the ranks of a context."""
+    size = context.size
     topology: object = source
     if not isinstance(source, Topology):
         topology = source(size)
@@ -204,12 +221,27 @@ def _resolve_topology(source: Topology | Callable[[int], Topology], size: int) -
             "Exchange: expected a topology or a function of the world size that returns one,"
             f" got {topology!r} from {source!r}"
         )
+    if topology.size != size and context.group is None and context.transport is None:
+        return _shrink_to_one_rank(topology)
     if topology.size != size:
         raise TopologyError(
             f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
             f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
         )
     return topology
+
+
+def _shrink_to_one_rank(topology: Topology) -> Topology:
+    """Return a topology of the same kind, so that the model of a larger job runs in one process."""
+    if isinstance(topology, Ring):
+        return Ring(1, periodic=topology.periodic)
+    if isinstance(topology, Cartesian):
+        shape = [1] * len(topology.shape)
+        return Mesh(shape, axes=topology.axes, periodic=topology.periodic_axes)
+    graph = Graph(1, edges=())
+    if isinstance(topology, Schedule):
+        return Schedule.cycle([graph])
+    return graph
 
 
 def _describe_topology(topology: Topology) -> str:

@@ -8,8 +8,8 @@ passes on the answer that it has got. So the name of the *straggler* travels bac
             <-- "rank 1 cannot reach rank 2"
 
 This is how a rank that is slow or elsewhere differs from one that cannot be reached. The answers
-choose the words of a warning or of a timeout. They end only the library's own waits between steps,
-which give a slow rank much longer than an unreachable one.
+choose the words of a warning or of a timeout. They never end a wait, because a healthy rank is
+silent too while it holds the GIL or is suspended.
 
 A notice carries the cause of a failure, or the reason why its sender has left, and thus explains a
 closed connection without the store (see ``transport/links.py``).
@@ -18,6 +18,7 @@ closed connection without the store (see ``transport/links.py``).
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -27,8 +28,8 @@ from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from ..utils.records import encode, parse
 from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
-from .diagnosis import remedy_for_absence
-from .progress import USUAL_TIMEOUT, Cause, PublishedStatus, Status
+from .diagnosis import LONGER_TIMEOUT, remedy_for_absence
+from .progress import Cause, PublishedStatus, Status
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
@@ -46,14 +47,14 @@ _RECORD_OVERHEAD_BYTES = 256  # A record needs less than this besides its one lo
 # All durations are in seconds.
 _POLL_INTERVAL = 0.05
 _MIN_QUESTION_INTERVAL = 0.2
-# A wait is logged after these times. They grow in proportion to a timeout above the usual one.
-_WARN_AFTER = (10.0, 60.0)
+# The first wait that is this long is logged. A rank may be slow in every epoch, so each further
+# warning about a straggler in the same state needs a wait that is longer by the factor.
+_WARN_AFTER = 10.0
+_WARN_FACTOR = 10
 # A rank that leaves without a failure assumes that a message has been delivered after this long.
 _DELIVERY_TIMEOUT = 10.0
 # A failing rank waits at most this long for a peer, so that it ends within 3 s of its timeout.
 _MAX_DELAY_OF_A_FAILURE = 1.6
-
-_LONGER_TIMEOUT = "pass a longer timeout, as in Exchange(..., timeout=)."
 
 
 class Straggler(NamedTuple):
@@ -129,13 +130,6 @@ class _Answer(NamedTuple):
     asked: float
 
 
-class _Warnings(NamedTuple):
-    """When a wait has begun, and how many entries of ``_WARN_AFTER`` it has been logged for."""
-
-    since: float
-    logged: int
-
-
 class Heartbeat:
     """Asks and answers on behalf of one communicator, on a thread that never blocks.
 
@@ -164,7 +158,7 @@ class Heartbeat:
         self._round_trips: dict[int, list[float]] = {}  # The two shortest, by peer.
         self._notices: dict[int, Notice] = {}
         self._notified_at: float | None = None
-        self._warnings = _Warnings(since=0.0, logged=0)
+        self._warn_after: dict[str, float] = {}  # By the state of the straggler.
         self._straggler: Straggler | None = None  # Of this rank's wait, at the last poll.
         self._stopped = threading.Event()
 
@@ -196,14 +190,13 @@ class Heartbeat:
         if wait is None:
             return
 
+        # Until it stalls, this exchange may yet complete, and be the last that this rank needs.
         has_stalled = now - wait.since > stall_seconds()
-        if not has_stalled:
-            cause = None  # This exchange may yet complete, and be the last that this rank needs.
-        if cause is None and straggler is not None:
+        if cause is not None and has_stalled:
+            if self._progress.wait is wait:
+                self._on_failure(cause)
+        elif straggler is not None:
             self._warn(wait, straggler, now)
-            cause = self._check_outage(wait, straggler, now)
-        if cause is not None and self._progress.wait is wait:
-            self._on_failure(cause)
 
     # ---- questions and answers -------------------------------------------------------------------
 
@@ -214,8 +207,7 @@ class Heartbeat:
             if wait is None:
                 return None
             # A short timeout would otherwise expire before anything is known.
-            timeout = min(wait.timeout, wait.outage_timeout)
-            first_question = min(silent_seconds(), timeout / 4)
+            first_question = min(silent_seconds(), wait.timeout / 4)
             waited = now - wait.since
             if waited > first_question:
                 self._ask(wait, now)
@@ -354,29 +346,22 @@ class Heartbeat:
     # ---- warnings and timeouts -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
-        """Log the wait if it has passed another one of the times in ``_WARN_AFTER``."""
+        """Log a wait that is much longer than those that have been logged."""
         waited = now - wait.since
-        due = _count_due_warnings(wait, straggler, waited)
-        logged = 0
-        if self._warnings.since == wait.since:
-            logged = self._warnings.logged
-        if due <= logged:
+        threshold = self._warn_after.get(straggler.state, _first_warning(straggler))
+        if waited <= threshold or math.isinf(wait.timeout):
             return
-        self._warnings = _Warnings(since=wait.since, logged=due)
-        remedy = _remedy(wait, straggler)
-        _log.warning("%s has waited %.0f s: %s. %s", wait.label, waited, straggler.text, remedy)
-
-    def _check_outage(self, wait: Wait, straggler: Straggler, now: float) -> Cause | None:
-        """Return the cause if this rank's own peer has been unreachable for too long."""
-        is_own_link = straggler.broken_link == (self._rank, wait.peer)
-        if not (straggler.is_lost and is_own_link):
-            return None
-        answer = self._answer_about(wait)
-        last_heard = wait.since if answer is None else answer.asked
-        outage = now - last_heard
-        if outage < wait.outage_timeout:
-            return None
-        return self._describe_timeout(wait, wait.outage_timeout, straggler)
+        self._warn_after[straggler.state] = _WARN_FACTOR * waited
+        _log.warning(
+            "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is only slow, ignore this"
+            " warning. Otherwise: %s",
+            straggler.text,
+            self._rank,
+            waited,
+            wait.timeout,
+            wait.label,
+            _remedy(wait, straggler),
+        )
 
     def explain_timeout(self, wait: Wait, error: Exception) -> Cause:
         """Return the cause for a wait that has timed out."""
@@ -384,13 +369,10 @@ class Heartbeat:
         if isinstance(error.__cause__, CollectivesError):
             text = f"{straggler.text}. It also {error.__cause__}"
             straggler = straggler._replace(text=text)
-        return self._describe_timeout(wait, wait.timeout, straggler)
-
-    def _describe_timeout(self, wait: Wait, seconds: float, straggler: Straggler) -> Cause:
         remedy = _remedy(wait, straggler)
         text = (
-            f"rank {self._rank} got no response from rank {wait.peer} within {seconds:g} s;"
-            f" {straggler.text}.\n{remedy}"
+            f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s;"
+            f" {straggler.text}.\n{remedy} {LONGER_TIMEOUT}"
         )
         return Cause(
             "ExchangeTimeout",
@@ -520,39 +502,29 @@ def _shorten(text: str, capacity: int) -> str:
     return text
 
 
-def _count_due_warnings(wait: Wait, straggler: Straggler, waited: float) -> int:
-    """Return how many warnings a wait deserves after ``waited`` seconds.
-
-    With a timeout of up to 300 s, they are due after 10 s and 60 s. With a timeout of 1,800 s, they
-    are due after 60 s and 360 s.
-    """
-    timeout = wait.timeout
-    if straggler.state == "unreachable":
-        timeout = min(timeout, wait.outage_timeout)
-    scale = max(1.0, timeout / USUAL_TIMEOUT)
-    due = sum(waited > scale * after for after in _WARN_AFTER)
+def _first_warning(straggler: Straggler) -> float:
+    """Return the seconds after which the first wait for a straggler in this state is logged."""
     if straggler.state == "signaled":  # The job may have only seconds left.
-        return max(due, 1)
-    return due
+        return 0.0
+    if straggler.state == "unknown":  # Many ranks take long to connect.
+        return _WARN_FACTOR * _WARN_AFTER
+    return _WARN_AFTER
 
 
 def _remedy(wait: Wait, straggler: Straggler) -> str:
-    """Return the advice for a warning or a timeout."""
+    """Return the advice for a warning or a timeout, in case the straggler is not only slow."""
     if straggler.state == "unreachable":
         return (
             f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
             f" {straggler.asker} can reach it. A rank is also silent while it is suspended, holds"
-            f" the GIL, or sends a large tensor over a slow link. To wait for it, {_LONGER_TIMEOUT}"
+            " the GIL, or sends a large tensor over a slow link."
         )
     if straggler.state == "held up":
         return f"Those are the ranks of the other group. See the error of rank {straggler.rank}."
     if straggler.state == "signaled":
-        return (
-            "If that handler calls a collective, let it only set a flag that the training loop"
-            f" reads. If the rank is only slow, {_LONGER_TIMEOUT}"
-        )
+        return "If that handler calls a collective, let it only set a flag that the loop reads."
     if wait.payload:
-        return f"Check the logs of that rank. If the transfer is only slow, {_LONGER_TIMEOUT}"
+        return "Check the logs of that rank."
     description = wait.label.description
     remedy = remedy_for_absence(description)
     if description.is_backward:
@@ -562,4 +534,4 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
         remedy = f"{remedy} {stuck}" if description.unjoined else f"{stuck} {remedy}"
     if wait.is_connecting:  # Without a connection, a dead rank looks like a late one.
         remedy = f"Check whether rank {wait.peer} is still running. {remedy}"
-    return f"{remedy} If a rank is only slow, {_LONGER_TIMEOUT}"
+    return remedy

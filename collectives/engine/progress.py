@@ -15,8 +15,6 @@ from .envelope import truncate
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-USUAL_TIMEOUT = 300.0  # In seconds.
-
 _MAX_TEXT_LENGTH = 300
 _MAX_CLOSED = 64
 # An exit reason that begins like this explains the error. Advice about the calls would mislead.
@@ -72,9 +70,8 @@ class Wait(NamedTuple):
         sequence_number: The sequence number of the exchange with that peer.
         payload: Whether it waits for the payload, as opposed to the envelope.
         previous: The sequence number of the same Exchange's previous use with that peer.
-        timeout: The timeout of the exchange in seconds.
+        timeout: The timeout of the exchange in seconds. A wait without one is never logged.
         is_connecting: Whether it waits for the connection, and has not sent an envelope yet.
-        outage_timeout: The seconds for which the peer may be unreachable, if that is shorter.
     """
 
     label: Label
@@ -83,9 +80,8 @@ class Wait(NamedTuple):
     sequence_number: int = 0
     payload: bool = False
     previous: int = 0
-    timeout: float = USUAL_TIMEOUT
+    timeout: float = math.inf
     is_connecting: bool = False
-    outage_timeout: float = math.inf
 
 
 class Status(NamedTuple):

@@ -16,7 +16,6 @@ learns which gradients are absent without reading device memory.
 
 from __future__ import annotations
 
-import math
 import time
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
@@ -118,7 +117,7 @@ class Request:
         self._options = options
         self._communicator = communicator
         self._endpoint = call.endpoint
-        self._timeout = self._endpoint.settings.timeout
+        self._timeout = self._endpoint.settings.timeout or communicator.timeout
         self._is_captured = is_capturing()
         self._check_and_connect()
 
@@ -167,8 +166,6 @@ class Request:
         communicator.check_ready()
         if self._is_captured:
             check_captured_call(call)
-        if not self._endpoint.is_patient:
-            communicator.note_user_timeout(self._timeout)
         if not communicator.is_connected:
             agreed = {
                 "topology": call.description.topology,
@@ -447,11 +444,7 @@ class Request:
         label = self.label
         previous = self._endpoint.sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
-        communicator = self._communicator
-        outage_timeout = math.inf
-        if self._endpoint.is_patient:
-            outage_timeout = communicator.outage_timeout
-        communicator.progress.wait = Wait(
+        self._communicator.progress.wait = Wait(
             label,
             since,
             peer,
@@ -460,7 +453,6 @@ class Request:
             previous=previous,
             timeout=self._timeout,
             is_connecting=is_connecting,
-            outage_timeout=outage_timeout,
         )
 
     # ---- completion ------------------------------------------------------------------------------

@@ -21,10 +21,11 @@ ranks and nodes, use :func:`complete_context` instead. Both call
 **Starting and ending a job.** A :class:`Job` creates and destroys the default process group, for a
 framework that does not. :func:`leave_groups` reports an exception in groups that others own.
 
-**Following a training loop.** A :class:`Tracker` joins the loss, frees the graphs of a step,
-measures the traffic and reports exceptions. Through a :class:`Coordinator`, the ranks compare their
-progress between steps. A :class:`RollCall` tells beforehand whether all of them take part.
-:func:`flatten_loaders` finds the data loaders whose lengths they should compare.
+**Following a training loop.** :func:`start_run` prepares an Exchange that has been used before. A
+:class:`Tracker` joins the loss, frees the graphs of a step, measures the traffic and reports
+exceptions. Through a :class:`Coordinator`, the ranks compare their progress between steps. A
+:class:`RollCall` tells beforehand whether all of them take part. :func:`flatten_loaders` finds the
+data loaders whose lengths they should compare.
 
 **Ranks that differ.** A :class:`DDPGuard` keeps ``DistributedDataParallel`` from hanging when ranks
 have or use different parameters. :func:`find_parts` returns what :func:`~collectives.rank_local`
@@ -52,7 +53,7 @@ from ..utils.overrides import override, restore
 from .coordination import Coordinator, RollCall, flatten_loaders
 from .job import Job, leave_groups
 from .models import DDPGuard, is_all_local, unsync_scaler
-from .tracker import Tracker
+from .tracker import Tracker, start_run
 
 __all__ = [  # noqa: RUF022 - The reference lists them in this order.
     # Finding the rank and the group
@@ -64,6 +65,7 @@ __all__ = [  # noqa: RUF022 - The reference lists them in this order.
     "Job",
     "leave_groups",
     # Following a training loop
+    "start_run",
     "Tracker",
     "Coordinator",
     "RollCall",

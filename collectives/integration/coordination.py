@@ -11,10 +11,9 @@ from ..errors import ArgumentError, CollectivesError, ContextError, MalformedRec
 from ..exchange import Exchange
 from ..runtime.bind import GroupAdapter, default_group
 from ..topology import Ring
-from ..training.agreement import PATIENCE, counters, gather_integers, make_patient, max_integers
+from ..training.agreement import counters, gather_integers, max_integers
 from ..utils.records import add_to_counter
 from ..utils.reporting import rank_error
-from ..utils.settings import MAX_TIMEOUT
 from ..utils.torch_internals import pytree
 
 if TYPE_CHECKING:
@@ -28,12 +27,11 @@ class Coordinator:
     can find that out first, and raise. Its calls run on the host, so they do not synchronize a
     device. All ranks must make the same calls, but creating the object communicates nothing.
 
-    Between steps, a rank may be writing a checkpoint, so a slow rank gets at least 30 minutes. A
-    rank that has failed is noticed as in any other exchange.
+    Like the framework's collectives, they have the timeout of the process group. A rank that has
+    failed is noticed as in any other exchange.
 
     Args:
         device: The device of this rank.
-        timeout: The seconds to wait for a slow rank, if that should be longer than 30 minutes.
 
     Attributes:
         exchange: The Exchange that carries the calls. Pass it to :meth:`Tracker.track` with
@@ -45,10 +43,8 @@ class Coordinator:
         [[7, 2]]
     """
 
-    def __init__(self, device: torch.device, *, timeout: float = 0.0) -> None:
-        seconds = min(max(timeout, PATIENCE), MAX_TIMEOUT)
-        adapter = GroupAdapter(default_group, device)
-        self.exchange = make_patient(Exchange(Ring, adapter, timeout=seconds))
+    def __init__(self, device: torch.device) -> None:
+        self.exchange = Exchange(Ring, GroupAdapter(default_group, device))
 
     def gather_integers(self, operation: str, *values: int) -> list[list[int]]:
         """Return the values of each rank, in the order of the ranks.

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
+    import torch
     from torch import Tensor
 
     from ..engine.communicator import Communicator
@@ -190,3 +191,17 @@ class Tracker:
 
     def _usable_communicators(self) -> list[Communicator]:
         return [communicator for communicator in self._communicators if communicator.usable()]
+
+
+def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> None:
+    """Let an Exchange that may have been used before ask its adapter again, if that is needed.
+
+    A model may move between runs on one process and on several, or to another device, while the
+    default process group stays as it is. This does not communicate.
+
+    Args:
+        exchange: The Exchange.
+        world_size: The number of processes of the run that starts.
+        device: The device of this process in that run.
+    """
+    exchange.endpoint.unbind_unless(is_single=world_size == 1, device=device)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Size, Tensor
-from torch.nn.functional import pad
+from torch.nn.functional import pad, scaled_dot_product_attention
 
 from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
@@ -29,7 +29,7 @@ from ..operations.metadata import Subject, gather_sizes
 from ..operations.ring import circulate, find_ring, plan_hop, refuse_create_graph
 from ..operations.send import check_shapes_option
 from ..utils.capture import is_capturing
-from ..utils.compiler import disable_compile
+from ..utils.compiler import disable_compile, is_tracing
 from ..utils.precision import upcast
 from ..utils.reporting import rank_error
 from ..utils.values import format_arguments
@@ -123,6 +123,9 @@ def ring_attention(
     _check_tensors(query, key, value, exchange, masked=masked)
     _check_options(query, document_ids, window_size, shapes, exchange)
     group = find_ring(exchange, axis, "ring_attention")
+    if exchange.endpoint.communicator.is_alone and is_tracing():
+        mask = _dense_mask(query, document_ids, window_size, is_causal=is_causal)
+        return _attend_for_export(query, key, value, mask, scale)
 
     own_length = key.size(2)
     lengths = [own_length] * len(group.ranks)
@@ -211,6 +214,38 @@ class RingSequence(NamedTuple):
             link = Link(communicator, None, is_freed=False)
             _, output = _RingAttention.apply(link, None, ring, *qkv)  # type: ignore[no-untyped-call]
         return cast("Tensor", output)
+
+
+def _dense_mask(
+    query: Tensor, document_ids: Tensor | None, window_size: int | None, *, is_causal: bool
+) -> Tensor | None:
+    """Return which keys each query of an unsharded sequence sees, or ``None`` if it sees all."""
+    if document_ids is None and window_size is None and not is_causal:
+        return None
+    positions = torch.arange(query.size(2), device=query.device)
+    distances = positions[:, None] - positions
+    mask = torch.ones_like(distances, dtype=torch.bool)
+    if is_causal:
+        mask = mask & (distances >= 0)
+    if window_size is not None:
+        mask = mask & (distances.abs() < window_size)
+    if document_ids is not None:
+        ids = document_ids.to(query.device)[:, None, :, None]
+        mask = mask & (ids == ids.mT) & (ids >= 0)
+    return mask
+
+
+def _attend_for_export(
+    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scale: float | None
+) -> Tensor:
+    """Attend with an operator that exporters know, unlike the kernels of the ring."""
+    repeats = query.size(1) // key.size(1)
+    key = key.repeat_interleave(repeats, dim=1)
+    value = value.repeat_interleave(repeats, dim=1)
+    output = scaled_dot_product_attention(query, key, value, mask, scale=scale)
+    if mask is None:
+        return output
+    return output.where(mask.any(-1, keepdim=True), 0)  # Not every runtime gives padding zeros.
 
 
 def _plan(

@@ -74,7 +74,9 @@ class _ContrastiveLoss(nn.Module, ABC):
         self.exchange = exchange
         self.axis = axis
         self.symmetric = symmetric
+        self._name = type(self).__name__
 
+    @torch.jit.unused  # TorchScript would compile it even in a model that never calls it.
     @disable_compile
     def forward(
         self,
@@ -346,10 +348,6 @@ class _ContrastiveLoss(nn.Module, ABC):
                 f" {tuple(value.shape)}"
             )
         return value.reshape(()).to(image.device, dtype)
-
-    @property
-    def _name(self) -> str:
-        return type(self).__name__
 
     def _error(
         self, problem: str, remedy: str = "", *, kind: type[CollectivesError] = ArgumentError

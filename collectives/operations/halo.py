@@ -22,7 +22,7 @@ from torch import Tensor
 
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer, find_group
-from ..utils.compiler import specialize
+from ..utils.compiler import is_tracing, specialize
 from ..utils.memory import storage_address
 from ..utils.precision import HALF_DTYPES, cat, upcast
 from ..utils.reporting import rank_error
@@ -324,9 +324,9 @@ def _plan_halo(
 
 
 def _is_recording() -> bool:
-    """Return whether autograd, a torch.func transform or Dynamo is recording operations."""
+    """Return whether autograd, a torch.func transform or a tracer is recording operations."""
     with_grad = torch.is_grad_enabled() or forward_ad_active()
-    return with_grad or transforms_active() or torch.compiler.is_dynamo_compiling()
+    return with_grad or transforms_active() or is_tracing()
 
 
 def _plan_halos(

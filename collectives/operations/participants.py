@@ -118,7 +118,7 @@ class CollectiveCall:
 
         A rank that only sends cannot tell whether the destination's loss requires grad.
         """
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() or self._exchange.endpoint.communicator.is_alone:
             return
         if torch.is_grad_enabled() and not inside_backward():
             self._exchange.endpoint.communicator.order.expects_backward = True

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeVar
 
-from torch import distributed as dist
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
-from ..runtime.launch import find_launch
 from ..utils.compiler import disable_compile
 
 if TYPE_CHECKING:
@@ -99,7 +96,6 @@ class Conversion:
         self.axes = tuple(axes)
         self.operation = operation
         self.is_paused = False
-        self._has_had_ranks = False
         self._changes: list[Override | RemovableHandle] = []
 
     def attach(self) -> None:
@@ -131,36 +127,12 @@ class Conversion:
 
     @disable_compile
     def _has_ranks(self) -> bool:
-        """Bind the Exchange, or return False if the model has been taken out of its job.
-
-        Running unsharded is always exact, but it must not hide a job that is set up wrongly.
-        """
+        """Bind the Exchange, and return whether there is a process group."""
         try:
-            _ = self.exchange.topology
+            return not self.exchange.endpoint.communicator.is_alone
         except (ContextError, TopologyError) as error:
-            if isinstance(error, ContextError) and self._is_outside_of_job():
-                return False
             error.args = (
                 f"{error}\nThe model was converted by {self.operation}. To run it in this process"
                 " alone, first call collectives.parallel.remove_parallelism(model).",
             )
             raise
-        self._has_had_ranks = True
-        return True
-
-    def _is_outside_of_job(self) -> bool:
-        if dist.is_initialized():
-            return False
-        if self._has_had_ranks:  # The job has ended, or this is a copy in another process.
-            return True
-        launch = find_launch(os.environ)
-        return launch is None or launch.size == 1
-
-    def unsharded(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function in which the model does not communicate, such as ``generate``."""
-        was_paused = self.is_paused
-        self.is_paused = True
-        try:
-            return function(*args, **kwargs)
-        finally:
-            self.is_paused = was_paused

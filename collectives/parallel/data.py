@@ -11,6 +11,7 @@ from torch.utils.data import Dataset, DistributedSampler
 from ..engine.plan import find_axis
 from ..topology.group import group_along
 from ..training.sampling import ReplicatedSampler
+from ..utils.call_site import find_call_site
 from ..utils.reporting import rank_error
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ def distributed_sampler(
             " exchange.topology.coords(exchange.rank)",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
+    exchange.endpoint.note_read(find_call_site())
     return ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),

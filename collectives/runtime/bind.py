@@ -28,6 +28,12 @@ if TYPE_CHECKING:
 GroupOrFunction = Union["ProcessGroup", Callable[[], "ProcessGroup | None"]]
 
 
+class _Process:
+    """What torch forgets when its process group is destroyed."""
+
+    has_had_group = False
+
+
 def default_group() -> ProcessGroup | None:
     """Return the default process group, or None if it is not initialized."""
     return dist.group.WORLD
@@ -284,12 +290,13 @@ def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = 
                 "remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work",
                 kind=ContextError,
             )
-        return replace(reported, alone=True)
+        return reported
     default = default_group()
     group = choice.find(strategy)
     if default is None and group is None:
         _check_single_process(reported, hint)
         return reported
+    _Process.has_had_group = True
     if group is not None:
         _check_member(group, reported)
         return replace(reported, rank=group.rank(), size=group.size(), group=group)
@@ -317,6 +324,8 @@ def _check_single_process(reported: Context, hint: str) -> None:
             f"no process group: the {reported.source} runs {reported.size} processes, but"
             f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
         )
+    if _Process.has_had_group:  # The launcher's job has ended, and this process goes on by itself.
+        return
     launch = find_launch(os.environ)
     reason = unused_torchrun(os.environ)
     where: Launch | Context = reported

@@ -28,7 +28,6 @@ class Context:
         group: The process group, or None in a single-process run.
         source: The name of the runtime for error messages, such as "Trainer" or "script".
         transport: A transport to use instead of ``group``. The simulator sets this.
-        alone: Whether the user requested a single-process run, regardless of the launcher.
     """
 
     rank: int
@@ -39,7 +38,6 @@ class Context:
     group: ProcessGroup | None
     source: str
     transport: Transport | None = None
-    alone: bool = False
 
     def __deepcopy__(self, memo: dict[int, object]) -> Context:
         """Return ``self``, because a process group cannot be copied."""

@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Between steps, a rank may write a checkpoint or start its data loader. torch waits this long too.
-PATIENCE = 1800.0
-
 
 class _WithoutSteps:
     """An adapter without its optional methods."""
@@ -49,24 +46,11 @@ class _WithoutSteps:
 def companion(exchange: Exchange) -> Exchange:
     """Return an Exchange over the same ranks, for the library's own calls between steps.
 
-    It compares no step numbers, adds nothing to the statistics, and outlives ``close()``.
+    It compares no step numbers, adds nothing to the statistics, and outlives ``close()``. Between
+    steps, a rank may write a checkpoint, so it has the timeout of the process group.
     """
-    patient = Exchange(
-        exchange.endpoint.settings.topology,
-        _WithoutSteps(exchange.endpoint.settings.adapter),
-        timeout=max(exchange.endpoint.settings.timeout, PATIENCE),
-        verify=exchange.endpoint.settings.verify,
-    )
-    return make_patient(patient)
-
-
-def make_patient(exchange: Exchange) -> Exchange:
-    """Let the long timeout of an Exchange apply only to ranks that are slow, and return it.
-
-    A rank on another host that cannot be reached gets only the longest of the user's timeouts.
-    """
-    exchange.endpoint.is_patient = True
-    return exchange
+    settings = exchange.endpoint.settings
+    return Exchange(settings.topology, _WithoutSteps(settings.adapter), verify=settings.verify)
 
 
 def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:

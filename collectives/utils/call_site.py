@@ -44,3 +44,12 @@ def find_call_site() -> CallSite:
             return CallSite(frame.f_code, frame.f_lasti)
         frame = frame.f_back
     return CallSite(code=None, offset=0)
+
+
+def find_direct_caller(depth: int) -> CallSite | None:
+    """Return the frame that is ``depth`` calls above the caller, if it is user code."""
+    frame = sys._getframe(depth + 1)
+    module = frame.f_globals.get("__name__", "")
+    if module.startswith(_LIBRARY_PREFIXES):
+        return None
+    return CallSite(frame.f_code, frame.f_lasti)

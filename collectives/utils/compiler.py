@@ -65,6 +65,11 @@ def runs_on_host(function: F) -> F:
     return hide_from_dynamo(function, reason)
 
 
+def is_tracing() -> bool:
+    """Return whether ``torch.compile``, ``torch.export`` or ``torch.jit.trace`` is recording."""
+    return torch.compiler.is_compiling() or torch.jit.is_tracing()
+
+
 def specialize(value: T) -> T:
     """Make Dynamo treat a Python number as a constant, and recompile when it changes.
 

@@ -1,10 +1,12 @@
 """Replaces a method of one object that another library has created, such as a strategy.
 
-Unlike a closure, an override follows its object through ``copy.deepcopy`` and ``pickle``.
+Unlike a closure, an override follows its object through ``copy.deepcopy`` and ``pickle``. It
+refers to that object weakly, so that the object is freed without a garbage collection.
 """
 
 from __future__ import annotations
 
+import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,16 +18,20 @@ class _InterceptedMethod:
     def __init__(
         self, target: object, name: str, function: Callable[..., Any], previous: Any
     ) -> None:
-        self.target = target
+        self.target = weakref.ref(target)
         self.name = name
         self.function = function
         self.previous = previous  # What the object itself, and not its class, had under this name.
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        target = self.target()
         original = self.previous
         if original is None:
-            original = partial(getattr(type(self.target), self.name), self.target)
-        return self.function(self.target, original, *args, **kwargs)
+            original = partial(getattr(type(target), self.name), target)
+        return self.function(target, original, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.target(), self.name, self.function, self.previous)
 
 
 def override(target: object, name: str, function: Callable[..., Any]) -> None:

@@ -557,6 +557,21 @@ def process_groups() -> Collection[dist.ProcessGroup]:
     return dist.distributed_c10d._world.pg_map
 
 
+def group_timeout(group: dist.ProcessGroup, device: torch.device) -> float:
+    """Return the seconds for which a group waits. Public API can set them, but not read them.
+
+    A backend that does not tell, such as MPI, is taken to have torch's default.
+    """
+    devices = group._device_types
+    if device.type not in [known.type for known in devices]:
+        device = devices[0]
+    backend = group._get_backend(device)
+    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it.
+    options = getattr(backend, "options", None)
+    timeout: timedelta = getattr(options, "_timeout", dist.default_pg_timeout)
+    return timeout.total_seconds()
+
+
 def new_gloo_backend(
     store: Any, rank: int, size: int, device: object, timeout: timedelta
 ) -> object:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import copy
 import os
 import pickle
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,7 +16,6 @@ import torch.distributed as dist
 from lightning.pytorch import LightningModule
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.fabric import FabricAdapter
@@ -25,29 +23,21 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError
+from tests.support.fake_world import fake_world
 
 
-@contextmanager
-def fake_world(rank: int, size: int) -> Iterator[None]:
-    """Initialize torch's fake process group, which has any rank and size but sends nothing."""
-    hook = sys.excepthook
-    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=size)
-    sys.excepthook = hook  # Every init_process_group() call wraps the hook again.
-    try:
-        yield
-    finally:
-        dist.destroy_process_group()
+class FakeStrategy:
+    root_device = torch.device("cpu")
 
 
 def runtime(rank: int = 0, size: int = 1, **more: Any) -> Any:
-    strategy = SimpleNamespace(root_device=torch.device("cpu"))
     place = {"global_rank": rank, "world_size": size, "local_rank": rank, "node_rank": 0}
-    return SimpleNamespace(**{**place, "strategy": strategy, **more})
+    return SimpleNamespace(**{**place, "strategy": FakeStrategy(), **more})
 
 
 def fake_trainer(rank: int = 0, size: int = 1, **more: Any) -> Any:
     return runtime(
-        rank, size, current_epoch=0, state=SimpleNamespace(status="initializing"), **more
+        rank, size, current_epoch=0, state=SimpleNamespace(status="initializing", fn=None), **more
     )
 
 
@@ -121,12 +111,7 @@ TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2"}
 INCONSISTENT: list[
     tuple[AbstractContextManager[None], dict[str, str], Callable[[], Adapter], str]
 ] = [
-    (
-        nullcontext(),
-        {},
-        lambda: LightningAdapter(make_module()),
-        r"no Trainer.*setup\(\).*alone=True",
-    ),
+    # This strategy has several ranks, but never a process group.
     (nullcontext(), {}, lambda: LightningAdapter(fake_trainer(1, 2)), r"rank 1 of 2.*in setup\(\)"),
     (
         nullcontext(),
@@ -216,8 +201,8 @@ def test_invalid_arguments_raise(make: Callable[[], Adapter]) -> None:
 def test_alone_ignores_the_launcher_and_the_default_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    assert LightningAdapter(make_module(), alone=True).context().alone
-    assert FabricAdapter(fake_fabric(), alone=True).context().alone
+    assert LightningAdapter(make_module(), alone=True).context().size == 1
+    assert FabricAdapter(fake_fabric(), alone=True).context().size == 1
     with fake_world(1, 2):
         assert RawDDPAdapter(alone=True).context().group is None
 
@@ -299,7 +284,7 @@ def test_single_process_exchange_raises_in_a_dataloader_worker() -> None:
 
 def test_exchange_rebinds_after_init_process_group() -> None:
     exchange, alone = (Exchange(Ring, RawDDPAdapter(alone=alone)) for alone in (False, True))
-    assert exchange.size == alone.size == 1
+    assert exchange.all_gather(1) == alone.all_gather(1) == [1]
     with fake_world(1, 3):
         assert (exchange.size, alone.size) == (3, 1)
 
@@ -329,14 +314,10 @@ def test_copied_adapter_refers_to_the_copied_module() -> None:
             pickle.loads(part).adapter.context()
 
 
-def test_unpickled_adapter_requires_a_default_group(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_unpickled_adapter_uses_the_default_group_if_there_is_one() -> None:
     adapters = LightningAdapter(fake_trainer()), FabricAdapter(fake_fabric()), RawDDPAdapter()
     data = [pickle.dumps(adapter) for adapter in adapters]
-    monkeypatch.setattr(os, "getpid", lambda: -1)  # Pretend to be another process.
     for adapter in map(pickle.loads, data):
-        with pytest.raises(ContextError, match=r"expected .*default process group"):
-            adapter.context()
+        assert adapter.context().size == 1
         with fake_world(1, 2):
             assert adapter.context().size == 2

@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -26,7 +25,7 @@ import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, OnExceptionCheckpoint
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
@@ -497,18 +496,6 @@ def test_uneven_validation_with_other_collectives(rank: int, case: str, tmp_path
 
 
 # ---- around the meetings -------------------------------------------------------------------------
-
-
-@pytest.mark.ranks(2, timeout=60)
-def test_meetings_wait_as_long_as_the_strategy(
-    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("collectives.integration.coordination.PATIENCE", 0.1)
-    model = Preemptible()
-    if rank == 0:
-        call_at(model, "epoch end", lambda: time.sleep(2))
-    fit(model, tmp_path, max_epochs=1, strategy=DDPStrategy(timeout=timedelta(hours=3)))
-    assert model.trainer.state.finished
 
 
 @pytest.mark.ranks(2, timeout=60)

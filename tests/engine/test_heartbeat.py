@@ -98,7 +98,7 @@ class Job:
         progress = self.progress[rank]
         progress.last_sent[peer] = 1
         progress.latest = label
-        progress.wait = Wait(label, self.now, peer, 1, **fields)
+        progress.wait = Wait(label, self.now, peer, 1, **{"timeout": 1800, **fields})
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK)):
@@ -225,27 +225,29 @@ def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
     assert job.straggler(0).state == "unreachable"
 
 
-@pytest.mark.parametrize("lost_after", [0, 100])
-def test_patient_wait_ends_only_for_a_rank_that_is_lost(lost_after: int) -> None:
+@pytest.mark.parametrize("is_one_host", [False, True])
+def test_silence_never_ends_a_wait(is_one_host: bool) -> None:
     job = Job(2)
-    job.block(0, 1, timeout=1800, outage_timeout=20)
-    job.run(lost_after)
+    job.is_one_host = is_one_host
+    job.block(0, 1, timeout=1800)
     job.lost.add(1)
-    job.run(17)
+    job.run(400)
     assert job.causes == {}
-    job.run(3.1)
-    assert job.causes[0].is_rank_lost
-    assert "within 20 s; rank 0 cannot reach rank 1" in job.causes[0].text
+    assert job.straggler(0).is_lost != is_one_host
 
 
-def test_patient_wait_outlasts_a_rank_on_this_host_that_holds_the_gil() -> None:
+def test_rank_that_is_slow_again_and_again_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     job = Job(2)
-    job.is_one_host = True
-    job.block(0, 1, timeout=1800, outage_timeout=20)
-    job.lost.add(1)
-    job.run(60)
-    assert job.causes == {}
-    assert not job.straggler(0).is_lost
+    for _ in range(4):
+        job.block(1, 0)
+        job.run(15)
+        job.progress[1].wait = None
+        job.run(1)
+    (message,) = caplog.messages
+    assert message.startswith("rank 0 ")
+    job.block(1, 0)
+    job.run(105)  # This is no longer the usual delay.
+    assert len(caplog.messages) == 2
 
 
 def test_nothing_is_sent_while_exchanges_complete() -> None:

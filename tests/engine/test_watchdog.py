@@ -27,7 +27,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("collectives").addHandler(handler)
-    monkeypatch.setattr(heartbeat, "_WARN_AFTER", (1.2,))
+    monkeypatch.setattr(heartbeat, "_WARN_AFTER", 1.2)
     monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
     exchange.shift(torch.ones(1))
@@ -37,7 +37,9 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     if rank == 1:
         (line,) = lines
         assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert "rank 0 is not in an exchange of this group; its last was exchange #1" in line
+        assert line.startswith(
+            "rank 0 is not in an exchange of this group; its last was exchange #1"
+        )
         assert "test_watchdog.py:" in line
         assert "even_steps" in line
 

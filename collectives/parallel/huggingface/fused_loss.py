@@ -89,7 +89,7 @@ class _FusedForward(Override):
     @disable_compile
     def _is_fused(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
         arguments = self.bind(args, kwargs)
-        if arguments.get("labels") is None or not self.conversion.is_active():
+        if arguments.get("labels") is None or self.conversion.is_paused:
             return False
         if self.module.training:
             return True
