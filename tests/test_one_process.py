@@ -152,13 +152,22 @@ def test_trace_holds_for_other_values_and_lengths(name: str) -> None:
 
 
 @legacy_exporter
-@pytest.mark.slow_except("all_gather-False", "halo_exchange-True")
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("dynamo", [True, False])
-@pytest.mark.parametrize("name", OPERATIONS)
-def test_onnx_export(name: str, dynamo: bool) -> None:
+def test_onnx_export(dynamo: bool) -> None:
+    open_ring = Exchange(partial(Ring, periodic=False), RawDDPAdapter(device="cpu"))
+
+    def run_all(exchange: Exchange, x: Tensor) -> Tensor:
+        results = [operation.call(exchange, x) for operation in OPERATIONS.values()]
+        results.append(open_ring.halo_exchange(x, {0: "ring"}, 2, "reflect"))
+        results.append(open_ring.halo_reduce(x, {0: "ring"}, 2, "replicate"))
+        results.append(SigLipLoss(exchange)(x, x.sin(), 2.0))
+        return torch.cat([y.flatten() for y in results])
+
+    model = Apply(run_all)
     x = example(1, 2).float()
-    y = run_onnx(Apply(OPERATIONS[name].call), example(0, 2).float(), x, dynamo=dynamo)
-    torch.testing.assert_close(y, OPERATIONS[name].reference([x], 0))
+    y = run_onnx(model, example(0, 2).float(), x, dynamo=dynamo)
+    torch.testing.assert_close(y, model(x))
 
 
 @pytest.mark.parametrize(

@@ -202,16 +202,25 @@ def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.
     if before or after:
         plan = halo.plan.reverse()
         from_left, from_right = communicate(exchange.endpoint, plan, [back, front])
-        total.narrow(dim, 0, after).add_(from_left)
-        total.narrow(dim, size - before, before).add_(from_right)
+        total = _add_to_rows(total, from_left, dim, start=0)
+        total = _add_to_rows(total, from_right, dim, start=size - before)
 
     for mirror in halo.mirrors:
         edge = front if mirror.side == _BEFORE else back
         edge = edge.flip(dim).to(dtype)
-        copied_rows = total.narrow(dim, mirror.start, mirror.rows)
         if mirror.rows == 1:  # A single row was broadcast to the whole halo.
             edge = edge.sum(dim, keepdim=True)
-        copied_rows.add_(edge)
+        total = _add_to_rows(total, edge, dim, start=mirror.start)
+    return total
+
+
+def _add_to_rows(total: Tensor, rows: Tensor, dim: int, *, start: int) -> Tensor:
+    """Add ``rows`` to as many rows of ``total``, in place if that is possible, and return it."""
+    count = rows.shape[dim]
+    if torch.jit.is_tracing():  # The ONNX exporter that traces would lose a change of a view.
+        first, middle, last = total.split([start, count, total.shape[dim] - start - count], dim)
+        return cat([first, middle + rows, last], dim)
+    total.narrow(dim, start, count).add_(rows)
     return total
 
 

@@ -37,9 +37,8 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     if rank == 1:
         (line,) = lines
         assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert line.startswith(
-            "rank 0 is not in an exchange of this group; its last was exchange #1"
-        )
+        assert line.startswith("rank 0 is not in an exchange of this group")
+        assert "its last was exchange #1" in line
         assert "test_watchdog.py:" in line
         assert "even_steps" in line
 

@@ -444,13 +444,14 @@ def permute_out_of_range(worker: Worker) -> None:
 
 
 def use_pickled_copy(worker: Worker) -> None:
-    """Ranks 0 and 1 form the job. Process 2, which is outside it, uses a copy of their Exchange."""
+    """Ranks 0 and 1 form the job. In process 2, a copy of their Exchange is one rank."""
     path = worker.directory / "exchange.pickle"
     if worker.index == 2:
         worker.wait_for("pickled")
         copy = pickle.loads(path.read_bytes())
         worker.report("fault")
-        copy.shift(torch.ones(1))
+        assert copy.all_gather(torch.ones(1)).tolist() == [1]
+        return
     with worker.joined(size=2):
         step(worker)
         if worker.index == 0:
@@ -483,8 +484,7 @@ PROCESSES = (
           not_applicable=DEATH_AFTER_ENVELOPE),
     Fault("use in a forked process", loop(use_in_a_fork)),
     Fault("use in a second thread", loop(use_in_a_thread)),
-    Fault("use of a pickled copy outside the job", use_pickled_copy, size=3,
-          overrides={2: Expected((errors.ContextError,), mentions=("pickled",))}),
+    Fault("use of a pickled copy outside the job", use_pickled_copy, size=3),
     Fault("dropped Pending", loop(drop_pending, enter=True), peer_lost("rank 2", "PendingDropped"),
           {2: Expected((errors.PendingDropped,), 1.0, ("exchange(", "wait()"))}),
     Fault("peer out of range", loop(permute_out_of_range, enter=True),

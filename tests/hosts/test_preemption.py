@@ -8,6 +8,7 @@ import signal
 import time
 import warnings
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
+import torch.distributed as dist
 from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
 
 from collectives import read_checkpoint
@@ -184,10 +186,10 @@ def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
         if current == place and model.position == (1, 1) and model.global_rank == 1:
             print("ARRIVED")
             signal.pause()
+        elif model.position == (1, 0):  # The start may take longer than this.
+            dist.distributed_c10d._set_pg_timeout(timedelta(seconds=4))
 
     model = Preemptible(has_parts=has_parts)
-    endpoint = model.exchange.endpoint
-    endpoint.settings = endpoint.settings._replace(timeout=4)
     model.visit = visit
     return model
 
