@@ -15,6 +15,7 @@ from collectives.integration import Tracker, flatten_loaders
 from collectives.utils.torch_internals import pytree
 
 
+@pytest.mark.ranks(1)
 def test_tracker_counts_traffic_but_keeps_nothing_of_a_freed_exchange() -> None:
     tracker = Tracker()
     for step in range(1, 4):

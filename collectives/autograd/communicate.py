@@ -173,6 +173,7 @@ def _copy_locally(
         expected = sent
     copies = local_copies(plan, rank=0)
     if not is_tracing():
+        communicator.check_ready()
         check_fill(communicator, plan.operation, expected, fill)
         check_copies(communicator, plan, copies, sent, expected)
     sources = {j: tensors[i] for i, j in copies}

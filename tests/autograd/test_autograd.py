@@ -402,6 +402,7 @@ def test_compiled_fill_values_match_eager_mode() -> None:
         torch.testing.assert_close(shift(x), torch.full((2,), float(fill)), equal_nan=True)
 
 
+@pytest.mark.ranks(1, timeout=120)
 def test_compiled_code_rejects_an_invalid_fill_value() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     shift = torch.compile(lambda x: exchange.shift(x, fill=300), backend="eager", fullgraph=True)
@@ -418,10 +419,11 @@ def test_operator_is_excluded_from_cuda_graphs() -> None:
     assert torch.Tag.cudagraph_unsafe in torch.ops.collectives.communicate.default.tags
 
 
+@pytest.mark.ranks(1, timeout=120)
 def test_compiled_backward_outlives_its_exchange_object() -> None:
     x = torch.ones(2, requires_grad=True)
     shift = torch.compile(lambda exchange: exchange.shift(x), backend="aot_eager", fullgraph=True)
-    y = shift(Exchange(Ring, RawDDPAdapter(alone=True)))
+    y = shift(Exchange(Ring, RawDDPAdapter()))
     torch.compiler.reset()
     gc.collect()
     y.sum().backward()

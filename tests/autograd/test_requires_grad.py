@@ -378,8 +378,9 @@ def test_remedy_for_cpu_gradients_after_a_checkpointed_exchange() -> None:
         assert_close(on_cpu.grad, torch.full((3,), 2.0))
 
 
+@pytest.mark.ranks(1)
 def test_offloading_is_not_mistaken_for_a_checkpoint() -> None:
-    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    exchange = Exchange(Ring, RawDDPAdapter())
     with torch.autograd.graph.save_on_cpu():
         total = exchange.all_reduce(torch.ones(()))
     assert not exchange.join(total).requires_grad

@@ -151,7 +151,7 @@ INVALID_EXCHANGES: list[tuple[str, Callable[[], Any]]] = [
     ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout=0)),
     ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout=float("nan"))),
     ("timeout must be a positive", lambda: Exchange(Ring, ADAPTER, timeout="3")),  # type: ignore[arg-type]
-    ("has 7 ranks, but the group has 1", lambda: Exchange(Ring(7), ADAPTER).rank),
+    ("has 7 ranks, but the group has 1", lambda: simulate(1, lambda a: Exchange(Ring(7), a).rank)),
     ("that returns one, got 1", lambda: Exchange(abs, ADAPTER).rank),  # type: ignore[type-var]
     ("'y', 'x'", lambda: Exchange(Mesh((1, 1), axes=("y", "x")), ADAPTER).shift(X)),
     ("which has no axes; use permute", lambda: Exchange(Graph(1, []), ADAPTER).shift(X)),
