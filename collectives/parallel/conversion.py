@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torch import nn
 
@@ -136,3 +136,12 @@ class Conversion:
                 " alone, first call collectives.parallel.remove_parallelism(model).",
             )
             raise
+
+    def unsharded(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function in which the model does not communicate, such as ``generate``."""
+        was_paused = self.is_paused
+        self.is_paused = True
+        try:
+            return function(*args, **kwargs)
+        finally:
+            self.is_paused = was_paused
