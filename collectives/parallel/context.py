@@ -11,7 +11,7 @@ from ..errors import ArgumentError
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
 from .consistency import comparable_inputs
-from .conversion import find_conversions
+from .conversion import Part, find_conversions
 from .data import as_axes
 from .huggingface.fused_loss import check_fusable, fuse_loss
 from .huggingface.model import convert_model
@@ -55,6 +55,10 @@ def context_parallel(
     change. Each call gives the ranks the same random state, and synchronizes the device with the
     host before the first layer. The first call of a transformers model also tests its layers on a
     few tokens, to find out how each can be sharded.
+
+    Without a process group, the model runs unsharded. A deep copy or a pickle of the model is
+    converted too. One of a submodule, such as a layer or the backbone, holds only that submodule
+    and runs unsharded.
 
     Args:
         model: A decoder, encoder or vision-language model of transformers with any head, a PEFT
@@ -174,11 +178,13 @@ class _UnshardedMethod(Override):
         return self.conversion.unsharded(self.original, *args, **kwargs)
 
 
-class _EmbeddingHooks:
+class _EmbeddingHooks(Part):
     """Makes the part of any model that follows its embedding run on sharded tensors."""
 
+    conversion: SequenceConversion
+
     def __init__(self, conversion: SequenceConversion) -> None:
-        self.conversion = conversion
+        conversion.add_part(self)
         self.model_arguments: list[object] = []
 
     def register(self, embedding: nn.Module) -> None:

@@ -27,9 +27,10 @@ def remove_parallelism(model: M) -> M:
     """Undo :func:`context_parallel` and :func:`domain_parallel`, in place.
 
     The model then runs on any rank by itself, returns plain tensors, and can be converted again.
-    Use this for inference on one rank of a running job, or before exporting or scripting the model.
-    In a process that has no process group, as after ``load_from_checkpoint``, a converted model
-    runs unsharded without this call.
+    Use this to run or export the model on one rank of a running job. It is also needed before
+    ``torch.jit.script``, an export with ``strict=True``, or compiling with ``fullgraph=True``.
+    Otherwise, a converted model runs unsharded and can be exported in any process that has no
+    process group, as after ``load_from_checkpoint``.
 
     This function does not communicate. It changes neither parameters nor buffers, and does not
     remove DDP or FSDP.
@@ -75,6 +76,29 @@ def find_conversions(model: nn.Module) -> list[Conversion]:
     return conversions
 
 
+class _NoConversion:
+    """Makes a part that has been copied without its model pass its calls through."""
+
+    is_paused = True
+
+    def is_active(self) -> bool:
+        return False
+
+
+class Part:
+    """An override or a hook that a conversion may put on a submodule of its model.
+
+    A copy or a pickle of a part leaves the conversion out, because that refers to the whole model.
+    If the model is copied too, the copy of its conversion claims the part again.
+    """
+
+    # A default in the state would not do, because a part may be restored after its conversion.
+    conversion: Any = _NoConversion()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "conversion"}
+
+
 class Conversion:
     """One call of ``context_parallel`` or ``domain_parallel``, and the changes that it has made.
 
@@ -97,10 +121,21 @@ class Conversion:
         self.operation = operation
         self.is_paused = False
         self._changes: list[Override | RemovableHandle] = []
+        self._parts: list[Part] = []
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        for part in self._parts:
+            part.conversion = self
 
     def attach(self) -> None:
         """Mark the model as converted."""
         vars(self.model).setdefault(_CONVERSIONS, []).append(self)
+
+    def add_part(self, part: Part) -> None:
+        """Make this the conversion of a part, also in every copy of the model."""
+        part.conversion = self
+        self._parts.append(part)
 
     def add_override(self, override: Override) -> None:
         """Put an override in the place of its method, until the conversion is removed."""

@@ -62,7 +62,7 @@ def domain_parallel(
     a warm-up. This needs torch 2.14 or later.
 
     This function does not communicate, so it can be called before the ranks are launched.
-    :func:`remove_parallelism` undoes it.
+    :func:`remove_parallelism` undoes it. Without a process group, the model runs unsharded.
 
     Args:
         model: A model for inputs such as images of shape ``(N, C, H, W)``. The input is its first

@@ -53,6 +53,8 @@ class Override:
         """Run in the place of the method."""
         raise NotImplementedError
 
+    __code__ = __call__.__code__  # torch.export reads a file name and a line number from it.
+
     @disable_compile
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
         """Name the arguments of a call of the method."""
@@ -125,6 +127,8 @@ class _UnboundOverride:
     def __call__(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         override = vars(module)[_OVERRIDES][self.key]
         return override(*args, **kwargs)
+
+    __code__ = Override.__code__
 
 
 # ---- methods that others have wrapped, and their copies ------------------------------------------

@@ -7,6 +7,7 @@ import functools
 import gc
 import inspect
 import pickle
+import threading
 import weakref
 from pathlib import Path
 from types import MethodType
@@ -31,7 +32,7 @@ from collectives.parallel import (
     remove_parallelism,
 )
 from collectives.testing import simulate
-from tests.support.sharded import noise
+from tests.support.sharded import CLONES, noise
 
 X = noise(2, 6, 4)
 KINDS = ["context", "domain", "both"]
@@ -100,6 +101,18 @@ def test_removal_from_a_copy_leaves_the_original_converted(kind: str) -> None:
     def program(adapter: Adapter) -> None:
         model = convert(kind, Exchange(Ring, adapter))
         assert_plain(remove_parallelism(copy.deepcopy(model))(X))
+        assert_sharded(model(X))
+
+    simulate(2, program)
+
+
+@pytest.mark.parametrize("clone", CLONES)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_copy_of_the_embedding_leaves_the_model_out(kind: str, clone: str) -> None:
+    def program(adapter: Adapter) -> None:
+        model = convert(kind, Exchange(Ring, adapter))
+        model.lock = threading.Lock()  # type: ignore[assignment]  # It cannot be copied.
+        assert_plain(CLONES[clone](model.embedding)(X))
         assert_sharded(model(X))
 
     simulate(2, program)
@@ -189,13 +202,15 @@ class Module(LightningModule):
 def test_a_checkpoint_runs_in_one_process(kind: str, tmp_path: Path) -> None:
     data: Any = X
     trainer = Trainer(max_steps=1, barebones=True, accelerator="cpu")
-    with pytest.raises(TopologyError, match=r"first call .*remove_parallelism\(model\)"):
-        trainer.fit(Module(kind), DataLoader(data))
-
-    trainer = Trainer(max_steps=1, barebones=True, accelerator="cpu")
-    trainer.fit(remove_parallelism(Module(kind)), DataLoader(data))
+    trainer.fit(Module(kind), DataLoader(data))
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     assert_plain(Module.load_from_checkpoint(tmp_path / "last.ckpt").model(X))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_job_of_the_wrong_size_is_not_hidden(kind: str) -> None:
+    with pytest.raises(TopologyError, match=r"first call .*remove_parallelism\(model\)"):
+        simulate(1, lambda adapter: convert(kind, Exchange(Ring(2), adapter))(X))
 
 
 @pytest.mark.slow_except("ranks=2-context")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+import io
 import pickle
 import random
 import subprocess
 import sys
+from types import MethodType
 from typing import Any
 
 import numpy as np
@@ -105,6 +107,22 @@ def test_conversion_preserves_state_and_can_be_pickled() -> None:
     assert torch.equal(torch.get_rng_state(), random_state)
     torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
     assert torch.equal(pickle.loads(pickle.dumps(model))(EXAMPLE), model(x=EXAMPLE))
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize("is_bound_again", [False, True])
+def test_export_and_trace_in_one_process(is_bound_again: bool) -> None:
+    original = ResNet().eval()
+    model: Any = convert(copy.deepcopy(original), Exchange(Ring(4), RawDDPAdapter()))
+    model = pickle.loads(pickle.dumps(model))
+    if is_bound_again:  # As by accelerate's unwrap_model.
+        model.forward = MethodType(model.forward.__func__, model)
+    zeros = torch.zeros_like(EXAMPLE)
+    exported = torch.export.export(model, (zeros,)).module()
+    traced = torch.jit.trace(model, zeros)
+    torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
+    for run in (model, exported, traced):
+        torch.testing.assert_close(run(EXAMPLE), original(EXAMPLE))
 
 
 def test_invalid_inputs_raise() -> None:

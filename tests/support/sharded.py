@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -15,6 +17,10 @@ from collectives.testing import simulate
 
 Function = Callable[..., Any]
 MESHES = [(2,), (3,), (2, 2)]
+CLONES: dict[str, Function] = {
+    "deepcopy": deepcopy,
+    "pickle": lambda x: pickle.loads(pickle.dumps(x)),
+}
 
 
 @contextmanager

@@ -91,6 +91,8 @@ class _FusedForward(Override):
         arguments = self.bind(args, kwargs)
         if arguments.get("labels") is None or self.conversion.is_paused:
             return False
+        if torch.compiler.is_exporting():  # An exported program can only return real logits.
+            return False
         if self.module.training:
             return True
         # from_pretrained returns a model in evaluation mode, and many scripts train it as it is.

@@ -33,6 +33,7 @@ from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import compile_only_callees, disable_compile
 from ...utils.precision import upcast
+from ..conversion import Part
 from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
@@ -98,7 +99,7 @@ class Obstacle(Enum):
     USER_CODE = auto()
 
 
-class LayerForward(Override):
+class LayerForward(Override, Part):
     """Replaces ``forward`` of a layer, or of a block directly inside one.
 
     Attributes:
@@ -106,9 +107,11 @@ class LayerForward(Override):
         token_arguments: What the probe has tested, or None if the module has not passed it.
     """
 
+    conversion: TextConversion
+
     def __init__(self, conversion: TextConversion, module: nn.Module, path: str) -> None:
         super().__init__(module, "forward")
-        self.conversion = conversion
+        conversion.add_part(self)
         self.path = path
         self.token_arguments: TokenArguments | None = None
 

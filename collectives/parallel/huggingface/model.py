@@ -25,6 +25,7 @@ from ...utils.compiler import compile_only_callees, disable_compile
 from ...utils.reporting import rank_error
 from ...utils.torch_internals import inline_or_skip, pytree
 from ..consistency import comparable_inputs
+from ..conversion import Part
 from ..overrides import Override
 from ..sharded import full_tensor
 from .attention import intercept_attention
@@ -112,12 +113,14 @@ def _shard_positions(
     return args, kwargs
 
 
-class _ShardedForward(Override):
+class _ShardedForward(Override, Part):
     """Replaces ``forward`` of a model, its backbone and its text model. Any may be called first."""
+
+    conversion: TextConversion
 
     def __init__(self, conversion: TextConversion, module: nn.Module) -> None:
         super().__init__(module, "forward")
-        self.conversion = conversion
+        conversion.add_part(self)
         self.is_text_model = module is conversion.text_model
 
     @inline_or_skip

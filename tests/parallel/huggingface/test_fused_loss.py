@@ -49,6 +49,7 @@ pytestmark = [
         "test_loss_and_gradients[(2, 2)-scaled]",
         "test_architectures[capped]",
         "test_batch_without_labels",
+        "test_memory_is_also_saved_in_one_process",
         "test_other_uses_of_the_logits_are_refused[z-loss]",
         "test_fsdp2[ranks=2-root]",
     ),
@@ -466,6 +467,18 @@ def test_logits_of_the_output_pass_through_wrappers(wrapper: str) -> None:
 
 @pytest.mark.ranks(2, timeout=120)
 def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
+    check_allocations()
+
+
+def test_memory_is_also_saved_in_one_process() -> None:
+    check_allocations()
+    for head in HEADS.values():
+        original = small_model(head)
+        results = loss_and_gradient(fused(original, RawDDPAdapter()), BATCH)
+        torch.testing.assert_close(results, loss_and_gradient(original, BATCH))
+
+
+def check_allocations() -> None:
     exchange, batch = Exchange(Ring, RawDDPAdapter()), make_batch("plain", 128)
 
     def largest_allocation(head: str, *, fused_loss: bool) -> int:

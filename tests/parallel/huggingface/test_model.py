@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import threading
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -46,6 +47,7 @@ from tests.support.language_models import (
     sharding_error,
     small_model,
 )
+from tests.support.sharded import CLONES
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -396,6 +398,93 @@ def test_nothing_remains_after_remove_parallelism(variant: str) -> None:
     torch.testing.assert_close(loss_and_gradient(model, BATCHES[1]), expected, rtol=0, atol=0)
     if variant in ("plain", "pickle", "deepcopy"):
         assert b"collectives." not in pickle.dumps(model)
+
+
+@pytest.mark.parametrize("clone", CLONES)
+def test_a_copy_of_a_submodule_leaves_the_model_out(clone: str) -> None:
+    original = small_model()
+    hidden = torch.randn(2, 8, 32)
+    positions = original.model.rotary_emb(hidden, torch.arange(8)[None])
+    calls = {
+        "model.layers.0.mlp": lambda module: module(hidden),
+        "model.layers.0": lambda module: module(hidden, position_embeddings=positions),
+        "model": lambda module: module(TOKENS[0]).last_hidden_state,
+    }
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = context_parallel(deepcopy(original), exchange, fused_loss=True)
+        model(**BATCHES[0])
+        model.lock = threading.Lock()  # It cannot be copied.
+        if exchange.rank == 0:
+            for path, call in calls.items():
+                output = call(CLONES[clone](model.get_submodule(path)))
+                torch.testing.assert_close(output, call(original.get_submodule(path)))
+                output.sum().backward()
+        assert all(parameter.grad is None for parameter in model.parameters())
+        assert obstacles(model, lambda: model(**BATCHES[0])) == [None, None]
+
+    simulate(2, program)
+
+
+@pytest.mark.ranks(2, timeout=120)
+def test_the_layers_of_a_copied_model_are_still_local() -> None:
+    from peft import LoraConfig, get_peft_model
+
+    original = get_peft_model(small_model(), LoraConfig(init_lora_weights=False))
+    model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter()))
+    layer = model.get_base_model().model.layers[0]
+    expected = original(**BATCHES[0]).loss
+    for clone in CLONES.values():
+        # A part may be restored before its conversion, or after it if it refers to the model.
+        layer.owner = [model]
+        copies = [clone(model), clone(layer.forward).module.owner[0]]
+        del layer.owner
+        copies.append(clone([layer, model])[1])
+        for copy in copies:
+            assert obstacles(copy, partial(copy, **BATCHES[0])) == [None, None]
+            loss = copy(**BATCHES[0]).loss
+            torch.testing.assert_close(loss, expected)
+            loss.backward()
+    assert all(parameter.grad is None for parameter in model.parameters())
+
+
+def test_a_copied_backbone_can_be_converted() -> None:
+    original = small_model()
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = context_parallel(deepcopy(original), exchange)
+        backbone = context_parallel(deepcopy(model.model), exchange)
+        assert obstacles(backbone, lambda: backbone(TOKENS[0])) == [None, None]
+        output = backbone(TOKENS[0])[0]
+        assert isinstance(output, ShardedTensor)
+        torch.testing.assert_close(full_tensor(output), original.model(TOKENS[0])[0])
+
+    simulate(2, program)
+
+
+def test_a_copied_layer_can_be_put_into_the_model() -> None:
+    def step(model: Any, batch: Batch) -> Any:
+        model.model.layers[1] = deepcopy(model.model.layers[1])
+        return loss_and_gradient(model, batch)
+
+    assert sharding_error(small_model(), BATCHES, 2, step) < 1e-5
+
+
+@pytest.mark.slow_except("fused")
+@pytest.mark.parametrize("variant", ["plain", "fused"])
+def test_export_in_one_process(variant: str) -> None:
+    original = small_model(use_cache=False)
+    exchange = Exchange(Ring(4), RawDDPAdapter())
+    model = context_parallel(deepcopy(original), exchange, fused_loss=variant == "fused")
+    model = pickle.loads(pickle.dumps(model))
+    batch = make_batch("plain")
+    expected = original(**batch)
+    torch.testing.assert_close(model(**batch).loss, expected.loss)
+    zeros = {name: torch.zeros_like(x) for name, x in batch.items()}
+    exported = torch.export.export(model, (), zeros).module()
+    torch.testing.assert_close(exported(**batch)[:2], expected[:2])
 
 
 def test_an_override_that_someone_has_wrapped_does_nothing_after_removal() -> None:

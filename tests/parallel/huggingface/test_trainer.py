@@ -772,7 +772,9 @@ def test_the_model_runs_after_end_training(fused_loss: bool, rank: int, tmp_path
     reference.load_state_dict(model.state_dict())
     batch = collate(samples(2 + rank))  # The ranks are independent now.
     expected = reference(**batch)[:2]
-    torch.testing.assert_close(model(**batch)[:2], expected)
+    torch.testing.assert_close(model(**batch).loss, expected[0])
+    with torch.no_grad():  # In training, a fused loss has no logits in one process either.
+        torch.testing.assert_close(model.eval()(**batch)[:2], expected)
     assert trainer.accelerator.num_processes == 1
     assert remove_parallelism(trainer.model) is model
     assert not find_conversions(model)
