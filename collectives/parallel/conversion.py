@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import torch
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
 from ..utils.compiler import disable_compile
+from ..utils.torch_internals import inline_or_skip
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -97,6 +99,14 @@ class Part:
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "conversion"}
+
+    @inline_or_skip
+    def is_bypassed(self) -> bool:
+        """Return whether to pass a call through, without binding the Exchange."""
+        if self.conversion.is_paused:
+            return True
+        # torch.export refuses compile_only_callees. In torch 2.9, Dynamo always sees an export.
+        return not torch.compiler.is_dynamo_compiling() and torch.compiler.is_exporting()
 
 
 class Conversion:

@@ -143,10 +143,13 @@ def test_a_convolutional_embedding_is_sharded_by_positions() -> None:
 @refuses_gathers
 def test_unused_embedding_is_reported() -> None:
     model = small_model("bert", "", is_decoder=False)
-    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
-    context_parallel(model, exchange, embedding=model.get_input_embeddings())
-    with pytest.warns(UserWarning, match="did not call its embedding"):
+
+    def program(adapter: Adapter) -> None:
+        context_parallel(model, Exchange(Ring, adapter), embedding=model.get_input_embeddings())
         model(inputs_embeds=torch.zeros(1, 4, 32))
+
+    with pytest.warns(UserWarning, match="did not call its embedding"):
+        simulate(1, program)
 
 
 @accelerator.ranks(3)

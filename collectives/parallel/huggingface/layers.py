@@ -118,7 +118,7 @@ class LayerForward(Override, Part):
     @internals.inline_or_skip
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module in the cheapest way that is known to be exact."""
-        if self.conversion.is_paused:
+        if self.is_bypassed():
             return self.original(*args, **kwargs)
         return self._run(args, kwargs)
 

@@ -125,7 +125,7 @@ class _ShardedForward(Override, Part):
 
     @inline_or_skip
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if self.conversion.is_paused:
+        if self.is_bypassed():
             return self.original(*args, **kwargs)
         return self._run(args, kwargs)
 
