@@ -405,7 +405,7 @@ def test_a_copy_of_a_submodule_leaves_the_model_out(clone: str) -> None:
     original = small_model()
     hidden = torch.randn(2, 8, 32)
     positions = original.model.rotary_emb(hidden, torch.arange(8)[None])
-    calls = {
+    calls: dict[str, Any] = {
         "model.layers.0.mlp": lambda module: module(hidden),
         "model.layers.0": lambda module: module(hidden, position_embeddings=positions),
         "model": lambda module: module(TOKENS[0]).last_hidden_state,
@@ -431,7 +431,7 @@ def test_a_copy_of_a_submodule_leaves_the_model_out(clone: str) -> None:
 def test_the_layers_of_a_copied_model_are_still_local() -> None:
     from peft import LoraConfig, get_peft_model
 
-    original = get_peft_model(small_model(), LoraConfig(init_lora_weights=False))
+    original: Any = get_peft_model(small_model(), LoraConfig(init_lora_weights=False))
     model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter()))
     layer = model.get_base_model().model.layers[0]
     expected = original(**BATCHES[0]).loss
