@@ -38,9 +38,9 @@ PUBLIC_NAMES = {
         TopologyError
     """,
     "collectives.integration": """
-        Coordinator DDPGuard GroupChoice Job RollCall Tracker start_run check_not_in_dataloader_worker
+        Coordinator DDPGuard GroupChoice Job RollCall Tracker check_not_in_dataloader_worker
         complete_context find_context find_parts is_all_local is_instance leave_groups needs_ddp
-        flatten_loaders override restore unsync_scaler
+        flatten_loaders override restore start_run unsync_scaler
     """,
     "collectives.nn": "ClipLoss SigLipLoss gradient_cache ring_attention scan_states zigzag",
     "collectives.parallel": """
