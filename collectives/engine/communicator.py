@@ -403,7 +403,18 @@ class Communicator:
         self, host: HostTransport, timeout: float, payload_timeout: float
     ) -> PayloadTransport:
         if self.has_device_backend:
-            create = partial(DeviceTransport, host.group, self.device, payload_timeout)
+            backend = backend_name(host.group, self.device.type)
+            assert backend is not None
+            assert self._rendezvous is not None
+            create = partial(
+                DeviceTransport,
+                host.group,
+                backend,
+                self.device,
+                store=group_store(host.group),
+                run=self._rendezvous.run,
+                timeout=payload_timeout,
+            )
             # Each rank watches its two neighbors, and the watchdog informs the others.
             neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
             return self.connect_device(create, neighbors, time.monotonic() + timeout)

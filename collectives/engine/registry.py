@@ -17,7 +17,7 @@ import torch.distributed as dist
 from ..errors import ContextError
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
-from ..utils.torch_internals import process_groups
+from ..utils.torch_internals import process_groups, user_and_private_groups
 from .communicator import Communicator, State
 from .description import describe
 from .rendezvous import announce_exit
@@ -272,7 +272,7 @@ class Registry:
     def _after_fork(self) -> None:
         # gloo's destructor would join threads that do not exist in the child, so never run it.
         self._inherited += self._visible_to_this_thread()
-        self._inherited_groups += process_groups()
+        self._inherited_groups += user_and_private_groups()
         self._communicators.clear()
         for communicator in self._inherited:
             communicator.state = State.CLOSED

@@ -8,7 +8,7 @@ This module defines the interface, and these modules implement it:
 
 ``host``       envelopes and CPU tensors, over a private gloo backend
 ``same_host``  the same between ranks on one Linux host, over Unix sockets
-``device``     accelerator tensors, over the user's process group (NCCL)
+``device``     accelerator tensors, over a private process group (NCCL)
 ``simulator``  many ranks in one process
 
 ``host`` is built from the messages of ``gloo`` and the connections of ``links``. It listens on an

@@ -1,10 +1,10 @@
-"""Carries accelerator tensors, using only public ``torch.distributed`` calls.
+"""Carries accelerator tensors, over a private process group.
 
 NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares
 envelopes on the host before it posts anything here. Nothing in this module aborts a process group.
 
-:class:`DeviceTransport` hands the tensors to the group's backend. Waiting for them blocks the
-current stream, but not the host. If the group has no backend for the device, as with gloo,
+:class:`DeviceTransport` hands the tensors to that group's backend. Waiting for them blocks the
+current stream, but not the host. If the user's group has no backend for the device, as with gloo,
 :class:`StagedTransport` copies the tensors through the host instead.
 """
 
@@ -15,25 +15,24 @@ import weakref
 from collections import Counter, defaultdict
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from ..utils.torch_internals import process_groups
+from ..utils.torch_internals import new_private_group
 from . import Message, PayloadTransport, Work
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from torch import Tensor
-    from torch.distributed import ProcessGroup
+    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
 T = TypeVar("T")
 
 MAX_BATCH_SIZE = 256  # NCCL can hang on larger batches.
 _MESSAGES_PER_ROUND = 64  # See split_into_batches.
-_GROUP_DESCRIPTION = "torch-collectives"  # This marks the groups that this module has created.
 _EXIT_TIMEOUT = 1.0  # Seconds that an exiting process waits for the payload of a failed exchange.
 _EXIT_POLL_INTERVAL = 0.005  # In seconds.
 
@@ -45,30 +44,50 @@ _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_sc
 class DeviceTransport:
     """Point-to-point batches and native collectives. All ranks must construct it together.
 
+    The messages travel on a private group. On the user's, they could meet DDP's all-reduces, which
+    may come before them on one rank and after them on another.
+
     Args:
-        group: The user's process group. The default group is duplicated, because DDP's all-reduces
-            could otherwise interleave with our messages in a different order on each rank. Other
-            groups are used directly, because ``new_group`` needs every rank of the job.
+        parent: The user's process group.
+        backend: The name of its backend for ``device``.
         device: The device of this rank.
-        timeout: The timeout of the duplicated group in seconds, enforced by NCCL's watchdog.
+        store: The part of the store that is reserved for ``parent``.
+        run: The ID of the rendezvous, which tells the private group from earlier ones.
+        timeout: The timeout of the private group in seconds, enforced by NCCL's watchdog.
     """
 
-    def __init__(self, group: ProcessGroup, device: torch.device, timeout: float) -> None:
-        self._rank = group.rank()
-        self._size = group.size()
+    def __init__(
+        self,
+        parent: ProcessGroup,
+        backend: str,
+        device: torch.device,
+        *,
+        store: Store,
+        run: str,
+        timeout: float,
+    ) -> None:
+        self._rank = parent.rank()
+        self._size = parent.size()
         self._device = device
-        if group is dist.group.WORLD:
-            group = _duplicate_default_group(timeout)
+        name = f"torch-collectives-{run}"
+        group = new_private_group(parent, backend, store, name, timedelta(seconds=timeout))
         # A strong reference would keep a destroyed group alive.
-        self._group = weakref.ref(group)
+        self._group_reference = weakref.ref(group)
         self._last_works: Sequence[_StreamWork] = ()
         # The first operation on an NCCL group must involve all of its ranks.
         dist.all_reduce(torch.zeros(1, device=device), group=group)
 
+    @property
+    def _group(self) -> ProcessGroup:
+        group = self._group_reference()
+        if group is None:  # torch would take this for the default group.
+            raise RuntimeError("the process group has been destroyed")
+        return group
+
     def post(self, messages: Sequence[Message], label: object) -> Sequence[_StreamWork]:
         """Post the messages with ``batch_isend_irecv``."""
         del label
-        group = self._group()
+        group = self._group
         works: list[_StreamWork] = []
         nonempty = [message for message in messages if message.tensor.numel()]
         for batch in split_into_batches(nonempty, self._rank, self._size):
@@ -113,7 +132,7 @@ class DeviceTransport:
         """
         if not output.numel():
             return []
-        group = self._group()
+        group = self._group
         if name not in ("all_gather", "all_to_all", "broadcast"):
             return _post_sum(name, source, output, root, group)
 
@@ -130,21 +149,8 @@ class DeviceTransport:
         return [_StreamWork(work)]
 
 
-def _duplicate_default_group(timeout: float) -> ProcessGroup:
-    """Create a new group of all ranks, and destroy the one that a failed communicator left behind.
-
-    An NCCL communicator holds device memory, and it can only be destroyed safely at a point that
-    all ranks reach, such as this one.
-    """
-    for group in list(process_groups()):
-        if group.group_desc == _GROUP_DESCRIPTION:
-            dist.destroy_process_group(group)
-    group = dist.new_group(timeout=timedelta(seconds=timeout), group_desc=_GROUP_DESCRIPTION)
-    return cast("ProcessGroup", group)
-
-
 def _post_sum(
-    name: str, source: Tensor, output: Tensor, root: int, group: ProcessGroup | None
+    name: str, source: Tensor, output: Tensor, root: int, group: ProcessGroup
 ) -> list[Work]:
     """Post ``reduce_scatter``, ``all_reduce`` or ``reduce``, adding in at least 32 bits."""
     if source.is_complex():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -553,8 +554,89 @@ profiler_enabled: Callable[[], bool] = torch.autograd._profiler_enabled  # type:
 
 
 def process_groups() -> Collection[dist.ProcessGroup]:
-    """Return the live process groups in order of creation, which no public function lists."""
+    """Return the user's live groups in order of creation, which no public function lists."""
     return dist.distributed_c10d._world.pg_map
+
+
+def user_and_private_groups() -> Collection[dist.ProcessGroup]:
+    """Like :func:`process_groups`, but include the results of :func:`new_private_group`."""
+    return dist.distributed_c10d._world.pg_group_ranks
+
+
+def new_private_group(
+    parent: dist.ProcessGroup, backend: str, store: Any, name: str, timeout: timedelta
+) -> dist.ProcessGroup:
+    """Create a second group of the ranks of ``parent``, without the help of any other rank.
+
+    ``new_group`` cannot do that. Even with ``use_local_synchronization``, it changes the numbers
+    from which torch derives the names of later groups, so these would differ between ranks.
+
+    The group is shut down when ``parent`` is destroyed, or when it gets its next private group.
+    Those are points that all of its ranks reach, which NCCL requires.
+
+    Args:
+        parent: The user's group.
+        backend: The name of a backend, such as ``"nccl"``.
+        store: A store that only these ranks use.
+        name: A name that is the same on these ranks, and that no other group has.
+        timeout: The timeout of the new group.
+    """
+    c10d: Any = dist.distributed_c10d
+    tables = c10d._world
+    positions = dict(tables.pg_group_ranks[parent])
+    tables.pg_group_ranks[parent] = positions  # This shuts the previous private group down.
+
+    # If the default group has a device, torch splits its communicator, which needs all ranks.
+    default_group = c10d._get_default_group()
+    device = default_group.bound_device_id
+    default_group.bound_device_id = None
+    try:
+        group: dist.ProcessGroup = c10d._new_process_group_helper(
+            parent.size(),
+            parent.rank(),
+            list(positions),
+            backend,
+            store,
+            name,
+            timeout=timeout,
+            group_desc="torch-collectives",
+        )[0]
+    finally:
+        default_group.bound_device_id = device
+
+    _unregister_group(group)
+    tables.pg_group_ranks[group] = positions  # P2POp looks its peer up here.
+    tables.pg_group_ranks[parent] = _GroupOwner(positions, group)
+    return group
+
+
+def _unregister_group(group: dist.ProcessGroup) -> None:
+    """Remove a new group from torch's tables. Up to torch 2.13, names depend on their length."""
+    c10d: Any = dist.distributed_c10d
+    tables = c10d._world
+    del tables.pg_map[group]
+    del tables.pg_backend_config[group]
+    del tables.tags_to_pg[tables.pg_to_tag.pop(group)]
+    tables.tags_to_pg[""].remove(group)
+    c10d._unregister_process_group(tables.pg_names.pop(group))
+
+
+class _GroupOwner(dict[int, int]):
+    """An equal copy of a group's entry in torch's table of ranks, which owns a private group.
+
+    ``destroy_process_group`` has no hook, but it drops that entry.
+    """
+
+    def __init__(self, positions: Mapping[int, int], group: dist.ProcessGroup) -> None:
+        super().__init__(positions)
+        self._group = group
+
+    def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
+        # A shutdown may wait for a lost rank, so torch does not attempt one at exit either.
+        # By then, the globals of this module may be gone, but not a default argument.
+        if not is_exiting():
+            dist.distributed_c10d._world.pg_group_ranks.pop(self._group, None)
+            self._group.shutdown()
 
 
 def new_gloo_backend(

@@ -189,7 +189,7 @@ def test_failed_rank_delivers_its_last_payload_before_it_exits(
 
 # The first use of each of these functions blocks the host until NCCL has connected to the peers.
 CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
-    "new_group": Exchange.shift,
+    "all_reduce": Exchange.shift,  # This is the first operation on the private group.
     "batch_isend_irecv": Exchange.shift,
     "all_to_all_single": partial(Exchange.all_to_all, shapes="same"),
 }
@@ -203,7 +203,7 @@ def test_peer_stops_before_nccl_has_connected(
     rank: int, world_size: int, function: str, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring, x = Exchange(Ring, RawDDPAdapter()), data(world_size)
-    if function != "new_group":
+    if function != "all_reduce":
         ring.all_reduce(x).tolist()
     dist.barrier()
     if rank == 1:

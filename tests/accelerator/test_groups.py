@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
@@ -75,11 +79,71 @@ def test_exchanges_on_two_devices_share_a_group(cpu_first: bool) -> None:
         check_ring(adapter, [0, 1])
 
 
+@pytest.mark.parametrize("subgroup", [False, True])
 @accelerator.ranks(2)
-def test_retries_do_not_accumulate_process_groups() -> None:
+def test_private_group_ends_with_a_retry_or_with_its_parent(
+    subgroup: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The Lightning adapter releases the communicator after every failed ``fit``."""
-    for _ in range(3):
-        check_ring(RawDDPAdapter(), [0, 1])
+    group = dist.new_group() if subgroup else None
+    groups_of_user = len(process_groups())
+    shut_down = []
+    shutdown = dist.ProcessGroup.shutdown
+
+    def record_shutdown(self: dist.ProcessGroup) -> None:
+        if self.group_desc == "torch-collectives":
+            shut_down.append(weakref.ref(self))
+        shutdown(self)
+
+    monkeypatch.setattr(dist.ProcessGroup, "shutdown", record_shutdown)
+    for retries in range(3):
+        check_ring(RawDDPAdapter(group), [0, 1])
+        assert len(shut_down) == retries
         dist.barrier()
-        Exchange(Ring, RawDDPAdapter()).endpoint.communicator.release("was pruned")
-    assert len(process_groups()) == 2
+        Exchange(Ring, RawDDPAdapter(group)).endpoint.communicator.release("was pruned")
+    assert len(process_groups()) == groups_of_user
+    dist.destroy_process_group(group)
+    assert [reference() for reference in shut_down] == [None] * 3
+
+
+@accelerator.ranks(3)
+def test_gradients_never_meet_those_of_ddp_on_a_subgroup(rank: int) -> None:
+    """DDP reduces its bucket before the backward exchange on rank 1, and after it on rank 0."""
+    group = dist.new_group([0, 1])
+    if rank == 2:
+        return
+    ring = Exchange(Ring, RawDDPAdapter(group))
+    layer = torch.nn.Linear(1, 1, bias=False, device=ring.device)
+    model = DistributedDataParallel(layer, process_group=group)
+    x = torch.ones(1, device=ring.device, requires_grad=True)
+    # Autograd runs the later of two independent nodes first.
+    if rank == 0:
+        output = model(torch.ones_like(x))
+        total = ring.all_reduce(x)
+    else:
+        total = ring.all_reduce(x)
+        output = model(torch.ones_like(x))
+    ring.join((10 * total + output).sum()).backward()
+    assert x.grad is not None
+    assert layer.weight.grad is not None
+    assert (x.grad.item(), layer.weight.grad.item()) == (20, 1)
+
+
+@pytest.mark.parametrize("eager", [True, False])
+@accelerator.ranks(4, group=False)
+def test_later_groups_work_if_only_one_row_has_exchanged(rank: int, eager: bool) -> None:
+    accelerator.init_process_group(eager=eager)
+    mesh = init_device_mesh("cuda", (2, 2))
+    if rank < 2:
+        check_ring(RawDDPAdapter(mesh.get_group(1)), [0, 1])
+    groups = [
+        dist.new_group(use_local_synchronization=True),
+        dist.new_group(),
+        init_device_mesh("cuda", (2, 2)).get_group(0),
+    ]
+    if eager:
+        groups.append(dist.split_group(split_ranks=[[0, 3], [1, 2]]))
+    for group in groups:
+        count = torch.ones(1, device=accelerator.device())
+        dist.all_reduce(count, group=group)
+        assert count.item() == group.size()

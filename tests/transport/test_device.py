@@ -1,13 +1,18 @@
-"""Tests for batching. The rest of the device transport is tested in tests/accelerator."""
+"""Tests for batching and private groups. The rest of this transport is in tests/accelerator."""
 
 from __future__ import annotations
 
 from collections import Counter
+from datetime import timedelta
+from pathlib import Path
 
+import pytest
 import torch
+import torch.distributed as dist
 
 from collectives.transport import Message
 from collectives.transport.device import MAX_BATCH_SIZE, split_into_batches
+from collectives.utils.torch_internals import new_private_group
 
 
 def test_batches_of_all_ranks_complete_without_deadlock() -> None:
@@ -37,3 +42,27 @@ def test_batches_of_all_ranks_complete_without_deadlock() -> None:
         assert ready, f"deadlock after {completed} batches"
         for rank in ready:
             completed[rank] += 1
+
+
+@pytest.mark.ranks(3)
+def test_private_group_does_not_change_the_names_of_later_groups(rank: int, tmp_path: Path) -> None:
+    """This uses gloo, so that it also runs on the versions of torch that have no emulator."""
+    timeout = timedelta(seconds=10)
+    pair = dist.new_group([0, 1])
+    dist.new_group([2])  # Up to torch 2.13, all ranks must be in equally many groups.
+    if rank < 2:
+        store = dist.FileStore(str(tmp_path / "store"))
+        private = new_private_group(pair, "gloo", store, "private", timeout)
+        received = torch.empty(1)
+        operations = [
+            dist.P2POp(dist.isend, torch.tensor([1.0 + rank]), group=private, group_peer=1 - rank),
+            dist.P2POp(dist.irecv, received, group=private, group_peer=1 - rank),
+        ]
+        for work in dist.batch_isend_irecv(operations):
+            work.wait()
+        assert received == 2 - rank
+    for is_local in (True, False):
+        group = dist.new_group(timeout=timeout, use_local_synchronization=is_local)
+        count = torch.ones(1)
+        dist.all_reduce(count, group=group)
+        assert count == 3
