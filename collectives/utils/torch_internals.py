@@ -586,11 +586,7 @@ def new_private_group(
     positions = dict(tables.pg_group_ranks[parent])
     tables.pg_group_ranks[parent] = positions  # This shuts the previous private group down.
 
-    # If the default group has a device, torch splits its communicator, which needs all ranks.
-    default_group = c10d._get_default_group()
-    device = default_group.bound_device_id
-    default_group.bound_device_id = None
-    try:
+    with _default_group_unbound():
         group: dist.ProcessGroup = c10d._new_process_group_helper(
             parent.size(),
             parent.rank(),
@@ -599,15 +595,27 @@ def new_private_group(
             store,
             name,
             timeout=timeout,
+            device_id=parent.bound_device_id,  # Otherwise, torch 2.16 guesses it from the rank.
             group_desc="torch-collectives",
         )[0]
-    finally:
-        default_group.bound_device_id = device
 
     _unregister_group(group)
     tables.pg_group_ranks[group] = positions  # P2POp looks its peer up here.
     tables.pg_group_ranks[parent] = _GroupOwner(positions, group)
     return group
+
+
+@contextmanager
+def _default_group_unbound() -> Iterator[None]:
+    """Hide the default group's device, or a new group would be split from it by all ranks."""
+    group = dist.distributed_c10d._get_default_group()
+    device = group.bound_device_id
+    group.bound_device_id = None
+    try:
+        yield
+    finally:
+        if device is not None:  # Another thread may have hidden it, and restored it by now.
+            group.bound_device_id = device
 
 
 def _unregister_group(group: dist.ProcessGroup) -> None:
@@ -634,9 +642,13 @@ class _GroupOwner(dict[int, int]):
     def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
         # A shutdown may wait for a lost rank, so torch does not attempt one at exit either.
         # By then, the globals of this module may be gone, but not a default argument.
-        if not is_exiting():
-            dist.distributed_c10d._world.pg_group_ranks.pop(self._group, None)
-            self._group.shutdown()
+        if is_exiting():
+            return
+        c10d: Any = dist.distributed_c10d
+        c10d._world.pg_group_ranks.pop(self._group, None)
+        self._group.shutdown()
+        if hasattr(c10d, "_remove_flight_recorder_hook"):  # As in torch 2.16.
+            c10d._remove_flight_recorder_hook(self._group)
 
 
 def new_gloo_backend(
