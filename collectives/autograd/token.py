@@ -98,8 +98,6 @@ def record_constant(communicator: Communicator, device: torch.device) -> None:
         return
     if inside_backward():
         after_backward(communicator.order.record_backward_of_constants)
-    else:
-        communicator.order.open_chain().count(communicator.progress.latest)
     apply_ordered(_Recompute, communicator, device)
 
 
@@ -201,7 +199,7 @@ class Link:
             label = progress.latest
         if self._chain is not None:
             if label is not None:
-                self._chain.add(label)
+                self._chain.numbers.add(label.number)
             if any(x is not None and not x.is_cpu for x in outputs):
                 self._chain.uses_accelerator = True
         self._label = label

@@ -17,7 +17,6 @@ This module holds the state of the chain. ``autograd/token.py`` adds autograd no
 
 from __future__ import annotations
 
-import warnings
 from typing import TYPE_CHECKING
 
 import torch
@@ -26,10 +25,6 @@ from ..utils.torch_internals import saved_tensors_freed
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from .description import Label
-
-_LONG_CHAIN = 1024  # A chain with this many exchanges probably indicates a memory leak.
 
 
 class Chain:
@@ -45,24 +40,6 @@ class Chain:
         self.numbers: set[int] = set()
         self.backward_started = False
         self.uses_accelerator = False
-        self._length = 0
-
-    def add(self, label: Label) -> None:
-        """Append an exchange."""
-        if label.number not in self.numbers:
-            self.numbers.add(label.number)
-            self.count(label)
-
-    def count(self, label: Label | None) -> None:
-        """Count a node, and warn once if there are suspiciously many."""
-        self._length += 1
-        if self._length == _LONG_CHAIN:
-            warnings.warn(
-                f"{_LONG_CHAIN} exchanges under grad without backward() or join() are keeping"
-                f" their autograd graphs alive; the latest is {label}. Wrap evaluation in"
-                " torch.no_grad(), or call exchange.mark_step() in the loop",
-                stacklevel=1,
-            )
 
 
 class BackwardOrder:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import json
 import re
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -18,7 +17,6 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
-from collectives.engine import order
 from collectives.engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.testing import Simulation, simulate
@@ -319,18 +317,17 @@ def test_missing_join_is_reported_on_every_rank(size: int) -> None:
         assert "loss = exchange.join(loss)" in text
 
 
-def test_long_chain_without_backward_warns_once(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(order, "_LONG_CHAIN", 10)
-    exchange = Exchange(Ring, RawDDPAdapter())
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for _ in range(20):
-            exchange.shift(torch.ones(1, requires_grad=True))
-    assert len(caught) == 1
-    assert "test_autograd.py:" in str(caught[0].message)
-    assert "torch.no_grad()" in str(caught[0].message)
+@pytest.mark.filterwarnings("error")
+def test_step_with_many_exchanges_does_not_warn() -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        y = x = torch.ones(1, requires_grad=True)
+        for _ in range(1100):
+            y = exchange.shift(y)
+        exchange.join(y.sum()).backward()
+        return x.grad
+
+    assert simulate(2, program) == [1, 1]
 
 
 # ---- process-wide autograd state, which needs real ranks -----------------------------------------

@@ -308,16 +308,6 @@ def test_checkpoint_of_constants_keeps_nothing_alive_without_join() -> None:
     assert simulate(2, program) == [0, 0]
 
 
-def test_frozen_checkpoints_that_are_never_joined_warn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("collectives.engine.order._LONG_CHAIN", 3)
-    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
-    run = partial(checkpoint, exchange.all_reduce, torch.ones(1), use_reentrant=False)
-    run()
-    run()
-    with pytest.warns(UserWarning, match="mark_step"):
-        run()
-
-
 @pytest.mark.slow_except("ranks=2-grad mode")
 @pytest.mark.filterwarnings("ignore:None of the inputs")
 @pytest.mark.parametrize(
