@@ -23,6 +23,9 @@ from weakref import WeakSet
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
+
 from .duck_typing import has_attributes
 from .lightning_callback import (
     configure_callbacks,
@@ -33,8 +36,6 @@ from .lightning_callback import (
 )
 from .lightning_state import count_evaluation_batches, read_context, running_loaders
 from .lightning_strategy import extend_trainer, is_spawned
-from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,8 +9,9 @@ import torch
 from torch import distributed as dist
 from torch import nn
 
-from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
+
+from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,8 +20,9 @@ import warnings
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 from collectives.integration import is_instance
+
+from .lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -114,10 +114,11 @@ def start_communicate(
         arrived = communicate(endpoint, plan, tensors, expected, fill=fill, device=device)
         return lambda: arrived
     call, tensors = make_call(endpoint, plan, tensors, expected, fill, device)
+    options = Options(fill=fill, protects_inputs=True)
     if not _needs_autograd(call):
-        return request.start(call, tensors, Options(fill=fill)).wait
+        return request.start(call, tensors, options).wait
     with torch.no_grad():
-        started = request.start(call, tensors, Options(fill=fill))
+        started = request.start(call, tensors, options)
     backward = _Backward(call, started.label, tensors)
     inputs, _ = prepare_inputs(call.communicator, tensors)
     buffers = _Start.apply(backward, started.results, *inputs)  # type: ignore[no-untyped-call]

@@ -90,7 +90,7 @@ class Communicator:
         backward_of: During a hand-written backward, the sequence numbers after its forward.
         loss_observer: A function that is called with the next joined loss, and then dropped.
         profiler: A framework's profiler, to which exchanges are reported.
-        thread: The user thread that issues the exchanges. It is never an autograd thread.
+        thread: The user thread that has made the latest call. It is never an autograd thread.
         busy_with: The exchange whose messages are being posted or waited for.
         exchange_lock: Held while an exchange is posted or waited for. The start of an asynchronous
             exchange is not on the token chain, so in a backward pass the CPU's autograd thread may
@@ -153,20 +153,29 @@ class Communicator:
                 f" exchanges {at_rank(self)}. Restart from the last checkpoint, or create a new"
                 " process group and a new Exchange."
             )
-        thread = threading.current_thread()
-        owner = self.thread
-        if owner is not thread and not inside_backward():
-            if owner is not None and owner.is_alive():
-                raise rank_error(
-                    self,
-                    f"exchange in thread {thread.name!r}",
-                    f"this group is already used by thread {owner.name!r}",
-                    "exchange from a single thread, or give each thread its own process group",
-                    kind=ExchangeError,
-                )
-            self.thread = thread
+        self.claim_for_this_thread()
         self.check_not_busy()
         self.run_deferred()
+
+    def claim_for_this_thread(self) -> None:
+        """Make the caller :attr:`thread`, and raise if another thread is in an exchange.
+
+        Waiting for that thread instead would order the two calls differently on each rank.
+        """
+        thread = threading.current_thread()
+        if self.thread is thread or inside_backward():
+            return
+        if not self.exchange_lock.acquire(blocking=False):
+            raise rank_error(
+                self,
+                f"exchange in thread {thread.name!r}",
+                "another thread is in an exchange of the same group",
+                "let the threads take turns, in the same order on all ranks, or give each thread"
+                " its own process group",
+                kind=ExchangeError,
+            )
+        self.thread = thread
+        self.exchange_lock.release()
 
     def check_not_busy(self) -> None:
         """Raise if the caller has interrupted an exchange, whose messages it would take."""

@@ -102,7 +102,7 @@ class Registry:
         return [*self._communicators.values(), *single_process.values()]
 
     def used_by_this_thread(self) -> list[Communicator]:
-        """Return the open communicators over which the calling thread has exchanged."""
+        """Return the open communicators whose latest call was made by the calling thread."""
         thread = threading.current_thread()
         used = []
         for communicator in self._visible_to_this_thread():

@@ -30,7 +30,7 @@ from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.capture import is_capturing
 from ..utils.dissemination import dissemination
-from ..utils.memory import allocate
+from ..utils.memory import allocate, has_own_version
 from ..utils.precision import cat
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import (
@@ -72,11 +72,14 @@ class Options(NamedTuple):
         fill: The value of results that have no sender.
         flow: Learns from the envelopes of a collective which transfers have a gradient. Without it,
             all differentiable ones do in grad mode.
+        protects_inputs: Whether to send a copy of each input whose modification before the wait
+            could not be detected.
     """
 
     forward_label: Label | None = None
     fill: float = 0
     flow: GradientFlow | None = None
+    protects_inputs: bool = False
 
 
 def run(
@@ -89,6 +92,7 @@ def run(
     Raises:
         ExchangeError: This exchange or an earlier one failed.
     """
+    call.communicator.claim_for_this_thread()
     with call.communicator.exchange_lock, _profiling_context(call, ""):
         request = Request(call, tensors, options)
         request.post(tensors)
@@ -97,6 +101,7 @@ def run(
 
 def start(call: Call, tensors: Sequence[Tensor | None], options: Options) -> Request:
     """Like :func:`run`, but return as soon as the payload has been posted."""
+    call.communicator.claim_for_this_thread()
     with call.communicator.exchange_lock, _profiling_context(call, "post"):
         request = Request(call, tensors, options)
         request.post(tensors)
@@ -255,18 +260,21 @@ class Request:
         return results
 
     def _message(self, bucket: Bucket) -> Message:
-        """Return the message of a bucket. If it has only one tensor, nothing is copied."""
+        """Return the message of a bucket. If it has only one tensor, usually nothing is copied."""
         first, *others = bucket.indices
         if bucket.receive:
             buffer = self.results[first]
             if others:
                 buffer = buffer.new_empty(sum(bucket.sizes))
                 self._unpack.append((bucket, buffer))
-        elif others:
+        elif others or self._needs_protection(self._inputs[first]):
             buffer = cat([self._inputs[i].flatten() for i in bucket.indices])
         else:
             buffer = self._inputs[first]
         return Message(buffer, bucket.peer, bucket.receive)
+
+    def _needs_protection(self, x: Tensor) -> bool:
+        return self._options.protects_inputs and not has_own_version(x)
 
     def _copy_from_envelope(self, incoming: Payload, envelope: bytes) -> None:
         payload_start = len(envelope) - incoming.nbytes

@@ -247,7 +247,8 @@ def start_shift(
 ) -> Pending[T]:
     """Start an asynchronous :func:`shift` and return a handle whose ``wait()`` gives the result.
 
-    Do not modify ``tree`` before ``wait()`` returns. All ranks must wait for their
+    Views such as ``u[0]`` are sent as they are now, so ``u`` may change. Do not modify the other
+    tensors of ``tree`` before ``wait()`` returns. All ranks must wait for their
     pending exchanges in the same order. Communication also overlaps with computation in the
     backward pass. This call blocks the host until the peers have reached the same call, unless the
     tensors are on an accelerator and the Exchange has ``verify=False``. CPU tensors that are small,

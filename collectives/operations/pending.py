@@ -11,6 +11,7 @@ from ..errors import ExchangeError
 from ..transport.device import current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.compiler import disable_compile
+from ..utils.memory import has_own_version
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward, tensor_version
 
@@ -28,7 +29,10 @@ U = TypeVar("U")
 class Pending(Generic[T]):
     """The handle returned by ``start_exchange`` and ``start_shift``.
 
-    The inputs must not be modified before :meth:`wait` returns. Users do not construct this class.
+    The peers receive the values that the inputs had at the start. Views and inference tensors are
+    copied then, so a stencil may send ``u[0]`` and update ``u`` before :meth:`wait`. Other inputs
+    are not copied, and :meth:`wait` raises if they were modified. Users do not construct this
+    class.
 
     Only the transfer is asynchronous. The start blocks until the peers have reached the same call,
     except on an accelerator with ``verify=False``. Between CPU ranks on one host, the calling
@@ -54,8 +58,8 @@ class Pending(Generic[T]):
         self._label = f"{operation} started at {find_call_site()}"
         self._wait: Callable[[], Sequence[Tensor]] | None = wait
         self._build = build
-        # Inference tensors have no version counter.
-        self._versions = [(x, tensor_version(x)) for x in sent if not x.is_inference()]
+        # The exchange has copied the other inputs.
+        self._versions = [(x, tensor_version(x)) for x in sent if has_own_version(x)]
         # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
         self._number = communicator.progress.count

@@ -13,7 +13,7 @@ from functools import lru_cache
 
 import torch
 
-from .torch_internals import is_zero_tensor
+from .torch_internals import is_view, is_zero_tensor
 
 _MIN_BLOCK_BYTES = 2**20  # Below this size, torch.empty is just as fast.
 _MAX_CACHED_BYTES = 2**28
@@ -43,6 +43,20 @@ def storage_address(tensor: torch.Tensor) -> int:
     if tensor.layout is not torch.strided or is_zero_tensor(tensor):
         return 0
     return tensor.untyped_storage().data_ptr()
+
+
+def has_own_version(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor's version counter tells if this tensor has been modified.
+
+    An inference tensor has no counter. ``u[0]`` shares that of ``u``, so it also counts writes to
+    ``u[1]``. So does ``u[0].detach()``, which is not a view.
+    """
+    if tensor.is_inference() or is_view(tensor):
+        return False
+    try:
+        return tensor.nbytes >= tensor.untyped_storage().nbytes()
+    except NotImplementedError:  # The wrappers of torch.func have no storage.
+        return True
 
 
 @lru_cache

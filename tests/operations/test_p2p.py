@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
-import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -18,6 +20,7 @@ from collectives.engine import request
 from collectives.errors import ExchangeClosed, ExchangeError, PendingDropped
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian
+from tests.support import accelerator
 
 SIZES = (1, 2, 3, 5)
 EVERY_SIZE = pytest.mark.parametrize("size", SIZES)
@@ -284,31 +287,122 @@ def test_async_exchanges_can_be_waited_on_out_of_order() -> None:
     assert simulate(3, program) == [[10 * k + (r - k) % 3 for k in range(4)] for r in range(3)]
 
 
+def check_stencil_overlap(exchange: Exchange, columns: int) -> None:
+    """Check that the neighbors get the values at the start, whatever changes before the wait."""
+    left, right = (exchange.rank - 1) % exchange.size, (exchange.rank + 1) % exchange.size
+
+    def field(rank: int) -> Tensor:
+        rows = 10.0 * rank + torch.arange(4, device=exchange.device)
+        return rows[:, None].repeat(1, columns)
+
+    def overlap(u: Tensor, prepare: Callable[[Tensor], Tensor], changed: slice) -> Tensor:
+        pending = exchange.start_exchange(to_left=prepare(u[0]), to_right=prepare(u[-1]))
+        u[changed] += 1
+        from_left, from_right = pending.wait()
+        assert torch.equal(from_left, field(left)[-1])
+        assert torch.equal(from_right, field(right)[0])
+        return from_left.sum() + 2 * from_right.sum()
+
+    for changed in (slice(1, -1), slice(None)):
+        for mode in (torch.no_grad, torch.inference_mode):
+            for prepare in (lambda row: row, Tensor.detach):
+                with mode():
+                    overlap(field(exchange.rank), prepare, changed)
+        x = field(exchange.rank).requires_grad_()
+        exchange.join(overlap(x.clone(), lambda row: row, changed)).backward()
+        assert x.grad is not None
+        assert torch.equal(x.grad, x.new_tensor([[2], [0], [0], [1]]).expand_as(x))
+
+    with torch.inference_mode():  # No version counter would reveal this modification.
+        whole = field(exchange.rank)
+        shifted = exchange.start_shift(whole)
+        whole.zero_()
+        assert torch.equal(shifted.wait(), field(left))
+
+
+ROW_LENGTHS = (3, 100_000)  # The longer rows do not fit into an envelope.
+
+
+@pytest.mark.parametrize("columns", ROW_LENGTHS)
+@EVERY_SIZE
+def test_stencil_overlap(size: int, columns: int) -> None:
+    simulate(size, lambda adapter: check_stencil_overlap(Exchange(Ring, adapter), columns))
+
+
+@pytest.mark.slow_except("ranks=3-off")
+@pytest.mark.parametrize("same_host", ["on", "off"])
+@pytest.mark.ranks(*SIZES)
+def test_stencil_overlap_on_real_ranks(same_host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
+    for columns in ROW_LENGTHS:
+        check_stencil_overlap(Exchange(Ring, RawDDPAdapter()), columns)
+
+
+@accelerator.ranks(*SIZES)
+def test_stencil_overlap_on_gpus() -> None:
+    for columns in ROW_LENGTHS:
+        check_stencil_overlap(Exchange(Ring, RawDDPAdapter()), columns)
+
+
 # ---- threads -------------------------------------------------------------------------------------
 
 
-def test_group_is_owned_by_one_thread_until_it_exits() -> None:
-    def program(adapter: Adapter) -> list[str]:
-        exchange, errors, end = Exchange(Ring, adapter), list[str](), threading.Event()
+def check_threads_take_turns(exchange: Exchange) -> None:
+    """One step passes from thread to thread, with its token chain and a pending exchange."""
+    left, right = (exchange.rank - 1) % exchange.size, (exchange.rank + 1) % exchange.size
+    x = torch.full((1,), 1.0 + exchange.rank, device=exchange.device, requires_grad=True)
+    first = exchange.shift(x)
+    pending = exchange.start_shift(x, -1)
 
-        def use() -> None:
-            try:
-                exchange.mark_step()
-            except ExchangeError as error:
-                errors.append(str(error))
+    def finish_step() -> None:
+        total = exchange.all_reduce(x)
+        later = pending.wait()
+        assert (first.item(), later.item()) == (1 + left, 1 + right)
+        loss = total + 10 * later
+        if exchange.rank == 0:  # On the other ranks, only the chain leads to the first exchange.
+            loss = loss + 100 * first
+        exchange.join(loss).backward()
 
-        def use_in_thread() -> None:
-            thread = threading.Thread(target=use)
-            thread.start()
-            thread.join()
+    with ThreadPoolExecutor(1) as worker:
+        worker.submit(finish_step).result()
+        assert x.grad == exchange.size + 10 + 100 * (right == 0)
+        assert exchange.shift(x.detach()) == 1 + left  # The worker is still alive.
 
-        use_in_thread()
-        threading.Thread(target=end.wait).start()  # This may reuse the first thread's identifier.
-        use()
-        end.set()
-        assert not errors
-        use_in_thread()
-        return errors
 
-    ((error,),) = simulate(1, program)
-    assert "this group is already used by thread 'simulated rank 0'" in error
+@EVERY_SIZE
+def test_threads_take_turns(size: int) -> None:
+    simulate(size, lambda adapter: check_threads_take_turns(Exchange(Ring, adapter)))
+
+
+@pytest.mark.slow_except("ranks=2")
+@pytest.mark.ranks(*SIZES)
+def test_threads_take_turns_on_real_ranks() -> None:
+    check_threads_take_turns(Exchange(Ring, RawDDPAdapter()))
+
+
+@accelerator.ranks(1, 2, 3)
+def test_threads_take_turns_on_gpus() -> None:
+    check_threads_take_turns(Exchange(Ring, RawDDPAdapter()))
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.ranks(2)
+def test_overlapping_call_is_refused(rank: int, is_connected: bool) -> None:
+    """Rank 1 keeps the worker of rank 0 waiting until the main thread has been refused."""
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.full((1,), float(rank))
+    if is_connected:
+        exchange.shift(x)
+    with ThreadPoolExecutor(1) as worker:
+        if rank == 1:
+            dist.barrier()
+        future = worker.submit(exchange.shift, x)
+        if rank == 0:
+            while exchange.endpoint.communicator.progress.wait is None:
+                time.sleep(0.01)
+            for call in (exchange.shift, exchange.start_shift, exchange.all_gather):
+                with pytest.raises(ExchangeError, match="another thread is in an exchange"):
+                    call(x)
+            dist.barrier()
+        assert future.result() == 1 - rank
+    assert exchange.shift(2 * x) == 2 * (1 - rank)
