@@ -390,6 +390,7 @@ def test_threads_take_turns_on_gpus() -> None:
 def test_overlapping_call_is_refused(rank: int, is_connected: bool) -> None:
     """Rank 1 keeps the worker of rank 0 waiting until the main thread has been refused."""
     exchange = Exchange(Ring, RawDDPAdapter())
+    progress = exchange.endpoint.communicator.progress
     x = torch.full((1,), float(rank))
     if is_connected:
         exchange.shift(x)
@@ -398,7 +399,7 @@ def test_overlapping_call_is_refused(rank: int, is_connected: bool) -> None:
             dist.barrier()
         future = worker.submit(exchange.shift, x)
         if rank == 0:
-            while exchange.endpoint.communicator.progress.wait is None:
+            while progress.wait is None:
                 time.sleep(0.01)
             for call in (exchange.shift, exchange.start_shift, exchange.all_gather):
                 with pytest.raises(ExchangeError, match="another thread is in an exchange"):
