@@ -192,7 +192,7 @@ def _run(
     label, received = request.run(call, tensors, options)
     received = zeros_for_absent(call.device, call.expected, received)
     if forward is None and token is not None and not inside_backward():
-        order.open_chain().add(label)
+        order.open_chain().numbers.add(label.number)
         order.compiled_endpoints.add(endpoint)
 
     rows = list(label.sequence_numbers.items())
