@@ -51,7 +51,7 @@ def test_private_group_does_not_change_the_names_of_later_groups(rank: int, tmp_
     pair = dist.new_group([0, 1])
     dist.new_group([2])  # Up to torch 2.13, all ranks must be in equally many groups.
     if rank < 2:
-        store = dist.FileStore(str(tmp_path / "store"))
+        store = dist.FileStore(str(tmp_path / "store"))  # type: ignore[attr-defined]
         private = new_private_group(pair, "gloo", store, "private", timeout)
         received = torch.empty(1)
         operations = [
