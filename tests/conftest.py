@@ -17,9 +17,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint.state_dict  # noqa: F401
 from hypothesis import settings
 
-from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring, transport
-from collectives.engine.communicator import State
+from collectives import transport
 from collectives.runtime import bind
 
 pytest_plugins = [
@@ -66,12 +64,9 @@ def payloads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture(autouse=True)
-def reset_single_process_communicator() -> None:
-    """Keep the failures and the process groups of one test out of the next."""
+def forget_earlier_process_groups() -> None:
+    """Let each test begin like a process whose job has not started."""
     bind._Process.has_had_group = False
-    Exchange(
-        Ring, RawDDPAdapter(device="cpu", alone=True)
-    ).endpoint.communicator.state = State.CLOSED
 
 
 @pytest.fixture(autouse=True)

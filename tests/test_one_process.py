@@ -241,6 +241,8 @@ def test_model_runs_on_any_device_and_in_several_threads() -> None:
     with ThreadPoolExecutor(4) as pool:
         for y in pool.map(model, [X] * 40):
             torch.testing.assert_close(y, model.mixer.expected(X))
+        names = [{"name": str(i)} for i in range(400)]
+        assert list(pool.map(model.exchange.shift, names)) == names
     assert model.to("meta")(X.to("meta")).shape == X.shape
 
 

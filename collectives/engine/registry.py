@@ -17,7 +17,7 @@ import torch.distributed as dist
 from ..errors import ContextError
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
-from ..utils.torch_internals import process_groups
+from ..utils.torch_internals import process_groups, user_and_private_groups
 from .communicator import Communicator, State
 from .description import describe
 from .rendezvous import announce_exit
@@ -51,8 +51,6 @@ class Registry:
         self._inherited: list[Communicator] = []
         self._inherited_groups: list[ProcessGroup] = []
         self._destroyed_groups: list[ProcessGroup] = []  # See destroy_default_group.
-        # Without a group, each thread has its own communicators, with devices as attribute names.
-        self._single_process = threading.local()
         self._signals = SignalListener(self._on_signal)
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(after_in_child=self._after_fork)
@@ -60,7 +58,7 @@ class Registry:
     def get(self, context: Context) -> Communicator:
         """Return the communicator for a context, creating it if necessary."""
         if context.transport is None and context.group is None:
-            return self._get_single_process(context.device)
+            return Communicator(None, context.device)  # Without a group, nothing is shared.
         if context.group in self._inherited_groups:
             raise ContextError(
                 f"cannot exchange in a forked process {at_rank(context)}: the process group belongs"
@@ -88,24 +86,11 @@ class Registry:
             self._register_exit_handler()
         return transport
 
-    def _get_single_process(self, device: torch.device) -> Communicator:
-        by_device: dict[str, Communicator] = vars(self._single_process)
-        key = str(device)
-        known = by_device.get(key)
-        if known is None or not known.usable() or _can_start_afresh(known):
-            by_device[key] = Communicator(None, device)
-        return by_device[key]
-
-    def _visible_to_this_thread(self) -> list[Communicator]:
-        """Return the communicators of all groups, and this thread's ones without a group."""
-        single_process = vars(self._single_process)
-        return [*self._communicators.values(), *single_process.values()]
-
     def used_by_this_thread(self) -> list[Communicator]:
-        """Return the open communicators over which the calling thread has exchanged."""
+        """Return the open communicators whose latest call was made by the calling thread."""
         thread = threading.current_thread()
         used = []
-        for communicator in self._visible_to_this_thread():
+        for communicator in list(self._communicators.values()):
             if communicator.thread is not thread:
                 continue
             if communicator.state is State.OPEN and communicator.usable():
@@ -271,8 +256,8 @@ class Registry:
 
     def _after_fork(self) -> None:
         # gloo's destructor would join threads that do not exist in the child, so never run it.
-        self._inherited += self._visible_to_this_thread()
-        self._inherited_groups += process_groups()
+        self._inherited += self._communicators.values()
+        self._inherited_groups += user_and_private_groups()
         self._communicators.clear()
         for communicator in self._inherited:
             communicator.state = State.CLOSED

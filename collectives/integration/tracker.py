@@ -65,6 +65,8 @@ class Tracker:
             communicator = exchange.endpoint.communicator
         except (ExchangeClosed, ContextError):
             return
+        if communicator.is_alone:
+            return
         if communicator not in self._communicators:
             self._communicators.append(communicator)
             communicator.profiler = self._profiler

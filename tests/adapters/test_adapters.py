@@ -268,18 +268,14 @@ def test_dataloader_workers_and_forked_children_are_refused() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_single_process_exchange_raises_in_a_dataloader_worker() -> None:
+def test_exchange_that_has_run_without_a_group_also_runs_in_a_forked_worker() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
-    assert exchange.size == 1
-
-    def collate(_: object) -> bool:
-        with pytest.raises(ContextError, match="in a DataLoader worker"):
-            exchange.shift(torch.ones(1))
-        return True
-
-    rows = TensorDataset(torch.zeros(1))
-    loader = DataLoader(rows, num_workers=1, collate_fn=collate, multiprocessing_context="fork")
-    assert list(loader) == [True]
+    exchange.shift(torch.ones(1))
+    rows = TensorDataset(torch.ones(1))
+    loader = DataLoader(
+        rows, num_workers=1, collate_fn=exchange.shift, multiprocessing_context="fork"
+    )
+    assert list(loader) == [[(1,)]]
 
 
 def test_exchange_rebinds_after_init_process_group() -> None:
