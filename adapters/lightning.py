@@ -13,6 +13,7 @@ direction, in which the Trainer's events reach the Exchange, starts in ``lightni
     lightning_figures      logs the traffic
     lightning_strategy     wraps, clips and saves a model with rank-local parts
     lightning_state        reads the ranks and the data loaders of a Trainer
+    lightning_internals    has all private names of Lightning, and the feature that needs each
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from weakref import WeakSet
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from . import lightning_internals as internals
 from .duck_typing import has_attributes
 from .lightning_callback import (
     configure_callbacks,
     connect,
-    current_hook,
     find_trainer,
     install_callback,
 )
 from .lightning_state import count_evaluation_batches, read_context, running_loaders
-from .lightning_strategy import extend_trainer, is_spawned
+from .lightning_strategy import extend_trainer
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 
@@ -97,7 +98,8 @@ class LightningAdapter:
 
     If all ranks create the adapter in ``__init__`` or ``setup``, it also safeguards ``fit``:
 
-    - Ranks that have different numbers of batches, or different parameters, raise.
+    - Ranks that have different parameters raise.
+    - Ranks that have different numbers of batches raise if a hang is certain, and otherwise warn.
     - A rank whose loss reaches no parameter still takes part in DDP's all-reduce.
     - A module without trainable parameters is not wrapped in DDP.
     - In manual optimization, ``global_step`` is that of the rank that has stepped most.
@@ -226,10 +228,10 @@ class LightningAdapter:
 
         Returns:
             ``(current_epoch, batch_idx)`` of the training loop, followed by ``(dataloader_idx,
-            batch_idx)`` inside a validation, test or prediction step. If the Trainer ignores
-            epochs, the number of batches so far replaces the first two. The tuple is empty if no
-            Trainer is running. For example, it is ``(2, 99, 0, 5)`` in batch 5 of the validation
-            that follows batch 99 of epoch 2.
+            batch_idx)`` inside a validation, test or prediction step. If the ranks may be in
+            different epochs, the number of batches or steps so far replaces the first two. The
+            tuple is empty if no Trainer is running. For example, it is ``(2, 99, 0, 5)`` in batch 5
+            of the validation that follows batch 99 of epoch 2.
         """
         trainer = self._running_trainer()
         if trainer is None:
@@ -239,14 +241,7 @@ class LightningAdapter:
         callback = install_callback(trainer)
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
-
-        fit_loop = trainer.fit_loop
-        training_batch: tuple[int, ...]
-        if callback.safeguards.ignores_epochs:
-            training_batch = (fit_loop.total_batch_idx,)
-        else:
-            training_batch = (trainer.current_epoch, fit_loop.batch_idx)
-        return training_batch + callback.evaluation_batch(trainer)
+        return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
 
     def adopt(self, parts: LocalParts) -> None:
         """Make the Trainer wrap, clip and save a module with rank-local parts.
@@ -322,13 +317,14 @@ class LightningAdapter:
 
 def _check_not_too_late(trainer: Any, parts: LocalParts) -> None:
     """Raise if a running Trainer can no longer keep the ranks' parts apart."""
-    if current_hook(trainer) not in ("setup", "configure_model"):
+    knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
+    if knows_hook and internals.current_hook(trainer) not in ("setup", "configure_model"):
         raise ContextError(
             f"{parts.operation}: the Trainer has already overwritten the weights with those of"
             f" rank 0; call {parts.operation} in __init__ or setup"
         )
     was_marked_before = find_parts(parts.module) is not None
-    if is_spawned(trainer.strategy) and not was_marked_before:
+    if internals.is_spawned(trainer) and not was_marked_before:
         raise ContextError(
             f"{parts.operation}: with ddp_spawn, the main process would keep only the part of"
             f" rank 0; call {parts.operation} in __init__, even if setup creates the parts"

@@ -9,19 +9,19 @@ method.
 from __future__ import annotations
 
 import logging
-import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.nn.parallel import DistributedDataParallel
 
+from . import lightning_internals as internals
 from . import lightning_safeguards
 from .lightning_figures import Figures
 from .lightning_safeguards import Safeguards, optimizes_something
 from .lightning_signals import DeferredSignals
 from .lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
 from collectives.errors import ExchangeError
-from collectives.integration import Tracker, find_parts, is_instance, override, restore
+from collectives.integration import Tracker, find_parts, override, restore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,33 +61,49 @@ def find_trainer(module: Any) -> Any:
         return None
 
 
-def current_hook(trainer: Any) -> str | None:
-    """Return the name of the hook that the Trainer is running, such as ``"setup"``."""
-    name: str | None = trainer.lightning_module._current_fx_name  # private Lightning API
-    return name
-
-
 def install_callback(trainer: Any) -> ExchangeHooks:
     """Return the callback of a running Trainer, and add one if it has none."""
     found = _find_callback(trainer)
     if found is not None:
         return found
-    package = sys.modules.get("pytorch_lightning")
-    if package is None or not isinstance(trainer, package.Trainer):
-        package = sys.modules["lightning.pytorch"]
+    package = internals.find_package(trainer)
     # The base class is known only now, because each of the two packages has its own.
     callback_type = type("ExchangeCallback", (ExchangeHooks, package.Callback), {})
     callback: ExchangeHooks = callback_type(trainer, package)
-    # It must report an exception before another callback saves a checkpoint, which ends in a
-    # barrier. Only the learning rate finder insists on being first.
-    callbacks = list(trainer.callbacks)  # The Trainer may be iterating over its list.
-    is_tuning = bool(callbacks) and is_instance(callbacks[0], "_LRCallback")
-    position = 1 if is_tuning else 0
-    callbacks.insert(position, callback)
-    trainer.callbacks = callbacks
-    if current_hook(trainer) == "setup":
+    _place(trainer, callback)
+    knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
+    if knows_hook and internals.current_hook(trainer) == "setup":
         callback.setup(trainer)
     return callback
+
+
+def _place(trainer: Any, callback: ExchangeHooks) -> None:
+    """Put the callback as late as possible, so that the user's callbacks keep their indices."""
+    # This is a new list, because the Trainer may be iterating over its own.
+    callbacks = [other for other in trainer.callbacks if other is not callback]
+    followers = [index for index, other in enumerate(callbacks) if _must_follow(trainer, other)]
+    callbacks.insert(min(followers, default=len(callbacks)), callback)
+    trainer.callbacks = callbacks
+
+
+def _must_follow(trainer: Any, other: Any) -> bool:
+    """Return whether a callback could hang, or see wrong gradients, if it ran before ours.
+
+    Saving a checkpoint ends in a barrier. So the ranks must first have compared their progress, or
+    have learned of an exception. And ``on_after_backward`` expects complete gradients.
+    """
+    if trainer.world_size == 1:
+        return False
+    package = internals.find_package(trainer)
+    if isinstance(other, package.callbacks.Checkpoint):
+        return True
+    if isinstance(other, package.callbacks.ProgressBar):
+        return False  # On an exception, it only closes its display.
+    for hook in ("on_exception", "on_after_backward"):
+        function = getattr(getattr(other, hook), "__func__", None)
+        if function is not getattr(package.Callback, hook):
+            return True
+    return False
 
 
 def _find_callback(trainer: Any) -> ExchangeHooks | None:
@@ -144,13 +160,18 @@ def _register_signal_handlers(connector: Any, register: Callable[[], None]) -> N
         callback.defer_signals(connector.trainer)
 
 
+def _advance(loop: Any, run_batch: Callable[[object], None], data_fetcher: object) -> None:
+    """Let the ranks meet before a training batch is fetched."""
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.start_training_batch()
+    run_batch(data_fetcher)
+
+
 def _broadcast_sigterm(loop: Any, broadcast: Callable[[], None]) -> None:
     """Skip Lightning's broadcast before each batch, if the ranks meet after each instead."""
-    signals = _find_signals(loop.trainer)
-    if signals is None:
+    if _find_signals(loop.trainer) is None:
         broadcast()
-    else:
-        signals.start_training_batch()
 
 
 def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
@@ -250,6 +271,7 @@ class ExchangeHooks:
 
     def setup(self, trainer: Any, *_: object, **__: object) -> None:
         """Take part in the safeguards. The process group exists by now, but DDP does not."""
+        _place(trainer, self)  # Lightning has added the module's callbacks since.
         coordinator = self.safeguards.make_coordinator()
         if coordinator is not None:
             # Other ranks may wait for this one there, so they must learn of its exceptions.
@@ -257,13 +279,21 @@ class ExchangeHooks:
         if trainer.state.fn != "fit":
             return
         self.safeguards.answer_roll_call()
-        self._override(trainer.fit_loop.epoch_loop, "on_advance_end", _on_advance_end)
-        connector = trainer._signal_connector  # private Lightning API
-        self._override(connector, "register_signal_handlers", _register_signal_handlers)
+        if coordinator is not None:
+            self._follow_loops(trainer)
         strategy = trainer.strategy
         if is_plain_ddp(strategy):
             self._override(strategy, "configure_ddp", _configure_ddp)
             self._override(strategy, "setup_optimizers", lightning_safeguards.setup_optimizers)
+
+    def _follow_loops(self, trainer: Any) -> None:
+        """Override what the checks of the batches and the signals need before they can start."""
+        defers_signals = internals.supports(trainer, internals.DEFERRED_SIGNALS)
+        if defers_signals:
+            connector = internals.signal_connector(trainer)
+            self._override(connector, "register_signal_handlers", _register_signal_handlers)
+        if defers_signals or internals.supports(trainer, internals.BATCH_CHECKS):
+            self._override(trainer.fit_loop.epoch_loop, "on_advance_end", _on_advance_end)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Start the safeguards, if the strategy has not yet done so for DDP."""
@@ -279,14 +309,15 @@ class ExchangeHooks:
     def defer_signals(self, trainer: Any) -> None:
         """Take over the signal handlers that Lightning has installed, if all ranks take part."""
         coordinator = self.safeguards.coordinator
-        if coordinator is None:
+        if coordinator is None or not internals.supports(trainer, internals.DEFERRED_SIGNALS):
             return
         self.signals = DeferredSignals(trainer, coordinator, self._package)
         epoch_loop = trainer.fit_loop.epoch_loop
         self._override(trainer.fit_loop, "on_advance_end", _end_epoch)
-        # private Lightning API
-        self._override(epoch_loop, "_broadcast_sigterm_tensor", _broadcast_sigterm)
-        self._override(epoch_loop.val_loop, "_evaluation_step", _evaluation_step)
+        self._override(epoch_loop, "advance", _advance)
+        self._override(epoch_loop.val_loop, internals.EVALUATION_STEP, _evaluation_step)
+        if hasattr(epoch_loop, internals.BROADCAST_SIGTERM):
+            self._override(epoch_loop, internals.BROADCAST_SIGTERM, _broadcast_sigterm)
 
     def on_train_start(self, *_: object) -> None:
         """Start the checks of the batches. All ranks have read the roll call by now."""
@@ -314,7 +345,7 @@ class ExchangeHooks:
         """Free the graphs of a skipped batch, and check that the other ranks have one too."""
         self.tracker.end_step()
         if self.safeguards.batches is not None:
-            self.safeguards.batches.start_batch(batch_idx)
+            self.safeguards.batches.start_batch(batch_idx, exchanges=self._has_joined)
         self._figures.start_batch()
 
     def on_train_batch_end(
@@ -323,7 +354,7 @@ class ExchangeHooks:
         """Check the batch, and log the traffic."""
         self.safeguards.end_batch(batch_idx)
         self._figures.end_batch()
-        if self.signals is not None:
+        if self.signals is not None and self.safeguards.is_aligned:
             self.signals.end_training_batch()
 
     def on_train_epoch_end(self, *_: object) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from . import lightning_internals as internals
+
 if TYPE_CHECKING:
     from collectives.integration import Coordinator, Tracker
 
@@ -37,15 +39,23 @@ class Figures:
         self._step_at_batch_start = self._trainer.global_step
 
     def end_batch(self) -> None:
-        """Log the traffic since the last report, every ``log_every_n_steps`` optimizer steps."""
+        """Log the traffic since the last report, at the steps at which Lightning logs.
+
+        A logger's step is a batch that does not only accumulate, however many optimizers it steps.
+        """
         trainer = self._trainer
         interval = trainer.log_every_n_steps
         if interval == 0 or not trainer.loggers:
             return
-        step = trainer.global_step
-        self._unlogged_steps += step - self._step_at_batch_start
-        if step // interval > self._step_at_batch_start // interval:
-            self._log(step - 1)  # Logger steps are zero-based.
+        has_stepped = trainer.global_step != self._step_at_batch_start
+        if trainer.accumulate_grad_batches > 1 and not has_stepped:
+            return
+        if not internals.supports(trainer, internals.FIGURES):
+            return
+        self._unlogged_steps += 1
+        step = internals.logger_step(trainer)
+        if (step + 1) % interval == 0 or trainer.should_stop:
+            self._log(step)
 
     def pause(self) -> None:
         """Stop counting until the next batch. Call this before validation and after each epoch."""

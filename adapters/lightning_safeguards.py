@@ -9,6 +9,7 @@ import torch
 from torch import distributed as dist
 from torch import nn
 
+from . import lightning_internals as internals
 from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
 
@@ -28,21 +29,42 @@ class Safeguards:
     Attributes:
         ddp: The guard of the DDP wrapper.
         coordinator: The coordinator of all ranks, once it is known that all of them take part.
-        batches: The check for uneven batches, under the same condition.
-        ignores_epochs: Whether that check is off because the ranks may be in different epochs.
+        batches: The check for uneven batches, under the same condition. It is off if the Trainer
+            counts only steps.
     """
 
     def __init__(self, trainer: Any) -> None:
         self.ddp = DDPGuard()
         self.coordinator: Coordinator | None = None
         self.batches: EvenBatches | None = None
-        self.ignores_epochs = False
         self._trainer = trainer
+        self._counts_only_steps = False
         self._roll_call = RollCall("Trainers")
         self._batch_count = 0
         self._has_run_backward = False
         self._has_seen_gradient = False
         self._borrowed_steps = 0
+
+    @property
+    def ignores_epochs(self) -> bool:
+        """Whether the ranks may be in different epochs."""
+        if self.batches is None:
+            return self._counts_only_steps
+        return self.batches.has_parted
+
+    @property
+    def is_aligned(self) -> bool:
+        """Whether all ranks have ended the latest batch together, so that they may communicate."""
+        return self.batches is None or self.batches.is_aligned
+
+    def training_batch(self) -> tuple[int, ...]:
+        """Return a position in training that is equal on all ranks of a correct job."""
+        trainer = self._trainer
+        if not self.ignores_epochs:
+            return (trainer.current_epoch, trainer.fit_loop.batch_idx)
+        if self.batches is not None and trainer.lightning_module.automatic_optimization:
+            return (trainer.global_step,)  # The ranks may accumulate different numbers of batches.
+        return (trainer.fit_loop.total_batch_idx,)
 
     # ---- before training -------------------------------------------------------------------------
 
@@ -75,10 +97,14 @@ class Safeguards:
     def start_training(self) -> None:
         """Start to compare the batches, if all ranks take part. This may be repeated."""
         self._roll_call.withdraw()
-        if self.coordinator is not None and self.batches is None:
-            self.ignores_epochs = ignores_epochs(self._trainer)
-            if not self.ignores_epochs:
-                self.batches = EvenBatches(self._trainer, self.coordinator)
+        if self.coordinator is None or self.batches is not None:
+            return
+        trainer = self._trainer
+        if ignores_epochs(trainer) or not internals.supports(trainer, internals.BATCH_CHECKS):
+            self._counts_only_steps = True
+        else:
+            self.batches = EvenBatches(trainer, self.coordinator)
+            self.batches.start_training()
 
     def configure_ddp(self, configure: Callable[[], None]) -> None:
         """Call the strategy's method of this name, unless DDP would have nothing to average."""
@@ -92,7 +118,7 @@ class Safeguards:
             return wrapped
 
         is_marked = find_parts(module) is not None
-        if not is_marked and _wraps_in_its_own_way(trainer.strategy):
+        if not is_marked and internals.wraps_in_its_own_way(trainer.strategy):
             configure()
         elif self.coordinator is not None:
             self.ddp.wrap(module, wrap_in_ddp, self.coordinator)
@@ -105,6 +131,11 @@ class Safeguards:
         """Call this after each backward pass. See :meth:`DDPGuard.finish_backward`."""
         self._has_run_backward = True
         self._look_for_gradient()
+        module = self._trainer.lightning_module
+        if _has_own_backward(module):
+            self._has_seen_gradient = True  # It may apply the gradients without storing them.
+            if any(x.grad is not None for x in module.parameters()):
+                on_all_ranks = False  # With autograd.grad, no rank enters DDP's all-reduce.
         self.ddp.finish_backward(on_all_ranks=on_all_ranks)
 
     def check_gradients(self) -> None:
@@ -121,6 +152,8 @@ class Safeguards:
         self.check_gradients()
         if self.batches is not None:
             self.batches.end_batch(index)
+        if not self.is_aligned:
+            return
         self._batch_count += 1
         if self._batch_count == _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
@@ -157,11 +190,13 @@ class Safeguards:
         """Call this after each training epoch, before the checkpoint callbacks."""
         if self.batches is not None:
             self.batches.end_epoch()
-        elif self.coordinator is not None:
+        if self.coordinator is not None and self.ignores_epochs:
             check_epoch_was_not_empty(self._trainer, self.coordinator)
 
     def end_training(self) -> None:
         """Call this when training has ended without an exception."""
+        if self.batches is not None:
+            self.batches.end_training()
         if self._batch_count < _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
 
@@ -192,9 +227,9 @@ class Safeguards:
         self.ddp.close()
 
 
-def _wraps_in_its_own_way(strategy: object) -> bool:
-    methods = [getattr(type(strategy), name) for name in ("configure_ddp", "_setup_model")]
-    return not all(method.__qualname__.startswith("DDPStrategy.") for method in methods)
+def _has_own_backward(module: Any) -> bool:
+    """Return whether a module overrides ``backward``, and may thus bypass its parameters' hooks."""
+    return getattr(module.backward, "__qualname__", None) != "LightningModule.backward"
 
 
 # ---- ranks without parameters --------------------------------------------------------------------

@@ -15,13 +15,12 @@ import inspect
 import logging
 import signal
 import threading
-import time
 import warnings
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from . import lightning_internals as internals
 from .lightning_batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
-from collectives.integration import is_instance
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -31,10 +30,6 @@ if TYPE_CHECKING:
 
     Handler = Callable[[int, Any], object]
 
-# Inside a validation, the ranks meet about this often. Its batches may become slower at any time.
-_PERIOD_MS = 1000
-_MAX_STRIDE = 64
-
 
 class _Meeting(NamedTuple):
     """What all ranks know after they have met.
@@ -42,14 +37,12 @@ class _Meeting(NamedTuple):
     Args:
         lowest_validation: The lowest of their results of ``describe_validation``.
         highest_validation: The highest of them.
-        elapsed_ms: The longest time since the previous meeting.
         may_stop: Whether any rank allows signals to be served now.
         signals: The signals that any rank has noted.
     """
 
     lowest_validation: int
     highest_validation: int
-    elapsed_ms: int
     may_stop: bool
     signals: list[int]
 
@@ -69,16 +62,15 @@ class DeferredSignals:
     def __init__(self, trainer: Any, coordinator: Coordinator, package: ModuleType) -> None:
         self._trainer = trainer
         self._coordinator = coordinator
-        self._connector = trainer._signal_connector  # private Lightning API
+        self._connector = internals.signal_connector(trainer)
         self._exception_type = package.utilities.exceptions.SIGTERMException
         self._handlers: dict[int, list[Handler]] = {}
         self._noted: dict[int, object] = {}  # The frame that each signal has interrupted.
         self._is_after_batch = False
         self._meets_before_batch = False
         self._validation = NO_VALIDATION  # What this rank has said at the latest meeting.
-        self._stride = 0  # The validation batches between two meetings, or 0 for no meetings.
-        self._batches_since_meeting = 0
-        self._met_at = 0.0
+        self._meets_in_validation = False
+        self._has_started_validation = False
         self._is_closed = False
         # If both signals have come, the job is requeued before it stops.
         self._numbers: list[int] = [signal.SIGTERM]
@@ -93,7 +85,7 @@ class DeferredSignals:
 
     def _take_over(self, number: int) -> None:
         handler = signal.getsignal(number)
-        if is_instance(handler, "_HandlersCompose"):  # Any other handler is not Lightning's.
+        if internals.is_composed_handler(handler):
             self._handlers[number] = _flatten(handler)
             signal.signal(number, self._note)
 
@@ -115,10 +107,9 @@ class DeferredSignals:
                 log = logging.getLogger(type(connector).__module__)
                 log.info("[rank: %d] Received SIGTERM: %d", self._trainer.global_rank, number)
             for handler in self._handlers.get(number, []):
-                if handler == connector._sigterm_notifier_fn:  # private Lightning API
+                if internals.notifies_ranks(connector, handler):
                     continue
-                requeues = handler == connector._slurm_sigusr_handler_fn  # private Lightning API
-                if requeues and self._trainer.interrupted:
+                if internals.requeues(connector, handler) and self._trainer.interrupted:
                     self._warn_of_no_requeue(number)
                 else:
                     handler(number, self._noted.get(number) or inspect.currentframe())
@@ -145,20 +136,21 @@ class DeferredSignals:
 
     def start_training(self) -> None:
         """Call this before the first batch, or before the validation that a resumed run repeats."""
-        fit_loop = self._trainer.fit_loop
-        loop = fit_loop.epoch_loop
+        loop = self._trainer.fit_loop.epoch_loop
         own = NO_VALIDATION
-        if loop.val_loop.restarted_mid_evaluation:
-            own = describe_validation(loop, fit_loop._data_fetcher)  # private Lightning API
+        # Before Lightning 2.5, a resumed run repeats any validation that is due.
+        if getattr(loop.val_loop, "restarted_mid_evaluation", loop.restarting):
+            own = describe_validation(loop)
         self._meet("start_training", own, may_stop=False)
 
     def start_training_batch(self) -> None:
-        """Meet after a validation. Call this where Lightning would broadcast, so all ranks come."""
-        if self._meets_before_batch:
+        """Meet after a validation. Call this before the next training batch is fetched."""
+        # A run that has just resumed has not validated yet, and may come here on its way to that.
+        if self._meets_before_batch and not self._trainer.fit_loop.epoch_loop.restarting:
             self._meet("start_batch")
 
     def end_training_batch(self) -> None:
-        """Call this at the end of each training batch."""
+        """Call this at the end of each training batch that all ranks end together."""
         self._is_after_batch = True
 
     def advance(
@@ -183,27 +175,29 @@ class DeferredSignals:
         else:
             self._meet_after_batch(loop, validate, fetcher, has_epochs=has_epochs)
         self._is_after_batch = False
-        self._stride = 0
+        self._meets_in_validation = False
+        self._has_started_validation = False
 
     def _meet_after_batch(
         self, loop: Any, validate: Callable[[object], None], fetcher: object, *, has_epochs: bool
     ) -> None:
-        own = describe_validation(loop, fetcher)
+        own = describe_validation(loop)
         if own != NO_VALIDATION:
             self._meet("end_batch", own)
             validate(fetcher)
             return
         validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
         # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
-        is_done = loop._is_training_done  # private Lightning API
+        is_done = internals.has_no_batch_left(loop)
         must_finish_epoch = is_done and has_epochs
         self._meet("end_batch", may_stop=not must_finish_epoch, ends_epoch=is_done)
 
     def start_validation_batch(self) -> None:
         """Call this before all hooks of a validation batch."""
-        if 0 < self._stride <= self._batches_since_meeting:
+        # The ranks have just met if this is the first batch.
+        if self._meets_in_validation and self._has_started_validation:
             self._meet("start_batch", self._validation)
-        self._batches_since_meeting += 1
+        self._has_started_validation = True
 
     def end_epoch(self) -> None:
         """Call this after all hooks of a training epoch."""
@@ -226,10 +220,9 @@ class DeferredSignals:
             ends_epoch: Whether the epoch has no batch left, so that only its hooks follow.
         """
         meeting = self._compare(name, own, may_stop=may_stop)
-        self._stride = self._next_stride(meeting)
+        is_equal = meeting.lowest_validation == meeting.highest_validation
+        self._meets_in_validation = is_equal and own > UNKNOWN_VALIDATION
         self._validation = own
-        self._batches_since_meeting = 0
-        self._met_at = time.monotonic()
 
         all_validate = meeting.lowest_validation != NO_VALIDATION
         any_validates = meeting.highest_validation != NO_VALIDATION
@@ -243,31 +236,15 @@ class DeferredSignals:
     def _compare(self, name: str, own: int, *, may_stop: bool) -> _Meeting:
         """Combine what all ranks know, in one exchange."""
         noted = [number in self._noted for number in self._numbers]
-        own_ms = int(1000 * (time.monotonic() - self._met_at))
         # The maximum of the negated values is the negated minimum.
-        maxima = self._coordinator.max_integers(name, own, -own, own_ms, may_stop, *noted)
-        highest, negated_lowest, elapsed_ms, any_may_stop, *noted_anywhere = maxima
+        maxima = self._coordinator.max_integers(name, own, -own, may_stop, *noted)
+        highest, negated_lowest, any_may_stop, *noted_anywhere = maxima
         return _Meeting(
             lowest_validation=-negated_lowest,
             highest_validation=highest,
-            elapsed_ms=elapsed_ms,
             may_stop=any_may_stop > 0,
             signals=list(compress(self._numbers, noted_anywhere)),
         )
-
-    def _next_stride(self, meeting: _Meeting) -> int:
-        """Return the number of validation batches until the next meeting, or 0 for no meeting.
-
-        If the latest 8 batches took 400 ms, 20 would fill a period. But the stride at most doubles,
-        so it becomes 16.
-        """
-        is_equal = meeting.lowest_validation == meeting.highest_validation
-        is_known = meeting.highest_validation > UNKNOWN_VALIDATION
-        if not (is_equal and is_known):
-            return 0
-        batches_per_period = self._stride * _PERIOD_MS // max(meeting.elapsed_ms, 1)
-        stride = min(batches_per_period, 2 * self._stride, _MAX_STRIDE)
-        return max(stride, 1)
 
     def _serve(self, numbers: Iterable[int], *, is_validating: bool) -> None:
         """Run the handlers, so that their checkpoint repeats a validation that it interrupts.
@@ -289,7 +266,7 @@ class DeferredSignals:
 
 def _flatten(handler: Any) -> list[Handler]:
     """Return the functions that a handler of Lightning calls, which include the user's."""
-    if is_instance(handler, "_HandlersCompose"):
+    if internals.is_composed_handler(handler):
         functions = []
         for part in handler.signal_handlers:
             functions += _flatten(part)

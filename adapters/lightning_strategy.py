@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
+from . import lightning_internals as internals
 from collectives.errors import ContextError
 from collectives.integration import (
     find_parts,
@@ -76,9 +77,9 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     override(strategy, "load_checkpoint", _load_checkpoint)
     override(strategy, "teardown", _teardown)
     override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
-    connector = trainer._checkpoint_connector  # private Lightning API
-    # In every run, this method follows setup() and configure_model().
-    override(connector, "_restore_modules_and_callbacks", _restore)
+    if internals.supports(trainer, internals.AVERAGED_PARTS):
+        # In every run, this method follows setup() and configure_model().
+        override(internals.checkpoint_connector(trainer), internals.RESTORE_MODULES, _restore)
 
 
 def continue_alone(strategy: Any) -> None:
@@ -126,12 +127,9 @@ def _complete_averages(trainer: Any) -> None:
     if not trainer.strategy.reduce_boolean_decision(is_incomplete, all=False):
         return
     # The callback calls configure_model(), which may call rank_local. That asks for the hook.
-    module._current_fx_name = "setup"  # private Lightning API
-    try:
+    with internals.as_setup_hook(module):
         for average in averages:
             average.callback.setup(trainer, module, stage=trainer.state.fn)
-    finally:
-        module._current_fx_name = None  # private Lightning API
 
 
 def _setup(strategy: Any, setup: Method, trainer: Any) -> None:
@@ -191,7 +189,7 @@ def _find_averages(trainer: Any) -> list[_Average]:
     for callback in trainer.callbacks:
         if not is_instance(callback, "WeightAveraging", "StochasticWeightAveraging"):
             continue
-        model = getattr(callback, "_average_model", None)  # private Lightning API
+        model = internals.averaged_model(callback)
         if isinstance(model, AveragedModel):
             model = model.module
         if model is not None:
@@ -272,15 +270,10 @@ def _teardown(strategy: Any, teardown: Method) -> None:
     parts = find_parts(module)
     if parts is not None:
         trainer = module.trainer
-        if is_spawned(strategy) and trainer.state.fn == "fit" and not trainer.interrupted:
+        if internals.is_spawned(trainer) and trainer.state.fn == "fit" and not trainer.interrupted:
             parts.carry_all_parts()
         parts.end_run()
     teardown()
-
-
-def is_spawned(strategy: Any) -> bool:
-    """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
-    return is_instance(strategy.launcher, "_MultiProcessingLauncher")
 
 
 # ---- Fabric --------------------------------------------------------------------------------------
@@ -374,11 +367,10 @@ def _save_state(
     storage_options: object = None,
     filter: object = None,  # noqa: A002 - Fabric passes it by this name.
 ) -> None:
-    if strategy.world_size == 1:
+    if strategy.world_size == 1 or not internals.supports(strategy, internals.FABRIC_CHECKPOINTS):
         save(path, state, storage_options, filter)
         return
-    convert = strategy._convert_stateful_objects_in_state  # private Lightning API
-    checkpoint = convert(state, filter or {})
+    checkpoint = internals.convert_state(strategy, state, filter or {})
     optimizers = [x for x in state.values() if isinstance(x, torch.optim.Optimizer)]
     parts = _parts_in(state) or latest
     parts.write_checkpoint(path, checkpoint, optimizers, _writer(strategy, storage_options))

@@ -29,9 +29,8 @@ from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, OnExcepti
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
 
-from adapters import lightning_signals
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring, compat, rank_local, read_checkpoint
@@ -55,6 +54,7 @@ pytestmark = [
     pytest.mark.slow_except(
         "test_sigterm_with_clipping_in_bf16[ranks=2]",
         "test_requeue_signal_in_an_exchange[ranks=2-on]",
+        "test_sigterm_stops_a_validation_after_its_batch[ranks=2-wrapped]",
         "test_handlers_run_on_all_ranks_and_are_restored",
         "test_documented_loop_for_fabric[ranks=2]",
     ),
@@ -371,17 +371,17 @@ def test_signal_in_a_repeated_validation(number: int, tmp_path: Path) -> None:
     assert run(None) == [(0, 2), (0, 3)]
 
 
-@pytest.mark.parametrize(("period_ms", "validated"), [(0, 9), (10**9, 15)])
+@pytest.mark.parametrize("sampler", ["default", "torch's", "wrapped"])
 @pytest.mark.ranks(2, timeout=60)
-def test_fast_validation_has_fewer_meetings(
-    period_ms: int, validated: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lightning_signals, "_PERIOD_MS", period_ms)
+def test_sigterm_stops_a_validation_after_its_batch(sampler: str, tmp_path: Path) -> None:
+    samplers = {"default": None, "torch's": SubsetRandomSampler(range(200)), "wrapped": range(200)}
+    validation = loader(200, sampler=samplers[sampler])
+    wraps = {"use_distributed_sampler": sampler == "wrapped"}
     model = Preemptible()
     send(model, "validation 0.8", (0, 3), SIGTERM, 1)
     with pytest.raises(SIGTERMException):
-        fit(model, tmp_path, loader(), loader(40))
-    assert model.validated == validated
+        fit(model, tmp_path, loader(8), validation, limit_train_batches=4, **wraps)
+    assert model.validated == 9
 
 
 # ---- uneven validation ---------------------------------------------------------------------------
