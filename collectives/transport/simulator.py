@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# With a smaller stack, infinite recursion through torch segfaults instead of raising an error.
-_STACK_BYTES = 1024 * 1024
+# Python's recursion limits assume the stack of Linux's main thread. With a smaller one, deep
+# recursion segfaults instead of raising an error. Only the pages that a rank touches take memory.
+_STACK_BYTES = 8 * 1024 * 1024
 _LINES_SHOWN = 8
 _REMEDY = "Make the same calls in the same order on all ranks."
 

@@ -154,7 +154,7 @@ class Classes(Experts):
 class Stages(Experts):
     """A pipeline without shared parameters. Rank 1 has none at all, and rank 2 has two layers."""
 
-    topology = partial(Ring, periodic=False)
+    topology = staticmethod(partial(Ring, periodic=False))
     names = ("stage*",)
 
     def build(self, model: Any, rank: int, _size: int) -> None:

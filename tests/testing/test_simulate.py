@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import os
 import signal
 import threading
@@ -138,6 +139,40 @@ def test_intraop_threads_are_divided_and_restored() -> None:
         assert torch.get_num_threads() == 4
     finally:
         torch.set_num_threads(before)
+
+
+class Endless(torch.nn.Module):
+    def forward(self) -> None:
+        self()
+
+
+class EndlessFunction(torch.autograd.Function):
+    @staticmethod
+    def forward(_ctx: object, x: torch.Tensor) -> object:
+        return EndlessFunction.apply(x)
+
+
+class EndlessTensor(torch.Tensor):
+    @classmethod
+    def __torch_function__(cls, *_args: object, **_kwargs: object) -> object:
+        return torch.add(EndlessTensor(), 1)
+
+
+RECURSIONS: dict[str, Callable[[], object]] = {
+    "module": Endless(),
+    "autograd function": lambda: EndlessFunction.apply(torch.ones(1)),
+    "tensor subclass": lambda: torch.add(EndlessTensor(), 1),
+    "only in C": lambda: json.loads("[" * 10**6),
+}
+
+
+@pytest.mark.parametrize("name", RECURSIONS)
+def test_deep_recursion_raises_instead_of_overflowing_the_stack(name: str) -> None:
+    def program(_adapter: SimulatedAdapter) -> None:
+        with pytest.raises(RecursionError):
+            RECURSIONS[name]()
+
+    simulate(2, program)
 
 
 def test_nested_simulation_and_adapter_deepcopy() -> None:
