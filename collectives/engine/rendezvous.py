@@ -39,7 +39,7 @@ from ..transport.same_host import host_identity
 from ..utils import records
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import patience
-from ..utils.torch_internals import process_groups
+from ..utils.torch_internals import default_store, process_groups
 from .description import digest, format_ranks
 from .store import StoreHealth, default_store_health
 
@@ -608,8 +608,7 @@ def group_store(group: ProcessGroup, stage: str = "start") -> Store:
     same_ranks = [other for other in groups if dist.get_process_group_ranks(other) == ranks]
     index = same_ranks.index(group)
     prefix = f"torch-collectives/{digest(ranks):x}/{index}/{stage}"
-    assert dist.group.WORLD is not None
-    return PrefixStore(prefix, dist.group.WORLD.get_group_store())
+    return PrefixStore(prefix, default_store())
 
 
 def announce_exit(groups: Iterable[ProcessGroup], reason: str, stage: str = "start") -> None:

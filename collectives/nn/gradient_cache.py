@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from ..errors import ArgumentError
 from ..utils.capture import is_capturing
@@ -124,13 +124,7 @@ def _run_chunks(
         # If the chunks shared autocast's copy of a weight, they would sum its gradient in 16 bits.
         torch.clear_autocast_cache()
         with watch.watching():
-            output = checkpoint(
-                _Chunk(encoder, inputs, watch),
-                *chunk,
-                use_reentrant=False,
-                early_stop=False,  # The second pass must reach the outputs, to compare them.
-                context_fn=partial(_checkpoint_contexts, watch),
-            )
+            output = _checkpoint_to_the_end(_Chunk(encoder, inputs, watch), chunk, watch)
         if isinstance(output, ArgumentError):
             raise output
         watch.check_graph(outputs=_batched_tensors(output), inputs=chunk)
@@ -140,6 +134,20 @@ def _run_chunks(
     pieces = [_batched_tensors(output) for output in outputs]
     concatenated = [torch.cat(column) for column in zip(*pieces, strict=True)]
     return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
+
+
+def _checkpoint_to_the_end(function: _Chunk, chunk: Sequence[Tensor], watch: EncoderWatch) -> Any:
+    """Run a checkpoint whose second pass reaches the outputs, so that they can be compared."""
+    # In torch 2.8, checkpoint() has no argument early_stop.
+    with ExitStack() as setting:
+        setting.enter_context(set_checkpoint_early_stop(enable=False))
+
+        def run(*tensors: Tensor) -> object:
+            setting.close()  # It is global, and must not apply to the encoder's own checkpoints.
+            return function(*tensors)
+
+        context_fn = partial(_checkpoint_contexts, watch)
+        return checkpoint(run, *chunk, use_reentrant=False, context_fn=context_fn)
 
 
 class _Chunk:

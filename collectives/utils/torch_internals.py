@@ -351,7 +351,10 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     """
     name = "aten::_has_compatible_shallow_copy_type"
     key = "PythonTLSSnapshot"
-    original = torch.library.get_kernel(name, key)
+    if hasattr(torch.library, "get_kernel"):
+        original = torch.library.get_kernel(name, key).call_boxed
+    else:
+        original = _has_compatible_shallow_copy_type
 
     def check(keys: Any, x: Tensor, y: Tensor) -> Any:
         if isinstance(x, cls) != isinstance(y, cls):
@@ -359,11 +362,17 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
                 f"cannot assign a {type(y).__name__} to the data of a {type(x).__name__};"
                 " use copy_ instead"
             )
-        return isinstance(x, cls) or original.call_boxed(keys, x, y)
+        return isinstance(x, cls) or original(keys, x, y)
 
     library = torch.library.Library("aten", "IMPL")
     library.impl(name, check, key, with_keyset=True)
     return library
+
+
+def _has_compatible_shallow_copy_type(_keys: object, x: Tensor, y: Tensor) -> Any:
+    """Run the operator's only implementation. torch 2.8 cannot return a kernel that is replaced."""
+    with torch._C.DisableTorchFunction():  # A subclass would dispatch the operator again.
+        return torch.ops.aten._has_compatible_shallow_copy_type.default.decompose(x, y)
 
 
 def make_wrapper_subclass(
@@ -555,6 +564,11 @@ profiler_enabled: Callable[[], bool] = torch.autograd._profiler_enabled  # type:
 def process_groups() -> Collection[dist.ProcessGroup]:
     """Return the live process groups in order of creation, which no public function lists."""
     return dist.distributed_c10d._world.pg_map
+
+
+def default_store() -> dist.Store:
+    """Return the store of the default group. torch 2.8 lacks ``ProcessGroup.get_group_store``."""
+    return dist.distributed_c10d._get_default_store()
 
 
 def new_gloo_backend(
