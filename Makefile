@@ -2,6 +2,8 @@
 
 PYTHON ?= python3
 PYTHON_OLDEST ?= $(firstword $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/python) python3.10)
+PYTHON_NEWEST ?= $(firstword $(wildcard $(HOME)/.pyenv/versions/3.14.*/bin/python) \
+	$(wildcard $(HOME)/.pyenv/versions/3.13.*/bin/python) $(shell command -v python3.14) python3.13)
 BIN := .venv/bin
 PYTEST := -m pytest -n 3 --dist loadgroup
 ON_CPUS := not matrix and not accelerator and not hosts
@@ -68,9 +70,10 @@ test-hosts: .venv .venv-cuda/installed ## Run the tests between emulated hosts (
 
 # The oldest versions are the minimums that pyproject.toml declares.
 .venv-oldest/installed: INTERPRETER = $(PYTHON_OLDEST)
-.venv-oldest/installed: VERSIONS = torch==2.9.0 numpy==1.26.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
+.venv-oldest/installed: VERSIONS = torch==2.8.0 numpy==1.26.0 lightning==2.1.0 lightning-fabric==2.1.0 pytorch-lightning==2.1.0
 # The emulator needs the headers of the nvidia packages, in the CUDA version of each torch release.
-.venv-cuda/installed .venv-newest/installed: INTERPRETER = $(PYTHON)
+.venv-cuda/installed: INTERPRETER = $(PYTHON)
+.venv-newest/installed: INTERPRETER = $(PYTHON_NEWEST)
 .venv-cuda/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.0.32 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 .venv-newest/installed: VERSIONS = torch==2.16.0 torchvision==0.29.2 timm==1.0.32 nvidia-cuda-crt==13.2.86 nvidia-cuda-cccl==13.3.5.0.6
 .venv-oldest/installed .venv-cuda/installed .venv-newest/installed: pyproject.toml constraints.txt Makefile
@@ -82,7 +85,7 @@ test-hosts: .venv .venv-cuda/installed ## Run the tests between emulated hosts (
 test-oldest: .venv-oldest/installed ## Run `test` and `test-slow` on the oldest supported Python, torch and Lightning
 	OMP_NUM_THREADS=1 .venv-oldest/bin/python $(PYTEST) $(ARGS)
 
-test-newest: .venv-newest/installed ## Run `test`, `test-slow` and `test-cuda` on the newest supported torch
+test-newest: .venv-newest/installed ## Run `test`, `test-slow` and `test-cuda` on the newest supported Python and torch
 	OMP_NUM_THREADS=1 .venv-newest/bin/python $(PYTEST) $(ARGS) $(OR_NONE_SELECTED)
 	OMP_NUM_THREADS=1 .venv-newest/bin/python $(CUDA_TESTS) $(ARGS) $(OR_NONE_SELECTED)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
+import tempfile
 import zipfile
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import adapters.hf_trainer
 import adapters.lightning
 import adapters.raw_ddp
 import collectives
+import collectives.adapters.raw_ddp
 
 FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning"}
 
@@ -45,6 +48,16 @@ def check_use() -> None:
     expect(not loaded, f"{sorted(loaded)} was imported")
 
 
+def check_second_import_path() -> None:
+    is_same = collectives.adapters.raw_ddp.RawDDPAdapter is adapters.raw_ddp.RawDDPAdapter
+    expect(is_same, "the two import paths lead to different classes")
+    with tempfile.TemporaryDirectory() as project:
+        Path(project, "adapters.py").write_text("raise RuntimeError")
+        command = [sys.executable, "-c", "import collectives.adapters.lightning"]
+        result = subprocess.run(command, cwd=project, check=False)
+    expect(result.returncode == 0, "a project's adapters.py hides collectives.adapters")
+
+
 def expect(condition: bool, message: str) -> None:
     if not condition:
         sys.exit(f"wheel: {message}")
@@ -54,4 +67,5 @@ if __name__ == "__main__":
     check_origin()
     check_content(sys.argv[1])
     check_use()
+    check_second_import_path()
     sys.stdout.write(f"{Path(sys.argv[1]).name} works from {sys.prefix}\n")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import distributed as dist
 
-from .duck_typing import has_attributes
+from .duck_typing import check_lightning_version, has_attributes
 from .lightning_state import read_context
 from .lightning_strategy import extend_fabric
 from collectives.errors import ArgumentError, ContextError
@@ -72,6 +72,7 @@ class FabricAdapter:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
+        check_lightning_version(fabric, "FabricAdapter")
         names = ("global_rank", "local_rank", "node_rank", "world_size", "strategy", "device")
         if not has_attributes(fabric, *names):
             raise ArgumentError(f"FabricAdapter: expected a Fabric instance, got {fabric!r:.200}")

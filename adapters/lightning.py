@@ -23,7 +23,7 @@ from weakref import WeakSet
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from .duck_typing import has_attributes
+from .duck_typing import check_lightning_version, has_attributes
 from .lightning_callback import (
     configure_callbacks,
     connect,
@@ -130,6 +130,7 @@ class LightningAdapter:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
+        check_lightning_version(module_or_trainer, "LightningAdapter")
         # One of these two is set. They are Any because Lightning is not imported.
         self._module: Any = None
         self._trainer: Any = None

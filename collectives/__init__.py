@@ -35,8 +35,17 @@ Where to go next:
 - :func:`rank_local` and :func:`independent_replicas` let the ranks hold different weights.
 - ``collectives.nn`` has ring attention and contrastive losses.
 - ``collectives.parallel``, which is experimental, splits an existing model across ranks.
+- ``collectives.adapters`` has the adapters too, for a project with its own ``adapters``.
 - ``python -m collectives doctor`` checks an installation and a cluster.
 """
+
+import torch
+
+# This comes first, because an older torch lacks names that the modules below import.
+if torch.__version__ < "2.8.dev0":  # Prereleases of 2.8, as in NVIDIA's containers, may try.
+    raise ImportError(
+        f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}; upgrade torch"
+    )
 
 from . import errors
 from .exchange import Exchange

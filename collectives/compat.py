@@ -168,7 +168,7 @@ def _join_under_trainer(exchange: Exchange) -> None:
     if ddp is None or not is_lightning_module(ddp.module):
         return
     # This module stands in for the user's code, which would choose this adapter.
-    from adapters.lightning_callback import find_trainer, install_callback
+    from .adapters.lightning_callback import find_trainer, install_callback
 
     trainer = find_trainer(ddp.module)
     if trainer is None or trainer.state.status != "running":

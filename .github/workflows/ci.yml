@@ -28,7 +28,7 @@ jobs:
       - run: make .venv .venv-cuda/installed
       - run: sudo make test-hosts
   versions:
-    name: ${{ matrix.target }}
+    name: ${{ matrix.target }} on Python ${{ matrix.python }}
     runs-on: ubuntu-latest
     timeout-minutes: 75
     strategy:
@@ -36,7 +36,9 @@ jobs:
       matrix:
         include:
           - { target: test-oldest, python: "3.10" }
-          - { target: test-newest, python: "3.11" }
+          - { target: test, python: "3.12" }
+          - { target: test, python: "3.13" }
+          - { target: test-newest, python: "3.14" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple, NoReturn, TypeVar
@@ -31,6 +30,7 @@ import torch
 from torch import distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store  # type: ignore[attr-defined]
 
+from ..adapters import find_name_clash
 from ..engine.description import format_ranks
 from ..engine.registry import registry
 from ..engine.rendezvous import Rendezvous
@@ -90,13 +90,11 @@ def check_library_settings() -> Iterator[Finding]:
 
 def check_adapters_package() -> Iterator[Finding]:
     """Warn if another package named ``adapters`` hides ours. This imports neither of them."""
-    spec = find_spec("adapters")
-    if spec is None:
-        return
-    directories = spec.submodule_search_locations or []
-    if not any(Path(directory, "raw_ddp.py").exists() for directory in directories):
-        message = f"the name adapters refers to {spec.origin}, which hides this library's adapters"
-        yield Finding(message, "rename it, or install this library without -e", problem=False)
+    clash = find_name_clash()
+    if clash is not None:
+        message = f"{clash} hides this library's package adapters"
+        remedy = "import the adapters from collectives.adapters, as in collectives.adapters.fabric"
+        yield Finding(message, remedy, problem=False)
 
 
 def check_address() -> Iterator[Finding]:
