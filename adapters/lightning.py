@@ -24,6 +24,9 @@ from weakref import WeakSet
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
+
 from . import lightning_internals as internals
 from .duck_typing import check_lightning_version, has_attributes
 from .lightning_callback import (
@@ -34,8 +37,6 @@ from .lightning_callback import (
 )
 from .lightning_state import count_evaluation_batches, read_context, running_loaders
 from .lightning_strategy import extend_trainer
-from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context, find_parts, is_instance, override
 
 if TYPE_CHECKING:
     from collections.abc import Callable

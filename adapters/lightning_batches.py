@@ -31,9 +31,10 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from . import lightning_internals as internals
 from collectives.errors import ExchangeMismatch
 from collectives.integration import flatten_loaders, is_instance
+
+from . import lightning_internals as internals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

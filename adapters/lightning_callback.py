@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.nn.parallel import DistributedDataParallel
 
+from collectives.errors import ExchangeError
+from collectives.integration import Tracker, find_parts, override, restore
+
 from . import lightning_internals as internals
 from . import lightning_safeguards
 from .lightning_figures import Figures
 from .lightning_safeguards import Safeguards, optimizes_something
 from .lightning_signals import DeferredSignals
 from .lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
-from collectives.errors import ExchangeError
-from collectives.integration import Tracker, find_parts, override, restore
 
 if TYPE_CHECKING:
     from collections.abc import Callable

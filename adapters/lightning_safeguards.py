@@ -9,9 +9,10 @@ import torch
 from torch import distributed as dist
 from torch import nn
 
+from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
+
 from . import lightning_internals as internals
 from .lightning_batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
-from collectives.integration import Coordinator, DDPGuard, RollCall, find_parts, needs_ddp
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,7 +18,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
-from . import lightning_internals as internals
 from collectives.errors import ContextError
 from collectives.integration import (
     find_parts,
@@ -28,6 +27,8 @@ from collectives.integration import (
     restore,
     unsync_scaler,
 )
+
+from . import lightning_internals as internals
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -19,11 +19,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
+from lightning.fabric import strategies as fabric_strategies
 from lightning.pytorch import callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import Logger
-from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -41,6 +40,12 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, even_steps
 from tests.support.lightnings import GroupEnvironment
 from tests.support.recipe import full_weights
+from tests.support.releases import (
+    HAS_MODEL_PARALLEL,
+    HAS_WEIGHT_AVERAGING,
+    if_accepted,
+    needs_model_parallel,
+)
 
 # Lightning warns about worker counts, existing checkpoint folders and mid-epoch resumption, and its
 # CLI uses deprecated jsonargparse API.
@@ -209,8 +214,9 @@ class Run:
         }
         if dist.is_initialized():
             size = dist.get_world_size()
-            fsdp2 = ModelParallelStrategy(data_parallel_size=size, tensor_parallel_size=1)
-            strategy = fsdp2 if self.strategy == "fsdp2" else "ddp"
+            strategy: Any = "ddp"
+            if self.strategy == "fsdp2":
+                strategy = pl.strategies.ModelParallelStrategy(size, tensor_parallel_size=1)
             options |= {"devices": size, "plugins": [GroupEnvironment()], "strategy": strategy}
         return options
 
@@ -292,7 +298,8 @@ def weight_averaging(run: Run) -> None:
         with pytest.raises(AssertionError, match="FSDP does not support deepcopy"):
             run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging()])
         return
-    run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
+    if HAS_WEIGHT_AVERAGING:
+        run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
     run.fit(run.model(), callbacks=[callbacks.StochasticWeightAveraging(0.05, 1)])
 
 
@@ -319,9 +326,10 @@ def lightning_cli(run: Run) -> None:
 def interrupt_and_resume(run: Run, interrupt: Callable[[], object]) -> None:
     model = run.model()
     trigger = callbacks.LambdaCallback(on_train_batch_end=lambda *_: interrupt())
+    saves = if_accepted(callbacks.ModelCheckpoint, save_on_exception=True)
     savers = [
         callbacks.OnExceptionCheckpoint(run.folder),
-        callbacks.ModelCheckpoint(run.folder, save_on_exception=True),
+        callbacks.ModelCheckpoint(run.folder, **saves),
     ]
     with pytest.raises((SystemExit, ZeroDivisionError)) as caught:
         run.fit(model, callbacks=[trigger, *savers])
@@ -364,7 +372,7 @@ def compare(scenarios: list[Any], strategy: str, folder: Path) -> None:
     for scenario in scenarios:
         runs = [Run(strategy, folder / f"{scenario.__name__}-{x}", x) for x in (False, True)]
         for run in runs:
-            pl.seed_everything(0, verbose=False)
+            pl.seed_everything(0, **if_accepted(pl.seed_everything, verbose=False))
             scenario(run)
         assert runs[1].events == runs[0].events, scenario.__name__
 
@@ -375,12 +383,13 @@ def test_trainer_is_unaffected_under_ddp(tmp_path: Path) -> None:
 
 
 @pytest.mark.ranks(3, timeout=200)
+@needs_model_parallel
 def test_trainer_is_unaffected_under_fsdp2(tmp_path: Path) -> None:
     compare([lr_find, sigterm], "fsdp2", tmp_path)
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
+@pytest.mark.parametrize("strategy", ["ddp", pytest.param("fsdp2", marks=needs_model_parallel)])
 @pytest.mark.ranks(2, 3, timeout=280)
 def test_trainer_is_unaffected_in_all_scenarios(strategy: str, tmp_path: Path) -> None:
     compare(SCENARIOS, strategy, tmp_path)
@@ -398,8 +407,11 @@ def test_fabric_setup_dataloaders_is_unaffected(world_size: int) -> None:
         torch.manual_seed(0)
         return [sized and len(loader), *(batch.tolist() for _ in range(2) for batch in loader)]
 
-    fsdp2 = FabricModelParallel(lambda module, _: module, world_size, tensor_parallel_size=1)
-    for strategy in ("ddp", fsdp2):
+    strategies: list[Any] = ["ddp"]
+    if HAS_MODEL_PARALLEL:
+        fsdp2 = fabric_strategies.ModelParallelStrategy(lambda module, _: module, world_size, 1)
+        strategies.append(fsdp2)
+    for strategy in strategies:
         fabric = Fabric(
             accelerator="cpu", devices=world_size, strategy=strategy, plugins=GroupEnvironment()
         )

@@ -89,6 +89,30 @@ def test_three_series_count_only_training(accumulate: int, sanity_steps: int) ->
 
 
 @pytest.mark.ranks(2)
+def test_series_have_the_steps_of_the_loss_with_two_optimizers() -> None:
+    class TwoOptimizers(Net):
+        def training_step(self, batch: Tensor) -> Tensor:
+            loss = super().training_step(batch)
+            self.log("loss", loss)
+            self.manual_backward(loss)
+            optimizers: Any = self.optimizers()
+            for optimizer in optimizers:
+                optimizer.step()
+            return loss
+
+        def configure_optimizers(self) -> Any:
+            return [Net.configure_optimizers(self) for _ in range(2)]
+
+    calls = []
+    logger: Any = ListLogger()
+    logger.log_metrics = lambda metrics, step: calls.append((step, "loss" in metrics))
+    net = TwoOptimizers()
+    net.automatic_optimization = False
+    fit(net, logger=logger, log_every_n_steps=2, limit_train_batches=4)
+    assert calls == [(1, False), (1, True), (3, False), (3, True)]
+
+
+@pytest.mark.ranks(2)
 def test_wait_fraction_leaves_out_the_time_of_validation(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a clock that only the hooks advance, a quarter of each step passes inside an exchange."""
     now = [0.0]

@@ -20,11 +20,10 @@ import pytest
 import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
-from lightning.pytorch import LightningModule, Trainer
+from lightning.fabric import strategies as fabric_strategies
+from lightning.pytorch import LightningModule, Trainer, strategies
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -45,6 +44,7 @@ from collectives.errors import (
 from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
 from tests.support.lightnings import FABRICS, make_runtime
+from tests.support.releases import needs_model_parallel
 
 
 def batches() -> DataLoader[tuple[Tensor, ...]]:
@@ -529,14 +529,17 @@ def test_gan_with_halos_is_exact_with_suggested_fix(rank: int, world_size: int) 
 
 @pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
+@needs_model_parallel
 def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
     net = make_net(configure_model=lambda self: None)
-    trainer = make_runtime("Trainer", strategy=ModelParallelStrategy())
+    trainer = make_runtime("Trainer", strategy=strategies.ModelParallelStrategy())
     with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
         trainer.fit(net, batches())
     assert LightningAdapter(trainer, mesh_axis="data_parallel").context().size == 1
     assert LightningAdapter(trainer, group=lambda: dist.group.WORLD).context().size == world_size
-    fabric = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
+    fabric = make_runtime(
+        "Fabric", strategy=fabric_strategies.ModelParallelStrategy(lambda module, _: module)
+    )
     fabric.launch()
     with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
         FabricAdapter(fabric).context()

@@ -25,8 +25,9 @@ import pytorch_lightning
 import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments.slurm import SLURMEnvironment
+from lightning.pytorch import strategies
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, OnExceptionCheckpoint
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
@@ -48,6 +49,7 @@ from tests.support.preemption import (
     fake_scontrol,
     loader,
 )
+from tests.support.releases import needs_model_parallel
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning"),
@@ -775,6 +777,7 @@ def test_meeting_replaces_the_broadcast(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.ranks(2, timeout=120)
+@needs_model_parallel
 def test_signals_under_fsdp2(tmp_path: Path, requeues: Path) -> None:
     class Sharded(Preemptible):
         def configure_model(self) -> None:
@@ -783,7 +786,7 @@ def test_signals_under_fsdp2(tmp_path: Path, requeues: Path) -> None:
                 fully_shard(layer, mesh=self.device_mesh["data_parallel"])
 
     def run(model: Any) -> None:
-        strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+        strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
         fit_under_slurm(model, tmp_path, strategy=strategy)
 
     stopped = Sharded()

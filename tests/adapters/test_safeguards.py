@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from lightning.pytorch.callbacks import (
     GradientAccumulationScheduler,
     LambdaCallback,
     ModelCheckpoint,
+    OnExceptionCheckpoint,
     Timer,
 )
 from lightning.pytorch.strategies import DDPStrategy
@@ -49,11 +50,15 @@ from tests.support.parts import (
     make_trainer,
     own_warnings,
 )
+from tests.support.releases import needs_save_on_exception
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:::lightning"),
     pytest.mark.slow_except(
         "test_uneven_batches_raise_on_all_ranks[ranks=2]",
+        "test_uneven_streams_train_as_without_the_library[ranks=2-max_steps]",
+        "test_callbacks_of_the_user_keep_their_indices[ranks=2]",
+        "test_backward_through_autograd_grad_is_left_alone[ranks=2]",
         "test_batch_that_some_or_all_ranks_skip[ranks=2-1-ddp]",
         "test_model_that_is_frozen_by_accident_is_noticed",
         "test_ranks_with_different_parameters_name_rank_local",
@@ -104,11 +109,17 @@ def fit(
     even: bool = False,
     validate: bool = False,
     ckpt_path: str | None = None,
+    steps: list[int] | None = None,
     **options: Any,
 ) -> int:
-    """Give rank 0 ``first`` batches and the others ``extra`` more, and return the steps taken."""
+    """Give rank 0 ``first`` batches and the others ``extra`` more, and return the steps taken.
+
+    The index of each step is appended to ``steps``.
+    """
     count = first + extra * (dist.get_rank() > 0)
     model = Model()
+    if steps is not None:
+        vars(model)["on_after_backward"] = lambda: steps.append(model.global_step)
     dataset: Any = Stream(count) if stream else list(Stream(count))
     data = DataLoader(dataset)
     if even:
@@ -116,8 +127,8 @@ def fit(
     validation = DataLoader(Stream(2)) if validate else None
     trainer = make_trainer(**{"max_epochs": 2, **options})
     trainer.fit(model, data, validation, ckpt_path=ckpt_path)
-    steps: int = trainer.global_step
-    return steps
+    taken: int = trainer.global_step
+    return taken
 
 
 UNEVEN: list[dict[str, Any]] = [
@@ -141,16 +152,123 @@ UNEVEN: list[dict[str, Any]] = [
 
 @pytest.mark.ranks(2, 3, timeout=200)
 @pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
-def test_uneven_batches_raise_on_all_ranks() -> None:
+def test_uneven_batches_raise_on_all_ranks(tmp_path: Path) -> None:
+    """By default, a Trainer saves a checkpoint after each epoch or validation."""
     for case in UNEVEN:
         with pytest.raises(ExchangeError, match=r"training batches.*return even_steps\(loader"):
-            fit(**case)
+            fit(enable_checkpointing=True, default_root_dir=tmp_path, **case)
+
+
+@pytest.mark.ranks(2, 3, timeout=100)
+@pytest.mark.parametrize("stream", [False, True])
+def test_uneven_batches_raise_once_a_hang_is_certain(
+    stream: bool, rank: int, tmp_path: Path
+) -> None:
+    saver = ModelCheckpoint(tmp_path, every_n_epochs=2)
+    cases: list[dict[str, Any]] = [
+        {"max_epochs": 2},
+        {"max_epochs": 9, "callbacks": saver, "enable_checkpointing": True},
+    ]
+    for case in cases:
+        steps: list[int] = []
+        with own_warnings() as messages, pytest.raises(ExchangeError, match="even_steps"):
+            fit(stream=stream, steps=steps, **case)
+        assert steps == list(range(8))
+        assert len(messages) == (rank == 0)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_step_that_only_some_ranks_take_raises_if_the_batches_exchange() -> None:
+    with pytest.raises(ExchangeError, match="even_steps"):
+        fit(stream=True, accumulate_grad_batches=3, max_epochs=1000, max_steps=12)
+
+
+class Local(pl.LightningModule):
+    """Trains without any exchange, unless it is given a function that makes one."""
+
+    def __init__(self, *, has_adapter: bool) -> None:
+        super().__init__()
+        self.layer = linear(0)
+        self.send: Callable[[Tensor], Tensor] = torch.clone
+        if has_adapter:
+            self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
+            self.send = lambda x: self.exchange.shift(self.exchange.shift(x))
+
+    def training_step(self, x: Tensor, batch_idx: int) -> Tensor:
+        return self.send(self.layer(x * (1 + batch_idx + self.global_rank))).square().mean()
+
+    def validation_step(self, x: Tensor) -> None:
+        self.log("loss", self.send(self.layer(x)).sum(), batch_size=1)
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters())
+
+
+def harmless_options(case: str, folder: Path) -> dict[str, Any]:
+    by_steps = {"check_val_every_n_epoch": None, "val_check_interval": 3, "limit_val_batches": 1}
+    stopping = EarlyStopping("loss", min_delta=1e9, patience=3, check_on_train_epoch_end=False)
+    cases: dict[str, dict[str, Any]] = {
+        "max_steps": {"max_steps": 12},
+        "max_time": {"callbacks": StepTimer({"seconds": 12}), "max_epochs": -1},
+        "callback": {"callbacks": stop_after(12)},
+        "accumulation": {"max_steps": 12, "accumulate_grad_batches": 2},
+        "early stopping": {"callbacks": stopping, **by_steps},
+        "checkpoints": {"max_steps": 12, "enable_checkpointing": True, **by_steps},
+    }
+    return {"max_epochs": 1000, "limit_val_batches": 0, "default_root_dir": folder, **cases[case]}
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize(
+    "case", ["max_steps", "max_time", "callback", "accumulation", "early stopping", "checkpoints"]
+)
+def test_uneven_streams_train_as_without_the_library(case: str, rank: int, tmp_path: Path) -> None:
+    count = [4, 6 if case == "accumulation" else 5][rank]
+    models = [Local(has_adapter=False), Local(has_adapter=True)]
+    with own_warnings() as messages:
+        for index, model in enumerate(models):
+            trainer = make_trainer(**harmless_options(case, tmp_path / str(index)))
+            trainer.fit(model, DataLoader(Stream(count)), DataLoader(Stream(1)))
+            assert trainer.global_step == 12
+    assert_same(models[1].state_dict(), models[0].state_dict())
+    assert ["even_steps" in message for message in messages] == [True] * (rank == 0)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_may_accumulate_different_numbers_of_batches(rank: int) -> None:
+    """The rank with five batches takes every third step after a single batch."""
+    models = [Local(has_adapter=False), Local(has_adapter=True)]
+    models[1].send = torch.clone
+    vars(models[1])["on_before_optimizer_step"] = lambda _: models[1].exchange.all_reduce(1)
+    with own_warnings() as messages:
+        for model in models:
+            trainer = make_trainer(max_epochs=1000, max_steps=12, accumulate_grad_batches=2)
+            if model is models[0]:
+                # Lightning 2.6 broadcasts before each batch, which such ranks would not survive.
+                trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+            trainer.fit(model, DataLoader(Stream(4 + rank)))
+    assert_same(models[1].state_dict(), models[0].state_dict())
+    assert len(messages) == (rank == 0)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_resume_their_own_parts_in_different_epochs(rank: int, tmp_path: Path) -> None:
+    def train(steps: int, ckpt_path: Path | None = None) -> Any:
+        trainer = make_trainer(max_epochs=1000, max_steps=steps)
+        trainer.fit(
+            Module(EXPERTS), DataLoader(batches(rank)[: 3 + rank], None), ckpt_path=ckpt_path
+        )
+        return trainer
+
+    with own_warnings():
+        train(7).save_checkpoint(tmp_path / "last.ckpt")
+        assert train(14, tmp_path / "last.ckpt").global_step == 14
 
 
 @pytest.mark.ranks(2)
 def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
     with own_warnings() as messages, pytest.raises(ExchangeError):
-        fit()
+        fit(max_epochs=1)
     expected = "fit: rank 0 has 4 training batches, but rank 1 has 5, so it will fail after 4; "
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
@@ -215,7 +333,7 @@ def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path
     fit(stream=stream, max_steps=2, callbacks=saver, enable_checkpointing=True)
     assert fit(stream=stream, extra=0, ckpt_path=saver.best_model_path) >= 8
     with pytest.raises(ExchangeError, match="even_steps"):
-        fit(stream=stream, ckpt_path=saver.best_model_path)
+        fit(stream=stream, max_epochs=1, ckpt_path=saver.best_model_path)
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -226,11 +344,11 @@ def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -
     with pytest.raises(ExchangeError, match="even_steps"):  # By default, it saves after each epoch.
         fit(stream=True, default_root_dir=tmp_path, **options)
     options["enable_checkpointing"] = False
-    with pytest.raises(ExchangeError, match="even_steps"):
-        fit(stream=True, callbacks=GradientAccumulationScheduler({0: 2}), **options)
     stopping = EarlyStopping("constant", check_on_train_epoch_end=True, strict=False)
-    with pytest.raises(ExchangeError, match="even_steps"):
-        fit(stream=True, callbacks=stopping, **options)
+    for callback in (GradientAccumulationScheduler({0: 2}), stopping):  # These follow the epochs.
+        with own_warnings() as messages:
+            assert fit(stream=True, extra=2, callbacks=callback, **options) == 12
+        assert len(messages) == (dist.get_rank() == 0)
     with pytest.raises(CollectivesError, match="this rank has no training batch"):
         fit(stream=True, first=0, **options)
 
@@ -517,6 +635,7 @@ def test_only_rank_0_steps_its_optimizer(rank: int, tmp_path: Path) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("weights_only", [False, True])
+@needs_save_on_exception
 def test_exception_reaches_the_peers_before_a_checkpoint_is_saved(
     weights_only: bool, rank: int, tmp_path: Path
 ) -> None:
@@ -540,10 +659,80 @@ def test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers(
         if rank == 1:
             raise ValueError("bad batch")
 
-    saver = ModelCheckpoint(tmp_path, save_on_exception=True)
+    saver = OnExceptionCheckpoint(tmp_path)
     trainer = make_trainer(callbacks=saver, enable_checkpointing=True)
     with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
         trainer.fit(make_model(on_train_batch_end=on_train_batch_end), loader(rank))
+
+
+class SavesOnException(pl.Callback):
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def on_exception(self, trainer: pl.Trainer, *_: object, **__: object) -> None:
+        trainer.save_checkpoint(self.path)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_exception_reaches_the_peers_before_a_callback_of_the_user_saves(
+    rank: int, tmp_path: Path
+) -> None:
+    def training_step(self: Any, x: Tensor) -> Any:
+        if rank == 1:
+            raise ValueError("bad batch")
+        return Model.training_step(self, x)
+
+    trainer = make_trainer(callbacks=[pl.Callback(), SavesOnException(tmp_path / "last.ckpt")])
+    with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
+        trainer.fit(make_model(training_step=training_step), loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_callback_of_the_user_sees_complete_gradients(rank: int) -> None:
+    """The last rank's loss reaches no shared parameter, so the adapter starts its all-reduce."""
+
+    class Watcher(pl.Callback):
+        def on_after_backward(self, _trainer: Any, module: Any) -> None:
+            gradients = module.exchange.all_gather(module.trunk.weight.grad[None])
+            assert_same(gradients[0], gradients[1])
+
+    make_trainer(callbacks=[Watcher()]).fit(Module(Critic()), loader(rank))
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+def test_callbacks_of_the_user_keep_their_indices(
+    rank: int, world_size: int, tmp_path: Path
+) -> None:
+    seen: list[Any] = []
+    first = Timer()
+    second = EarlyStopping("constant", strict=False)
+    saver = ModelCheckpoint(tmp_path)
+    model = make_model(
+        configure_callbacks=lambda _: second,
+        on_train_end=lambda self: seen.extend(self.trainer.callbacks),
+    )
+    make_trainer(callbacks=[first, saver], enable_checkpointing=True).fit(model, loader(rank))
+    assert seen[:2] == [first, second]
+    assert seen[2 if world_size == 1 else -1] is saver
+
+
+@pytest.mark.ranks(1, 2, timeout=100)
+def test_backward_through_autograd_grad_is_left_alone(rank: int) -> None:
+    """It bypasses DDP, so the ranks' gradients are not averaged."""
+
+    class OwnBackward(Local):
+        def backward(self, loss: Tensor, *_: object, **__: object) -> None:
+            parameters = list(self.parameters())
+            gradients = torch.autograd.grad(loss, parameters)
+            for parameter, gradient in zip(parameters, gradients, strict=True):
+                parameter.grad = gradient
+
+    models = [OwnBackward(has_adapter=False), OwnBackward(has_adapter=True)]
+    with own_warnings() as messages:
+        for model in models:
+            make_trainer().fit(model, loader(rank))
+    assert messages == []
+    assert_same(models[1].state_dict(), models[0].state_dict())
 
 
 @pytest.mark.ranks(2, 3, timeout=100)

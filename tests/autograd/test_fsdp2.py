@@ -12,7 +12,6 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -29,6 +28,7 @@ from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from collectives.utils import torch_internals
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment
+from tests.support.releases import needs_model_parallel
 
 pytestmark = pytest.mark.slow_except(
     "test_data_that_requires_grad_on_one_rank[ranks=2]",
@@ -191,6 +191,7 @@ def test_a_collective_along_an_axis(rank: int) -> None:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning comments on the data loader.
 @pytest.mark.ranks(2, timeout=100)
+@needs_model_parallel
 def test_lightning_needs_no_join(rank: int) -> None:
     class Module(pl.LightningModule):
         def configure_model(self) -> None:
@@ -207,7 +208,7 @@ def test_lightning_needs_no_join(rank: int) -> None:
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=2,
-        strategy=ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1),
+        strategy=pl.strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1),
         plugins=[GroupEnvironment()],
         max_steps=1,
         barebones=True,

@@ -20,6 +20,7 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Graph, LocalParts, Mesh, Ring, independent_replicas, rank_local
 from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
+from tests.support.releases import if_accepted
 
 CLIP = 0.02
 ACCUMULATE = 2
@@ -396,7 +397,9 @@ def check_life_cycle(
 
     resumed = kind(job)
     trainer = make_trainer(max_epochs=2, **options)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
+    trainer.fit(
+        resumed, loader(rank), ckpt_path=path, **if_accepted(trainer.fit, weights_only=True)
+    )
     expected = clipped_reference(job, size).fit(2)
     assert_same(resumed.state_dict(), expected.state(rank))
     trainer.test(resumed, loader(rank))

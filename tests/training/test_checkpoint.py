@@ -31,6 +31,7 @@ from tests.support.parts import (
     make_trainer,
     own_warnings,
 )
+from tests.support.releases import needs_save_on_exception
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
@@ -193,6 +194,7 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=120)
+@needs_save_on_exception
 def test_all_parts_are_saved_when_one_rank_raises(
     rank: int, world_size: int, tmp_path: Path
 ) -> None:
@@ -201,6 +203,7 @@ def test_all_parts_are_saved_when_one_rank_raises(
 
 @accelerator.ranks(2)
 @pytest.mark.filterwarnings("ignore::UserWarning")
+@needs_save_on_exception
 def test_all_parts_are_saved_when_one_accelerator_rank_raises(rank: int, tmp_path: Path) -> None:
     check_exception(rank, 2, tmp_path, accelerator="gpu")
 

@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.fabric import Fabric
+from lightning.fabric import Fabric, strategies
 from lightning.fabric.plugins import MixedPrecision
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -50,6 +49,7 @@ from tests.support.parts import (
     linear,
     random,
 )
+from tests.support.releases import needs_model_parallel
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
 
@@ -207,7 +207,14 @@ def test_refusals_under_fabric(rank: int) -> None:
     fabric, model = launch(JOBS["gossip"])
     with pytest.raises(ArgumentError, match="call independent_replicas"):
         model.exchange.gossip_(fabric.setup(model))
-    other = make_runtime("Fabric", strategy=ModelParallelStrategy(lambda module, _: module))
+
+
+@needs_model_parallel
+@pytest.mark.ranks(2)
+def test_model_parallel_strategy_is_refused_under_fabric() -> None:
+    other = make_runtime(
+        "Fabric", strategy=strategies.ModelParallelStrategy(lambda module, _: module)
+    )
     with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias")
 

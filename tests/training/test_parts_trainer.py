@@ -53,6 +53,7 @@ from tests.support.parts import (
     make_trainer,
     own_warnings,
 )
+from tests.support.releases import if_accepted, needs_model_parallel, needs_weight_averaging
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning"),
@@ -167,6 +168,7 @@ def test_replicas_of_two_ranks_each(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
+@needs_weight_averaging
 def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> None:
     job = JOBS["classes"]
     path = tmp_path / "ema.ckpt"
@@ -210,10 +212,11 @@ AVERAGERS: dict[str, Callable[[], Any]] = {
     "ema": lambda: callbacks.EMAWeightAveraging(decay=0.5),
     "swa": lambda: callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=1),
 }
+TRUSTED = if_accepted(pl.Trainer.fit, weights_only=False)
 
 
 @pytest.mark.ranks(1, 2, timeout=200)
-@pytest.mark.parametrize("averager", AVERAGERS)
+@pytest.mark.parametrize("averager", [pytest.param("ema", marks=needs_weight_averaging), "swa"])
 def test_weight_averaging_covers_parts_that_are_built_in_setup(
     rank: int, world_size: int, tmp_path: Path, averager: str
 ) -> None:
@@ -235,9 +238,9 @@ def test_weight_averaging_covers_parts_that_are_built_in_setup(
         assert_same(saved(f"{type(late).__name__}-2.ckpt"), saved("Module-2.ckpt"))
 
     early = Module(job, part=(rank, world_size))
-    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", weights_only=False)
+    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", **TRUSTED)
     late = BuiltInSetup(job)
-    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", weights_only=False)
+    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", **TRUSTED)
     assert_same(late.state_dict(), early.state_dict())
 
 
@@ -252,7 +255,7 @@ def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
     trainer.save_checkpoint(path)
     fresh = BuiltInSetup(JOBS["classes"])
     trainer = make_trainer(callbacks=[AVERAGERS["swa"]()])
-    trainer.test(fresh, loader(rank), ckpt_path=path, weights_only=False)
+    trainer.test(fresh, loader(rank), ckpt_path=path, **TRUSTED)
     assert_same(fresh.state_dict(), trained.state_dict())
 
 
@@ -268,7 +271,12 @@ class StartsApart(Module):
         self.initial = copy.deepcopy(self.state_dict())
 
 
-class NeverUpdated(callbacks.WeightAveraging):
+# The tests that use these classes are skipped if Lightning lacks them.
+Averaging: Any = getattr(callbacks, "WeightAveraging", object)
+EMAAveraging: Any = getattr(callbacks, "EMAWeightAveraging", object)
+
+
+class NeverUpdated(Averaging):  # type: ignore[misc]
     """Leaves the module with the initial value of the average."""
 
     def should_update(self, *_: object, **__: object) -> bool:
@@ -287,6 +295,7 @@ class StartsFromSevens(NeverUpdated):
 
 @pytest.mark.ranks(1, 2, 3, 5)
 @pytest.mark.parametrize("precision", ["64-true", "bf16-true"])
+@needs_weight_averaging
 def test_average_starts_from_the_weights_with_which_training_starts(
     rank: int, world_size: int, precision: str
 ) -> None:
@@ -297,6 +306,7 @@ def test_average_starts_from_the_weights_with_which_training_starts(
 
 @accelerator.ranks(2)
 @pytest.mark.filterwarnings("ignore::UserWarning")
+@needs_weight_averaging
 def test_average_starts_from_the_same_weights_on_accelerators(rank: int) -> None:
     module = StartsApart(rank, 2)
     make_trainer(callbacks=[NeverUpdated()], accelerator="gpu").fit(module, loader(rank))
@@ -304,6 +314,7 @@ def test_average_starts_from_the_same_weights_on_accelerators(rank: int) -> None
 
 
 @pytest.mark.ranks(4, timeout=100)
+@needs_weight_averaging
 def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_path: Path) -> None:
     def fit(hooks: list[Any], epochs: int, **options: Any) -> Module:
         module = Module(FloatExperts(), part=(rank, 4))
@@ -318,7 +329,7 @@ def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_pat
     path = tmp_path / "first.ckpt"
     saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
     fit([AVERAGERS["ema"](), saver], 1)
-    resumed = fit([AVERAGERS["ema"]()], 2, ckpt_path=path, weights_only=False)
+    resumed = fit([AVERAGERS["ema"]()], 2, ckpt_path=path, **TRUSTED)
     uninterrupted = fit([AVERAGERS["ema"]()], 2)
     assert_same(resumed.state_dict(), uninterrupted.state_dict())
 
@@ -332,6 +343,7 @@ class WrapsLate(Module):
 
 
 @pytest.mark.ranks(1)
+@needs_weight_averaging
 def test_average_survives_the_renaming_of_tensors() -> None:
     plain = Module(EXPERTS, part=(0, 1))
     wrapped = WrapsLate(EXPERTS, part=(0, 1))
@@ -341,6 +353,7 @@ def test_average_survives_the_renaming_of_tensors() -> None:
 
 
 @pytest.mark.ranks(1, 2, 3)
+@needs_weight_averaging
 def test_average_that_the_user_has_initialized_is_kept(rank: int, world_size: int) -> None:
     module = StartsApart(rank, world_size)
     make_trainer(callbacks=[StartsFromSevens()]).fit(module, loader(rank))
@@ -349,6 +362,7 @@ def test_average_that_the_user_has_initialized_is_kept(rank: int, world_size: in
 
 
 @pytest.mark.ranks(2, 3)
+@needs_weight_averaging
 def test_resumed_average_without_updates_is_kept(
     rank: int, world_size: int, tmp_path: Path
 ) -> None:
@@ -358,11 +372,12 @@ def test_resumed_average_without_updates_is_kept(
     make_trainer(callbacks=[NeverUpdated(), saver]).fit(first, loader(rank))
     resumed = StartsApart(rank, world_size)
     trainer = make_trainer(callbacks=[NeverUpdated()], max_epochs=2)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=False)
+    trainer.fit(resumed, loader(rank), ckpt_path=path, **TRUSTED)
     torch.testing.assert_close(resumed.state_dict(), first.initial, atol=0, rtol=0, equal_nan=True)
 
 
 @pytest.mark.ranks(1, backend=None, timeout=200)
+@needs_weight_averaging
 def test_average_of_a_second_forked_fit_starts_from_the_own_part() -> None:
     def make(**options: Any) -> pl.Trainer:
         return pl.Trainer(
@@ -428,6 +443,7 @@ class ScalesLate(Module):
 
 
 @pytest.mark.ranks(1)
+@needs_weight_averaging
 def test_sparse_buffer_of_an_average_follows_the_module() -> None:
     module = ScalesLate(EXPERTS, part=(0, 1))
     module.get_submodule("expert").register_buffer("adjacency", torch.eye(2).to_sparse())
@@ -453,7 +469,7 @@ class GrowsOnOneRank(Module):
             self.register_buffer("extra", torch.zeros(1))
 
 
-class CountsSetups(callbacks.EMAWeightAveraging):
+class CountsSetups(EMAAveraging):  # type: ignore[misc]
     """Takes the stage only by name, as Lightning passes it."""
 
     setups = 0
@@ -468,6 +484,7 @@ class WeightAveraging(pl.Callback):
 
 
 @pytest.mark.ranks(2)
+@needs_weight_averaging
 def test_all_ranks_repeat_the_setup_of_an_average(rank: int) -> None:
     module = GrowsOnOneRank(JOBS["classes"], part=(rank, 2), marked=False)
     rank_local(module, module.exchange, *module.job.names, "extra")
@@ -822,9 +839,14 @@ def test_refusals(rank: int) -> None:
     vars(module)["configure_optimizers"] = lambda: torch.optim.LBFGS(module.parameters())
     with pytest.raises(ContextError, match="LBFGS needs the same parameters on all ranks"):
         fit(module)
+
+
+@needs_model_parallel
+@pytest.mark.ranks(2)
+def test_model_parallel_strategy_is_refused(rank: int) -> None:
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
-        fit(Module(EXPERTS), strategy=strategy)
+        make_trainer(strategy=strategy).fit(Module(EXPERTS), loader(rank))
 
 
 @pytest.mark.parametrize("kind", ["FSDPStrategy", "DeepSpeedStrategy", "XLAStrategy"])
