@@ -120,7 +120,8 @@ def test_fabric_saves_without_its_private_name(tmp_path: Path) -> None:
 
 def test_private_names_are_in_one_module_and_belong_to_a_feature() -> None:
     """A name that is read with a default needs neither."""
-    declared = {path.rpartition(".")[2] for x in FEATURES for path in x.names + x.package_names}
+    paths = [*NAMES, *internals.FABRIC_CHECKPOINTS.names]
+    declared = {name for path in paths for name in path.split(".")}
     for file in ADAPTERS.glob("*.py"):
         lines = [x for x in file.read_text().splitlines() if "# private Lightning API" in x]
         names = set(re.findall(r"(?<!self)\.(_[a-z]\w+)", "\n".join(lines)))

@@ -135,7 +135,6 @@ UNEVEN: list[dict[str, Any]] = [
     {},
     {"validate": True},
     {"max_steps": 5},
-    {"max_steps": 4, "validate": True},
     {"max_steps": 2, "accumulate_grad_batches": 3},
     {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
     {"max_time": "00:01:00:00"},
@@ -181,6 +180,14 @@ def test_uneven_batches_raise_once_a_hang_is_certain(
 def test_step_that_only_some_ranks_take_raises_if_the_batches_exchange() -> None:
     with pytest.raises(ExchangeError, match="even_steps"):
         fit(stream=True, accumulate_grad_batches=3, max_epochs=1000, max_steps=12)
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("max_steps", [4, 12])
+def test_validation_that_exchanges_on_only_some_ranks_raises(max_steps: int, rank: int) -> None:
+    with own_warnings() as messages, pytest.raises(ExchangeError):
+        fit(validate=True, max_steps=max_steps)
+    assert any("even_steps" in message for message in messages) == (rank == 0)
 
 
 class Local(pl.LightningModule):
