@@ -64,8 +64,8 @@ def test_an_old_lightning_is_refused(
     owner = subclass(**options)
     package = module.partition(".")[0]
 
-    for other in {"lightning", "lightning_fabric", "pytorch_lightning"} - {package}:
-        monkeypatch.setattr(f"{other}.__version__", "1.9.5")
+    unused = "pytorch_lightning" if package == "lightning" else "lightning"
+    monkeypatch.setattr(f"{unused}.__version__", "1.9.5")
     for version in ("2.1.0rc1", "2.1.0", "2.10.0", "10.0.0"):
         monkeypatch.setattr(f"{package}.__version__", version)
         adapter(owner)
