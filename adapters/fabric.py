@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import distributed as dist
 
+from collectives.errors import ArgumentError, ContextError
+from collectives.integration import GroupChoice, find_context
+
 from .duck_typing import check_lightning_version, has_attributes
 from .lightning_state import read_context
 from .lightning_strategy import extend_fabric
-from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import torch
 
-from .duck_typing import has_attributes
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context
 from collectives.parallel.integration import replicate_batches
+
+from .duck_typing import has_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,9 +11,10 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.fabric import strategies as fabric_strategies
 from lightning.fabric.strategies.fsdp import FSDPStrategy as FabricFSDP
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
-from lightning.pytorch.strategies import FSDPStrategy, ModelParallelStrategy
+from lightning.pytorch import strategies
+from lightning.pytorch.strategies import FSDPStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -81,9 +82,9 @@ def check_fsdp2(runtime: str, recipe: Recipe, monkeypatch: pytest.MonkeyPatch) -
     sizes: dict[str, Any] = {"data_parallel_size": dist.get_world_size(), "tensor_parallel_size": 1}
     if runtime == "lightning":
         monkeypatch.setattr(RecipeModule, "configure_model", lambda self: shard_layers(self.net))
-        check(runtime, recipe, strategy=ModelParallelStrategy(**sizes))
+        check(runtime, recipe, strategy=strategies.ModelParallelStrategy(**sizes))
     elif runtime == "fabric":
-        strategy = FabricModelParallel(shard_layers, **sizes)
+        strategy = fabric_strategies.ModelParallelStrategy(shard_layers, **sizes)
         check(runtime, recipe, strategy=strategy)
     else:
         check(runtime, recipe, wrap=shard_layers)

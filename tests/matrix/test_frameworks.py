@@ -13,15 +13,11 @@ from typing import Any
 
 import pytest
 import torch
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
-from lightning.pytorch.callbacks import (
-    EarlyStopping,
-    EMAWeightAveraging,
-    StochasticWeightAveraging,
-)
+from lightning.fabric import strategies as fabric_strategies
+from lightning.pytorch import callbacks, strategies
+from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.profilers import AdvancedProfiler, PyTorchProfiler, SimpleProfiler
-from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -45,6 +41,7 @@ from tests.support.recipe import (
     reference,
     run,
 )
+from tests.support.releases import HAS_WEIGHT_AVERAGING, needs_model_parallel
 from tests.support.runtimes import torch_loop, train
 
 # ---- Trainer stages and callbacks ----------------------------------------------------------------
@@ -70,7 +67,10 @@ def fit_with_early_stopping(make: Make) -> list[Any]:
 
 def fit_with_weight_averaging(make: Make) -> list[Any]:
     actual: list[Any] = []
-    for callback in (EMAWeightAveraging(decay=0.5), StochasticWeightAveraging(0.1, 1)):
+    averagers: list[callbacks.Callback] = [StochasticWeightAveraging(0.1, 1)]
+    if HAS_WEIGHT_AVERAGING:
+        averagers.append(callbacks.EMAWeightAveraging(decay=0.5))
+    for callback in averagers:
         module, run = make(callbacks=[callback], max_epochs=4)
         run.fit(module)
         actual += [evaluate(module.net), *full_weights(module).values()]
@@ -160,18 +160,20 @@ def train_sharded(runtime: str, recipe: Recipe) -> Weights:
         return torch_loop(adapter, recipe, lambda net: shard(net, mesh))
     sizes: dict[str, Any] = {"data_parallel_size": 2, "tensor_parallel_size": 2}
     if runtime == "fabric":
-        fabric = make_fabric(recipe, strategy=FabricModelParallel(shard, **sizes))
+        fabric_strategy = fabric_strategies.ModelParallelStrategy(shard, **sizes)
+        fabric = make_fabric(recipe, strategy=fabric_strategy)
         fabric.launch()
         actual = fabric_loop(fabric, recipe, mesh_axis=DATA)
         return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in actual.items()}
     module = Sharded(recipe, mesh_axis=DATA)
-    strategy = ModelParallelStrategy(**sizes)
+    strategy = strategies.ModelParallelStrategy(**sizes)
     make_trainer(recipe, strategy=strategy, precision="32-true").fit(module)
     return full_weights(module.net)
 
 
 @runtimes("FSDP2 and tensor parallel, 2-D device mesh", slow=["fabric", "raw"])
 @pytest.mark.ranks(4, timeout=100)
+@needs_model_parallel
 def test_exchange_along_the_data_parallel_dimension(runtime: str) -> None:
     kinds = ["shift"] if runtime != "raw" else ["shift", "start_shift", "ring_pass", "checkpoint"]
     for kind in kinds:

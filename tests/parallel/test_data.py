@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from lightning import LightningModule, Trainer, seed_everything
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch import strategies
 from torch.distributed.device_mesh import init_device_mesh
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
@@ -21,6 +21,7 @@ from collectives.parallel import distributed_sampler
 from collectives.parallel.consistency import check_same_sample
 from collectives.testing import simulate
 from tests.support.lightnings import GroupEnvironment
+from tests.support.releases import needs_model_parallel
 
 
 @pytest.mark.parametrize(
@@ -91,6 +92,7 @@ def test_sampler_rejects_a_subgroup_and_its_remedies_work(rank: int, world_size:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(4)
+@needs_model_parallel
 def test_sampler_rejects_one_axis_of_the_mesh_of_a_trainer(rank: int) -> None:
     class Module(LightningModule):
         def configure_model(self) -> None:
@@ -109,7 +111,7 @@ def test_sampler_rejects_one_axis_of_the_mesh_of_a_trainer(rank: int) -> None:
         def predict_step(self, batch: torch.Tensor) -> int:
             return int(batch)
 
-    strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=2)
+    strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=2)
     assert make_trainer(4, strategy=strategy).predict(Module()) == [rank // 2, rank // 2 + 2]
 
 
