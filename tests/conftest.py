@@ -7,6 +7,7 @@ import importlib.metadata
 import os
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ import torch._inductor.pattern_matcher
 import torch.distributed as dist
 import torch.distributed.checkpoint.state_dict  # noqa: F401
 from hypothesis import settings
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, transport
@@ -46,6 +48,8 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # Full collections would otherwise scan the modules of torch and transformers.
     gc.enable()
     cache_lightning_entry_points()
+    if torch.__version__ < "2.9":
+        make_fsdp2_average_over_gloo()
 
 
 def cache_lightning_entry_points() -> None:
@@ -55,6 +59,17 @@ def cache_lightning_entry_points() -> None:
         if registry is not None:
             installed = importlib.metadata.entry_points()
             vars(registry)["entry_points"] = installed.select
+
+
+def make_fsdp2_average_over_gloo() -> None:
+    """Have FSDP2 sum and divide, because gloo's reduce-scatter ignores ``AVG`` in torch 2.8."""
+    original = _fsdp_collectives._get_gradient_divide_factors
+
+    def divide_factors(*args: Any) -> Any:
+        *others, _force_sum = args
+        return original(*others, force_sum_reduction_for_comms=True)  # type: ignore[misc]
+
+    vars(_fsdp_collectives)["_get_gradient_divide_factors"] = divide_factors
 
 
 @pytest.fixture(params=["inline", "separate"])

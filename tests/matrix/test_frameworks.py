@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 from lightning.fabric import strategies as fabric_strategies
+from lightning.fabric.utilities.exceptions import MisconfigurationException
 from lightning.pytorch import callbacks, strategies
 from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
 from lightning.pytorch.loggers import CSVLogger
@@ -225,7 +226,11 @@ def test_runtime_rejects_unsupported_configuration(
 ) -> None:
     if options.get("strategy") == "deepspeed":
         pytest.importorskip("deepspeed", reason="`make matrix` installs it")
-    with pytest.raises((RuntimeError, ValueError, UserWarning), match=re.escape(quote)):
+    pattern = re.escape(quote)
+    if (runtime, options.get("strategy")) == ("lightning", "fsdp"):
+        pattern += "|`fsdp`, but GPU accelerator is not used"  # The words of Lightning 2.1.
+    errors = (RuntimeError, ValueError, UserWarning, MisconfigurationException)
+    with pytest.raises(errors, match=pattern):
         train(runtime, recipe, **options)
 
 
