@@ -451,6 +451,8 @@ def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
 
 
 _CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
+if torch.__version__ < "2.9":  # Given grouped heads, this kernel accesses memory out of bounds.
+    _CPU_FLASH = _repeating_heads(_CPU_FLASH)
 _FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
 _CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
 _EFFICIENT = _repeating_heads(
