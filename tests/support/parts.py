@@ -20,7 +20,7 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Graph, LocalParts, Mesh, Ring, independent_replicas, rank_local
 from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
-from tests.support.releases import if_accepted
+from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, if_accepted
 
 CLIP = 0.02
 ACCUMULATE = 2
@@ -307,6 +307,10 @@ class _Hooks:
     def configure_model(self: Any) -> None:
         if not list(self.children()):
             self.job.build(self, self.global_rank, self.trainer.world_size)
+
+    def on_load_checkpoint(self: Any, _checkpoint: object) -> None:
+        if LOADS_BEFORE_CONFIGURE_MODEL and self._trainer is not None:
+            self.configure_model()
 
     def training_step(self: Any, x: Tensor) -> Any:
         return self.job.loss(self, x, self.exchange)

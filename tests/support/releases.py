@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import inspect
+from pathlib import PosixPath
 from typing import Any
 
+import lightning
 import lightning.pytorch as pl
 import pytest
+import torch
 
 HAS_MODEL_PARALLEL = hasattr(pl.strategies, "ModelParallelStrategy")
 HAS_WEIGHT_AVERAGING = hasattr(pl.callbacks, "EMAWeightAveraging")
+LOADS_BEFORE_CONFIGURE_MODEL = lightning.__version__.startswith("2.1.")
+MixedPrecision: Any = (
+    getattr(pl.plugins, "MixedPrecision", None) or vars(pl.plugins)["MixedPrecisionPlugin"]
+)
 
 needs_model_parallel = pytest.mark.skipif(
     not HAS_MODEL_PARALLEL, reason="this Lightning has no ModelParallelStrategy"
@@ -29,3 +36,7 @@ needs_save_on_exception = pytest.mark.skipif(
     not if_accepted(pl.callbacks.ModelCheckpoint, save_on_exception=True),
     reason="this Lightning has no ModelCheckpoint(save_on_exception=)",
 )
+
+if not if_accepted(pl.Trainer.fit, weights_only=False):
+    # Such a release saves these objects, and cannot tell torch.load to accept them.
+    torch.serialization.add_safe_globals([PosixPath, torch.optim.swa_utils.SWALR])

@@ -12,7 +12,6 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from lightning.pytorch import callbacks, strategies
-from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
 
@@ -53,7 +52,12 @@ from tests.support.parts import (
     make_trainer,
     own_warnings,
 )
-from tests.support.releases import if_accepted, needs_model_parallel, needs_weight_averaging
+from tests.support.releases import (
+    MixedPrecision,
+    if_accepted,
+    needs_model_parallel,
+    needs_weight_averaging,
+)
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning"),
@@ -535,7 +539,9 @@ def test_overflow_skips_the_step_on_all_ranks(rank: int, world_size: int, tmp_pa
         assert_same(module.state_dict(), expected.fit().state(rank))
         assert scaler.get_scale() == 2.0
         trainer.save_checkpoint(tmp_path / "half.ckpt")
-        assert read_checkpoint(tmp_path / "half.ckpt")[rank]["MixedPrecision"]["scale"] == 2.0
+        assert (
+            read_checkpoint(tmp_path / "half.ckpt")[rank][MixedPrecision.__name__]["scale"] == 2.0
+        )
 
 
 class Manual(Module):
