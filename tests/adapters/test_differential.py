@@ -120,7 +120,11 @@ class Model(pl.LightningModule):
         self.events: list[object] = []
 
     def configure_model(self) -> None:
-        if self.device_mesh is not None and not hasattr(self.encoder, "unshard"):
+        if (
+            HAS_MODEL_PARALLEL
+            and self.device_mesh is not None
+            and not hasattr(self.encoder, "unshard")
+        ):
             for layer in (self.encoder, self.head):
                 fully_shard(
                     layer, mesh=self.device_mesh["data_parallel"], reshard_after_forward=True

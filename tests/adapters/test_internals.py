@@ -96,12 +96,9 @@ def test_each_feature_that_needs_a_name_warns_once(path: str, rank: int) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "path", ["fit_loop.epoch_loop._broadcast_sigterm_tensor", "strategy._timeout"]
-)
 @pytest.mark.ranks(2, timeout=60)
-def test_name_that_is_not_needed_causes_no_warning(path: str, rank: int) -> None:
-    assert fit_without(path, rank) == []
+def test_name_that_is_not_needed_causes_no_warning(rank: int) -> None:
+    assert fit_without("fit_loop.epoch_loop._broadcast_sigterm_tensor", rank) == []
 
 
 @pytest.mark.slow

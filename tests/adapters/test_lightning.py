@@ -285,14 +285,14 @@ def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
 
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("namespace", FABRICS)
-def test_callback_is_prepended_and_belongs_to_the_trainers_package(namespace: str) -> None:
+def test_callback_is_appended_and_belongs_to_the_trainers_package(namespace: str) -> None:
     package, during_fit = importlib.import_module(namespace), list[object]()
     net = make_net(namespace, on_train_end=lambda self: during_fit.extend(self.trainer.callbacks))
     own = package.Callback()
     trainer = make_runtime("Trainer", namespace, callbacks=[own], max_steps=1)
     trainer.fit(net, batches())
-    added, second = during_fit
-    assert second is own
+    first, added = during_fit
+    assert first is own
     assert isinstance(added, package.Callback)
     assert not hasattr(added, "losses")
     net.exchange.shift(torch.ones(1))
