@@ -69,6 +69,9 @@ class DistributedRetriever(Retriever):
         self.exchange = Exchange(mesh, LightningAdapter(self))
         self.loss = ClipLoss(self.exchange, axis="negatives", symmetric=False)
 
+    def on_train_start(self) -> None:
+        self.encoder.eval()  # Lightning 2.1 has just turned dropout on. Later versions leave it.
+
     def forward(self, batch: Batch) -> list[Tensor]:
         # Only one chunk of texts has activations at any time, however large the batch is.
         return [gradient_cache(self.embed, tokens, chunk_size=self.chunk_size) for tokens in batch]

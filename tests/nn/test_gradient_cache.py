@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning import Fabric, LightningModule, Trainer
+from lightning.fabric.strategies.ddp import DDPStrategy as FabricDDP
 from torch import Tensor, nn
 from torch._dynamo.testing import CompileCounterWithBackend
 from torch.distributed._composable.replicate import replicate
@@ -647,6 +648,8 @@ def check_lightning(precision: str, *, has_unused: bool, **options: Any) -> None
     check(module.gradients[1], steps=[2, 3])
     assert module.buckets == [0, 0]
 
+    if has_unused:  # Fabric 2.1 has no name for this strategy.
+        options["strategy"] = FabricDDP(find_unused_parameters=True)
     fabric = Fabric(**options)
     fabric.launch()
     model = fabric.setup_module(Encoder(has_unused=has_unused).to(dtype))
