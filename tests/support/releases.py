@@ -36,7 +36,12 @@ needs_save_on_exception = pytest.mark.skipif(
     not if_accepted(pl.callbacks.ModelCheckpoint, save_on_exception=True),
     reason="this Lightning has no ModelCheckpoint(save_on_exception=)",
 )
+_TRUSTS_CHECKPOINTS = if_accepted(pl.Trainer.fit, weights_only=False)
+needs_trusted_checkpoints = pytest.mark.skipif(
+    not _TRUSTS_CHECKPOINTS,
+    reason="this Lightning has no fit(weights_only=), so it cannot load SWA's state",
+)
 
-if not if_accepted(pl.Trainer.fit, weights_only=False):
-    # Such a release saves these objects, and cannot tell torch.load to accept them.
-    torch.serialization.add_safe_globals([PosixPath, torch.optim.swa_utils.SWALR])
+if not _TRUSTS_CHECKPOINTS:
+    # Such a release saves a checkpoint's directory as a Path, which torch.load would refuse.
+    torch.serialization.add_safe_globals([PosixPath])

@@ -54,8 +54,8 @@ from tests.support.parts import (
 )
 from tests.support.releases import (
     MixedPrecision,
-    if_accepted,
     needs_model_parallel,
+    needs_trusted_checkpoints,
     needs_weight_averaging,
 )
 
@@ -216,11 +216,11 @@ AVERAGERS: dict[str, Callable[[], Any]] = {
     "ema": lambda: callbacks.EMAWeightAveraging(decay=0.5),
     "swa": lambda: callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=1),
 }
-TRUSTED = if_accepted(pl.Trainer.fit, weights_only=False)
 
 
 @pytest.mark.ranks(1, 2, timeout=200)
 @pytest.mark.parametrize("averager", [pytest.param("ema", marks=needs_weight_averaging), "swa"])
+@needs_trusted_checkpoints
 def test_weight_averaging_covers_parts_that_are_built_in_setup(
     rank: int, world_size: int, tmp_path: Path, averager: str
 ) -> None:
@@ -242,13 +242,14 @@ def test_weight_averaging_covers_parts_that_are_built_in_setup(
         assert_same(saved(f"{type(late).__name__}-2.ckpt"), saved("Module-2.ckpt"))
 
     early = Module(job, part=(rank, world_size))
-    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", **TRUSTED)
+    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", weights_only=False)
     late = BuiltInSetup(job)
-    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", **TRUSTED)
+    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", weights_only=False)
     assert_same(late.state_dict(), early.state_dict())
 
 
 @pytest.mark.ranks(2)
+@needs_trusted_checkpoints
 def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
     rank: int, tmp_path: Path
 ) -> None:
@@ -259,7 +260,7 @@ def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
     trainer.save_checkpoint(path)
     fresh = BuiltInSetup(JOBS["classes"])
     trainer = make_trainer(callbacks=[AVERAGERS["swa"]()])
-    trainer.test(fresh, loader(rank), ckpt_path=path, **TRUSTED)
+    trainer.test(fresh, loader(rank), ckpt_path=path, weights_only=False)
     assert_same(fresh.state_dict(), trained.state_dict())
 
 
@@ -333,7 +334,7 @@ def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_pat
     path = tmp_path / "first.ckpt"
     saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
     fit([AVERAGERS["ema"](), saver], 1)
-    resumed = fit([AVERAGERS["ema"]()], 2, ckpt_path=path, **TRUSTED)
+    resumed = fit([AVERAGERS["ema"]()], 2, ckpt_path=path, weights_only=False)
     uninterrupted = fit([AVERAGERS["ema"]()], 2)
     assert_same(resumed.state_dict(), uninterrupted.state_dict())
 
@@ -376,7 +377,7 @@ def test_resumed_average_without_updates_is_kept(
     make_trainer(callbacks=[NeverUpdated(), saver]).fit(first, loader(rank))
     resumed = StartsApart(rank, world_size)
     trainer = make_trainer(callbacks=[NeverUpdated()], max_epochs=2)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, **TRUSTED)
+    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=False)
     torch.testing.assert_close(resumed.state_dict(), first.initial, atol=0, rtol=0, equal_nan=True)
 
 
