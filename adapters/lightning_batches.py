@@ -150,9 +150,9 @@ class EvenBatches:
             # The validation may communicate, so an error cannot wait for its end.
             ends_alone = _differ(self._gather(loop.done)) and _waits_after_epoch(trainer)
             self._part(validates, hangs=ends_alone or _saves(trainer, after_epoch=False))
-        validate(fetcher)
-        if self.has_parted:
+            validate(fetcher)
             return
+        validate(fetcher)
         is_done = self._gather(loop.done)
         if _differ(is_done):
             self._part(is_done, hangs=_waits_after_epoch(trainer))

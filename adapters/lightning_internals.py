@@ -198,6 +198,14 @@ def wraps_in_its_own_way(strategy: object) -> bool:
     return not all(x.__qualname__.startswith("DDPStrategy.") for x in methods if x is not None)
 
 
+def convert_batch_norms(strategy: Any) -> None:
+    """Apply ``sync_batchnorm=True`` now. Lightning does so in ``fit``, and may do it again."""
+    layer_sync = getattr(strategy, "_layer_sync", None)  # private Lightning API
+    module = strategy.lightning_module
+    if layer_sync is not None and module.trainer.state.fn == "fit":
+        layer_sync.apply(module)
+
+
 def is_spawned(trainer: Any) -> bool:
     """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
     launcher = trainer.strategy.launcher

@@ -211,6 +211,8 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
     model_to_device()
     parts = find_parts(strategy.lightning_module)
     if parts is not None:
+        # Lightning 2.1 converts them only afterward, when the parts could no longer refuse that.
+        internals.convert_batch_norms(strategy)
         parts.prepare()
     scaler = getattr(strategy.precision_plugin, "scaler", None)
     if scaler is None:

@@ -19,7 +19,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
-from lightning.fabric import strategies as fabric_strategies
 from lightning.pytorch import callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import Logger
@@ -43,6 +42,7 @@ from tests.support.recipe import full_weights
 from tests.support.releases import (
     HAS_MODEL_PARALLEL,
     HAS_WEIGHT_AVERAGING,
+    FabricModelParallel,
     if_accepted,
     needs_model_parallel,
 )
@@ -413,7 +413,7 @@ def test_fabric_setup_dataloaders_is_unaffected(world_size: int) -> None:
 
     strategies: list[Any] = ["ddp"]
     if HAS_MODEL_PARALLEL:
-        fsdp2 = fabric_strategies.ModelParallelStrategy(lambda module, _: module, world_size, 1)
+        fsdp2 = FabricModelParallel(lambda module, _: module, world_size, 1)
         strategies.append(fsdp2)
     for strategy in strategies:
         fabric = Fabric(

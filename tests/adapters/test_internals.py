@@ -45,7 +45,7 @@ def hidden(root: object, path: str) -> Iterator[None]:
     """Hide an attribute from the adapters. Lightning itself still needs it."""
     owner_path, _, name = path.rpartition(".")
     owner = attrgetter(owner_path)(root) if owner_path else root
-    look_up = type(owner).__getattribute__
+    look_up: Any = type(owner).__getattribute__
 
     def get(self: object, attribute: str) -> Any:
         if attribute == name and Path(sys._getframe(1).f_code.co_filename).parent == ADAPTERS:

@@ -20,7 +20,6 @@ import pytest
 import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
-from lightning.fabric import strategies as fabric_strategies
 from lightning.pytorch import LightningModule, Trainer, strategies
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
@@ -44,7 +43,7 @@ from collectives.errors import (
 from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
 from tests.support.lightnings import FABRICS, make_runtime
-from tests.support.releases import needs_model_parallel
+from tests.support.releases import FabricModelParallel, needs_model_parallel
 
 
 def batches() -> DataLoader[tuple[Tensor, ...]]:
@@ -537,9 +536,7 @@ def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
         trainer.fit(net, batches())
     assert LightningAdapter(trainer, mesh_axis="data_parallel").context().size == 1
     assert LightningAdapter(trainer, group=lambda: dist.group.WORLD).context().size == world_size
-    fabric = make_runtime(
-        "Fabric", strategy=fabric_strategies.ModelParallelStrategy(lambda module, _: module)
-    )
+    fabric = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
     fabric.launch()
     with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
         FabricAdapter(fabric).context()

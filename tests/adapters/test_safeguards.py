@@ -260,11 +260,11 @@ def test_ranks_may_accumulate_different_numbers_of_batches(rank: int) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 def test_ranks_resume_their_own_parts_in_different_epochs(rank: int, tmp_path: Path) -> None:
+    rows: Any = batches(rank)[: 3 + rank]
+
     def train(steps: int, ckpt_path: Path | None = None) -> Any:
         trainer = make_trainer(max_epochs=1000, max_steps=steps)
-        trainer.fit(
-            Module(EXPERTS), DataLoader(batches(rank)[: 3 + rank], None), ckpt_path=ckpt_path
-        )
+        trainer.fit(Module(EXPERTS), DataLoader(rows, None), ckpt_path=ckpt_path)
         return trainer
 
     with own_warnings():

@@ -14,6 +14,7 @@ import torch
 HAS_MODEL_PARALLEL = hasattr(pl.strategies, "ModelParallelStrategy")
 HAS_WEIGHT_AVERAGING = hasattr(pl.callbacks, "EMAWeightAveraging")
 LOADS_BEFORE_CONFIGURE_MODEL = lightning.__version__.startswith("2.1.")
+FabricModelParallel: Any = getattr(lightning.fabric.strategies, "ModelParallelStrategy", None)
 MixedPrecision: Any = (
     getattr(pl.plugins, "MixedPrecision", None) or vars(pl.plugins)["MixedPrecisionPlugin"]
 )

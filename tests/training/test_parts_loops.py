@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.fabric import Fabric, strategies
+from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -49,7 +49,7 @@ from tests.support.parts import (
     linear,
     random,
 )
-from tests.support.releases import needs_model_parallel
+from tests.support.releases import FabricModelParallel, needs_model_parallel
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
 
@@ -212,9 +212,7 @@ def test_refusals_under_fabric(rank: int) -> None:
 @needs_model_parallel
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_refused_under_fabric() -> None:
-    other = make_runtime(
-        "Fabric", strategy=strategies.ModelParallelStrategy(lambda module, _: module)
-    )
+    other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
     with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias")
 
