@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from collectives.errors import ArgumentError, ContextError
 from collectives.integration import GroupChoice, find_context
 
-from .duck_typing import has_attributes
+from .duck_typing import check_lightning_version, has_attributes
 from .lightning_state import read_context
 from .lightning_strategy import extend_fabric
 
@@ -71,6 +71,7 @@ class FabricAdapter:
         mesh_axis: str | None = None,
         alone: bool = False,
     ) -> None:
+        check_lightning_version(fabric, "FabricAdapter")
         names = ("global_rank", "local_rank", "node_rank", "world_size", "strategy", "device")
         if not has_attributes(fabric, *names):
             raise ArgumentError(f"FabricAdapter: expected a Fabric instance, got {fabric!r:.200}")

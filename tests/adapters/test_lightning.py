@@ -20,11 +20,9 @@ import pytest
 import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
-from lightning.fabric.strategies.model_parallel import ModelParallelStrategy as FabricModelParallel
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import LightningModule, Trainer, strategies
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -45,6 +43,7 @@ from collectives.errors import (
 from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
 from tests.support.lightnings import FABRICS, make_runtime
+from tests.support.releases import FabricModelParallel, needs_model_parallel
 
 
 def batches() -> DataLoader[tuple[Tensor, ...]]:
@@ -285,14 +284,14 @@ def test_even_steps_gives_all_ranks_the_same_schedule(rank: int) -> None:
 
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("namespace", FABRICS)
-def test_callback_is_prepended_and_belongs_to_the_trainers_package(namespace: str) -> None:
+def test_callback_is_appended_and_belongs_to_the_trainers_package(namespace: str) -> None:
     package, during_fit = importlib.import_module(namespace), list[object]()
     net = make_net(namespace, on_train_end=lambda self: during_fit.extend(self.trainer.callbacks))
     own = package.Callback()
     trainer = make_runtime("Trainer", namespace, callbacks=[own], max_steps=1)
     trainer.fit(net, batches())
-    added, second = during_fit
-    assert second is own
+    first, added = during_fit
+    assert first is own
     assert isinstance(added, package.Callback)
     assert not hasattr(added, "losses")
     net.exchange.shift(torch.ones(1))
@@ -529,9 +528,10 @@ def test_gan_with_halos_is_exact_with_suggested_fix(rank: int, world_size: int) 
 
 @pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3)
+@needs_model_parallel
 def test_tensor_parallelism_requires_mesh_axis(world_size: int) -> None:
     net = make_net(configure_model=lambda self: None)
-    trainer = make_runtime("Trainer", strategy=ModelParallelStrategy())
+    trainer = make_runtime("Trainer", strategy=strategies.ModelParallelStrategy())
     with pytest.raises(ContextError, match="Pass mesh_axis='data_parallel'"):
         trainer.fit(net, batches())
     assert LightningAdapter(trainer, mesh_axis="data_parallel").context().size == 1

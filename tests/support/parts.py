@@ -20,6 +20,7 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Graph, LocalParts, Mesh, Ring, independent_replicas, rank_local
 from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
+from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, if_accepted
 
 CLIP = 0.02
 ACCUMULATE = 2
@@ -154,7 +155,7 @@ class Classes(Experts):
 class Stages(Experts):
     """A pipeline without shared parameters. Rank 1 has none at all, and rank 2 has two layers."""
 
-    topology = partial(Ring, periodic=False)
+    topology = staticmethod(partial(Ring, periodic=False))
     names = ("stage*",)
 
     def build(self, model: Any, rank: int, _size: int) -> None:
@@ -307,6 +308,10 @@ class _Hooks:
         if not list(self.children()):
             self.job.build(self, self.global_rank, self.trainer.world_size)
 
+    def on_load_checkpoint(self: Any, _checkpoint: object) -> None:
+        if LOADS_BEFORE_CONFIGURE_MODEL and self._trainer is not None:
+            self.configure_model()
+
     def training_step(self: Any, x: Tensor) -> Any:
         return self.job.loss(self, x, self.exchange)
 
@@ -396,7 +401,9 @@ def check_life_cycle(
 
     resumed = kind(job)
     trainer = make_trainer(max_epochs=2, **options)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
+    trainer.fit(
+        resumed, loader(rank), ckpt_path=path, **if_accepted(trainer.fit, weights_only=True)
+    )
     expected = clipped_reference(job, size).fit(2)
     assert_same(resumed.state_dict(), expected.state(rank))
     trainer.test(resumed, loader(rank))

@@ -1,0 +1,48 @@
+"""The features that the tests use, and that the oldest supported Lightning lacks."""
+
+from __future__ import annotations
+
+import inspect
+from pathlib import PosixPath
+from typing import Any
+
+import lightning
+import lightning.pytorch as pl
+import pytest
+import torch
+
+HAS_MODEL_PARALLEL = hasattr(pl.strategies, "ModelParallelStrategy")
+HAS_WEIGHT_AVERAGING = hasattr(pl.callbacks, "EMAWeightAveraging")
+LOADS_BEFORE_CONFIGURE_MODEL = lightning.__version__.startswith("2.1.")
+FabricModelParallel: Any = getattr(lightning.fabric.strategies, "ModelParallelStrategy", None)
+MixedPrecision: Any = (
+    getattr(pl.plugins, "MixedPrecision", None) or vars(pl.plugins)["MixedPrecisionPlugin"]
+)
+
+needs_model_parallel = pytest.mark.skipif(
+    not HAS_MODEL_PARALLEL, reason="this Lightning has no ModelParallelStrategy"
+)
+needs_weight_averaging = pytest.mark.skipif(
+    not HAS_WEIGHT_AVERAGING, reason="this Lightning has no WeightAveraging"
+)
+
+
+def if_accepted(function: Any, **options: Any) -> dict[str, Any]:
+    """Return those of the keyword arguments that a function has in this Lightning."""
+    parameters = inspect.signature(function).parameters
+    return {name: value for name, value in options.items() if name in parameters}
+
+
+needs_save_on_exception = pytest.mark.skipif(
+    not if_accepted(pl.callbacks.ModelCheckpoint, save_on_exception=True),
+    reason="this Lightning has no ModelCheckpoint(save_on_exception=)",
+)
+_TRUSTS_CHECKPOINTS = if_accepted(pl.Trainer.fit, weights_only=False)
+needs_trusted_checkpoints = pytest.mark.skipif(
+    not _TRUSTS_CHECKPOINTS,
+    reason="this Lightning has no fit(weights_only=), so it cannot load SWA's state",
+)
+
+if not _TRUSTS_CHECKPOINTS:
+    # Such a release saves a checkpoint's directory as a Path, which torch.load would refuse.
+    torch.serialization.add_safe_globals([PosixPath])
