@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from torch import Tensor
+    from torch._C._distributed_c10d import Store
     from torch._dynamo.types import DynamoCallback
     from torch.autograd.graph import Node
 
@@ -351,10 +352,9 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     """
     name = "aten::_has_compatible_shallow_copy_type"
     key = "PythonTLSSnapshot"
+    original: Callable[..., Any] = _has_compatible_shallow_copy_type
     if hasattr(torch.library, "get_kernel"):
         original = torch.library.get_kernel(name, key).call_boxed
-    else:
-        original = _has_compatible_shallow_copy_type
 
     def check(keys: Any, x: Tensor, y: Tensor) -> Any:
         if isinstance(x, cls) != isinstance(y, cls):
@@ -566,7 +566,7 @@ def process_groups() -> Collection[dist.ProcessGroup]:
     return dist.distributed_c10d._world.pg_map
 
 
-def default_store() -> dist.Store:
+def default_store() -> Store:
     """Return the store of the default group. torch 2.8 lacks ``ProcessGroup.get_group_store``."""
     return dist.distributed_c10d._get_default_store()
 
