@@ -84,7 +84,7 @@ def check_fsdp2(runtime: str, recipe: Recipe, monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(RecipeModule, "configure_model", lambda self: shard_layers(self.net))
         check(runtime, recipe, strategy=strategies.ModelParallelStrategy(**sizes))
     elif runtime == "fabric":
-        strategy = fabric_strategies.ModelParallelStrategy(shard_layers, **sizes)
+        strategy = fabric_strategies.ModelParallelStrategy(shard_layers, **sizes)  # type: ignore[attr-defined]
         check(runtime, recipe, strategy=strategy)
     else:
         check(runtime, recipe, wrap=shard_layers)

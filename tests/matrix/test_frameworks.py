@@ -161,7 +161,7 @@ def train_sharded(runtime: str, recipe: Recipe) -> Weights:
         return torch_loop(adapter, recipe, lambda net: shard(net, mesh))
     sizes: dict[str, Any] = {"data_parallel_size": 2, "tensor_parallel_size": 2}
     if runtime == "fabric":
-        fabric_strategy = fabric_strategies.ModelParallelStrategy(shard, **sizes)
+        fabric_strategy = fabric_strategies.ModelParallelStrategy(shard, **sizes)  # type: ignore[attr-defined]
         fabric = make_fabric(recipe, strategy=fabric_strategy)
         fabric.launch()
         actual = fabric_loop(fabric, recipe, mesh_axis=DATA)

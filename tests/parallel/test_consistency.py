@@ -49,7 +49,7 @@ def test_all_ranks_continue_with_the_random_numbers_of_the_first(
         return [torch.randn(()).item(), np.random.randn(), random.gauss(0, 1)]
 
     def prepare(seed: int) -> None:
-        seed_everything(seed, verbose=False)
+        seed_everything(seed)
         for _ in range(draws_before + seed):
             draw()
 

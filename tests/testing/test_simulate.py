@@ -149,7 +149,7 @@ class Endless(torch.nn.Module):
 class EndlessFunction(torch.autograd.Function):
     @staticmethod
     def forward(_ctx: object, x: torch.Tensor) -> object:
-        return EndlessFunction.apply(x)
+        return EndlessFunction.apply(x)  # type: ignore[no-untyped-call]
 
 
 class EndlessTensor(torch.Tensor):
@@ -160,7 +160,7 @@ class EndlessTensor(torch.Tensor):
 
 RECURSIONS: dict[str, Callable[[], object]] = {
     "module": Endless(),
-    "autograd function": lambda: EndlessFunction.apply(torch.ones(1)),
+    "autograd function": lambda: EndlessFunction.apply(torch.ones(1)),  # type: ignore[no-untyped-call]
     "tensor subclass": lambda: torch.add(EndlessTensor(), 1),
     "only in C": lambda: json.loads("[" * 10**6),
 }
