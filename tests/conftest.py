@@ -15,7 +15,7 @@ import pytest
 import torch._dynamo
 import torch._inductor.pattern_matcher
 import torch.distributed as dist
-import torch.distributed.checkpoint.state_dict  # noqa: F401
+import torch.distributed.checkpoint.state_dict
 from hypothesis import settings
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
