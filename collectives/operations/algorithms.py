@@ -17,6 +17,7 @@ If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, th
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, TypeVar
 
@@ -291,7 +292,7 @@ def transposed(rows: Sequence[Sequence[T]], num_columns: int) -> list[list[T]]:
 def resized(x: Tensor, dim: int, length: int) -> Spec:
     """Return the spec of ``x`` with another size in one dimension."""
     shape = list(x.shape)
-    shape[dim] = length
+    shape[operator.index(dim)] = length  # In torch 2.8, Dynamo cannot assign at a symbolic index.
     return Spec(tuple(shape), x.dtype)
 
 
@@ -482,6 +483,8 @@ def _unstack(leaves: Leaves) -> Parts:
 
 
 def _concatenate(blocks: Parts, dim: int) -> Leaves:
+    if len(blocks) == 0:  # In torch 2.8, Dynamo takes a zip of nothing to be endless.
+        return []
     by_leaf = zip(*blocks, strict=True)
     return [_cat(pieces, dim) for pieces in by_leaf]
 
