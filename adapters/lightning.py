@@ -43,7 +43,7 @@ from .lightning_callback import (
     find_trainer,
     install_callback,
 )
-from .lightning_state import count_evaluation_batches, read_context, running_loaders
+from .lightning_state import count_evaluation_batches, is_running, read_context, running_loaders
 from .lightning_strategy import extend_trainer
 
 if TYPE_CHECKING:
@@ -253,6 +253,7 @@ class LightningAdapter:
         callback = install_callback(trainer)
         for exchange in list(self._exchanges):
             callback.tracker.track(exchange)
+        callback.end_previous_batch(trainer)
         return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
 
     def adopt(self, parts: LocalParts) -> None:
@@ -322,7 +323,7 @@ class LightningAdapter:
     def _running_trainer(self) -> Any:
         """Return the Trainer if it is in ``fit``, ``validate``, ``test`` or ``predict``."""
         trainer = self._find_trainer()
-        if trainer is None or trainer.state.status != "running":
+        if not is_running(trainer):
             return None
         return trainer
 
@@ -360,7 +361,7 @@ def _start_run(module: Any, configure: Callable[[], object]) -> object:
 
 
 def _evaluates_on_one_device(trainer: Any) -> bool:
-    return trainer.world_size == 1 and trainer.state.fn in ("validate", "test", "predict")
+    return trainer.world_size == 1 and is_running(trainer) and trainer.state.fn != "fit"
 
 
 def _check_not_too_late(trainer: Any, parts: LocalParts) -> None:

@@ -7,7 +7,8 @@ does not. A run that stops before that is correct.
 
 A run that goes on may be correct too, because DDP needs only equally many steps. So the ranks raise
 if one is about to save a checkpoint or to end ``fit`` without the others. Otherwise, they warn and
-train on in different epochs, and from then on check only for those two events.
+train on in different epochs. From then on, they check only for the end of ``fit``, and for a
+checkpoint at the end of an epoch.
 """
 
 from __future__ import annotations
@@ -220,8 +221,9 @@ class EvenBatches:
         if self._trainer.is_global_zero:
             warnings.warn(
                 f"fit: {self._describe(progress)}. That works if the ranks take equally many steps,"
-                " and do not communicate in a validation or at the end of an epoch that only some"
-                f" have reached. If the job now hangs, {_REMEDY}",
+                " and do not communicate or save in a validation or at the end of an epoch that"
+                " only some have reached. A scheduler that counts epochs makes their weights"
+                f" differ. To keep the ranks together, {_REMEDY}",
                 stacklevel=1,
             )
 

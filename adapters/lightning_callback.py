@@ -22,6 +22,7 @@ from . import lightning_safeguards
 from .lightning_figures import Figures
 from .lightning_safeguards import Safeguards, optimizes_something
 from .lightning_signals import DeferredSignals
+from .lightning_state import is_running
 from .lightning_strategy import continue_alone, extend_trainer, is_plain_ddp
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ _log = logging.getLogger("collectives")
 def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
     """Stand in for the module's method of this name, which is the first hook of every run."""
     trainer = find_trainer(module)
-    if trainer is not None and trainer.state.status == "running":
+    if is_running(trainer):
         _remove_callback(trainer)  # An exchange in teardown() may have left one behind.
         install_callback(trainer)
         parts = find_parts(module)
@@ -203,6 +204,11 @@ def _evaluation_loop(trainer: Any) -> Any:
     return getattr(trainer, f"{trainer.state.fn.value}_loop")
 
 
+def _count_started_batches(trainer: Any) -> int:
+    count: int = trainer.fit_loop.epoch_loop.batch_progress.total.ready
+    return count
+
+
 def _find_profiler(
     trainer: Any, package: ModuleType
 ) -> Callable[[str], AbstractContextManager[object]] | None:
@@ -234,6 +240,7 @@ class ExchangeHooks:
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._package = package
         self._latest_evaluation = _EvaluationBatch(started=0, position=())
+        self._started_batches = _count_started_batches(trainer)
         self.tracker = Tracker(_find_profiler(trainer, package))
         self.safeguards = Safeguards(trainer)
         self.signals: DeferredSignals | None = None
@@ -340,11 +347,19 @@ class ExchangeHooks:
 
     # ---- batches ---------------------------------------------------------------------------------
 
-    def on_train_batch_start(
-        self, _trainer: Any, _module: Any, _batch: Any, batch_idx: int
-    ) -> None:
+    def end_previous_batch(self, trainer: Any) -> None:
+        """Drop the unjoined exchanges, once per training batch.
+
+        Each exchange calls this too, because it may be in a callback that comes before this one.
+        """
+        started = _count_started_batches(trainer)
+        if started != self._started_batches:
+            self._started_batches = started
+            self.tracker.end_step()
+
+    def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, batch_idx: int) -> None:
         """Free the graphs of a skipped batch, and check that the other ranks have one too."""
-        self.tracker.end_step()
+        self.end_previous_batch(trainer)
         if self.safeguards.batches is not None:
             self.safeguards.batches.start_batch(batch_idx, exchanges=self._has_joined)
         self._figures.start_batch()

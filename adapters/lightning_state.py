@@ -13,9 +13,10 @@ from collectives.integration import GroupChoice, complete_context, find_context,
 def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -> Context:
     """Return the validated context of a Trainer or Fabric, which have the same attributes."""
     device = runtime.strategy.root_device
-    if not dist.is_initialized() and hasattr(runtime.strategy, "process_group_backend"):
-        # The strategy has yet to start its ranks, or they have ended. One that never has a process
-        # group, such as that of XLA, must not be taken for a single rank.
+    # A strategy without a process group, such as that of XLA, must not be taken for a single rank.
+    # Fabric's has no backend. The Trainer's inherits one, but has no group even while it runs.
+    needs_group = hasattr(runtime.strategy, "process_group_backend") and not is_running(runtime)
+    if needs_group and not dist.is_initialized():  # The ranks have yet to start, or have ended.
         return find_context(choice, source=source, hint=hint, device=device)
     reported = Context(
         rank=runtime.global_rank,
@@ -27,6 +28,11 @@ def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -
         source=source,
     )
     return complete_context(reported, choice, hint=hint, strategy=runtime.strategy)
+
+
+def is_running(runtime: Any) -> bool:
+    """Return whether this is a Trainer in ``fit``, ``validate``, ``test`` or ``predict``."""
+    return hasattr(runtime, "state") and runtime.state.status == "running"
 
 
 def running_loaders(trainer: Any) -> list[object]:

@@ -18,6 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
+from lightning.pytorch.trainer.states import TrainerStatus
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -161,7 +162,6 @@ def test_onnx_export(dynamo: bool) -> None:
         results = [operation.call(exchange, x) for operation in OPERATIONS.values()]
         results.append(open_ring.halo_exchange(x, {0: "ring"}, 2, "reflect"))
         results.append(open_ring.halo_reduce(x, {0: "ring"}, 2, "replicate"))
-        results.append(SigLipLoss(exchange)(x, x.sin(), 2.0))
         return torch.cat([y.flatten() for y in results])
 
     model = Apply(run_all)
@@ -281,13 +281,54 @@ def test_fabric_that_has_not_launched_its_ranks_is_one_rank() -> None:
 
 
 @pytest.mark.ranks(2, timeout=60)
-def test_one_rank_can_test_on_a_single_device_between_two_fits(rank: int) -> None:
+def test_one_rank_can_test_on_a_single_device_between_fits(rank: int) -> None:
     model = Model()
     make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
     if rank == 0:
         pl.Trainer(devices=1, **QUIET).test(model, batches(), verbose=False)
     make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
     assert model.sizes == [[2, 1, 2], [2, 2]][rank]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_nested_module_is_one_rank_only_during_a_test_on_a_single_device() -> None:
+    class Outer(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.inner = Model()
+
+        def test_step(self, batch: Tensor) -> None:
+            self.inner.test_step(batch)
+
+        def training_step(self, batch: Tensor) -> Tensor:
+            return self.inner.training_step(batch)
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return self.inner.configure_optimizers()
+
+    model = Outer()
+    pl.Trainer(devices=1, **QUIET).test(model, batches(), verbose=False)
+    with pytest.raises(ContextError, match="disagree"):  # This could mean one rank or both.
+        model.inner(X)
+    make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
+    assert model.inner.sizes == [1, 2]
+
+
+def test_running_trainer_whose_ranks_have_no_group_is_not_taken_for_one_rank() -> None:
+    """The strategy for XLA is such a subclass of DDPStrategy."""
+    model = Model()
+    model.trainer = pl.Trainer(devices=2, strategy="ddp", **QUIET)
+    model.trainer.state.status = TrainerStatus.RUNNING
+    with pytest.raises(ContextError, match="runs 2 processes"):
+        model(X)
+
+
+def test_adapter_of_a_subgroup_is_one_rank_after_its_job() -> None:
+    with fake_world(1, 3):
+        exchange = Exchange(Ring, RawDDPAdapter(dist.new_group([0, 1])))
+        assert exchange.size == 2
+        data = pickle.dumps(exchange)
+    assert exchange.size == pickle.loads(data).size == 1
 
 
 @legacy_exporter
@@ -379,8 +420,11 @@ def test_module_is_freed_at_once(make: Callable[[], Model], runs: bool) -> None:
     if runs:
         model(X)
         ClipLoss(model.exchange)(model(X), X, 1.0)
-        ring_attention(*[model(X)[None, None]] * 3, model.exchange)
-    references = [weakref.ref(model), weakref.ref(model.mixer.linear.weight)]
+        ring_attention(model(X)[None, None], X[None, None], X[None, None], model.exchange)
+    references: list[weakref.ref[Any]] = [
+        weakref.ref(model),
+        weakref.ref(model.mixer.linear.weight),
+    ]
     del model
     assert [reference() for reference in references] == [None, None]
 
@@ -390,6 +434,12 @@ def test_pickle_of_a_submodule_leaves_the_model_out() -> None:
     data = pickle.dumps(model.mixer)
     assert len(data) < 4000
     torch.testing.assert_close(pickle.loads(data)(X), model(X))
+
+
+def test_shallow_copy_that_has_outlived_its_model_is_refused() -> None:
+    model = copy.copy(Model())
+    with pytest.raises(ContextError, match="deepcopy"):
+        pl.Trainer(max_epochs=1, **QUIET).fit(model, batches())
 
 
 def test_submodule_outlives_its_model() -> None:

@@ -25,7 +25,7 @@ from ..engine.envelope import ANY_FORWARD
 from ..engine.messages import Spec, spec_of
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
-from ..utils.compiler import specialize
+from ..utils.compiler import is_jit_tracing, specialize
 from ..utils.torch_internals import assume_constant_result, inside_backward
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
@@ -80,7 +80,7 @@ def _deserialize(text: str) -> _Constants:
 @assume_constant_result
 def _is_exporting() -> bool:
     # When traced, is_exporting() is also true under torch.compile in torch 2.9.
-    return torch.compiler.is_exporting() or torch.jit.is_tracing()
+    return torch.compiler.is_exporting() or is_jit_tracing()
 
 
 def _as_tuples(plan: Plan) -> tuple[object, ...]:

@@ -137,13 +137,14 @@ class Endpoint:
         if attach is not None and owner is not None:
             attach(owner)
 
-    def unbind_unless(self, *, is_single: bool, device: torch.device) -> None:
-        """Ask the adapter again at the next use, unless the binding fits a run that starts."""
-        bound = self._bound
-        if bound is None:
-            return
-        if (bound.size == 1) != is_single or bound.device != device:
-            self._bound = None
+    @property
+    def bound(self) -> Communicator | None:
+        """The communicator of the latest binding, if there is one. Reading this does not bind."""
+        return self._bound
+
+    def unbind(self) -> None:
+        """Ask the adapter again at the next use."""
+        self._bound = None
 
     def note_read(self, line: object) -> None:
         """Remember a line that may keep the rank or the size, if these may yet change."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+import torch.distributed as dist
 
 from ..autograd.join import join
 from ..errors import ContextError, ExchangeClosed, ExchangeError
@@ -49,6 +52,7 @@ class Tracker:
     ) -> None:
         self._profiler = profiler
         self._communicators: list[Communicator] = []
+        self._alone: WeakSet[Exchange] = WeakSet()
         self._meter = Meter()
         self._swapped_leaf: tuple[Tensor, Tensor] | None = None
 
@@ -66,6 +70,7 @@ class Tracker:
         except (ExchangeClosed, ContextError):
             return
         if communicator.is_alone:
+            self._alone.add(exchange)
             return
         if communicator not in self._communicators:
             self._communicators.append(communicator)
@@ -183,6 +188,10 @@ class Tracker:
 
     def close(self) -> None:
         """End the step, remove the profiler and stop tracking. The Exchange objects stay open."""
+        if dist.is_initialized():  # The loop has run on one rank of a job, which now goes on.
+            for exchange in self._alone:
+                exchange.endpoint.unbind()
+        self._alone.clear()
         self.end_step()
         for communicator in self._usable_communicators():
             communicator.profiler = None
@@ -206,4 +215,8 @@ def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> N
         world_size: The number of processes of the run that starts.
         device: The device of this process in that run.
     """
-    exchange.endpoint.unbind_unless(is_single=world_size == 1, device=device)
+    bound = exchange.endpoint.bound
+    if bound is None:
+        return
+    if (bound.size == 1) != (world_size == 1) or bound.device != device:
+        exchange.endpoint.unbind()

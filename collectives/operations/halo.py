@@ -22,7 +22,7 @@ from torch import Tensor
 
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer, find_group
-from ..utils.compiler import is_tracing, specialize
+from ..utils.compiler import is_jit_tracing, is_tracing, specialize
 from ..utils.memory import storage_address
 from ..utils.precision import HALF_DTYPES, cat, upcast
 from ..utils.reporting import rank_error
@@ -217,7 +217,7 @@ def _reduce_edges(exchange: Exchange, padded: Tensor, halo: _Halo, dtype: torch.
 def _add_to_rows(total: Tensor, rows: Tensor, dim: int, *, start: int) -> Tensor:
     """Add ``rows`` to as many rows of ``total``, in place if that is possible, and return it."""
     count = rows.shape[dim]
-    if torch.jit.is_tracing():  # The ONNX exporter that traces would lose a change of a view.
+    if is_jit_tracing():  # The ONNX exporter that traces would lose a change of a view.
         first, middle, last = total.split([start, count, total.shape[dim] - start - count], dim)
         return cat([first, middle + rows, last], dim)
     total.narrow(dim, start, count).add_(rows)

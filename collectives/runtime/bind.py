@@ -97,13 +97,11 @@ class GroupChoice:
         Raises:
             ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
         """
+        if default_group() is None:
+            return None  # Without the default group, there is no other.
         if self.group is None:
-            if default_group() is None:
-                return None
             return _mesh_group(strategy, self.mesh_axis)
         group = self.group() if callable(self.group) else self.group
-        if group is None and default_group() is None:
-            return None  # A single-process run has no process groups.
         if not _is_group(group):
             raise ContextError(
                 f"group=: expected the function to return a ProcessGroup, got {group!r}. Create"
@@ -293,7 +291,7 @@ def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = 
         return reported
     default = default_group()
     group = choice.find(strategy)
-    if default is None and group is None:
+    if default is None:
         _check_single_process(reported, hint)
         return reported
     _Process.has_had_group = True

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 import torch.distributed as dist
 
-from ..utils.torch_internals import new_private_group
+from ..utils.torch_internals import errors_of_private_group, new_private_group
 from . import Message, PayloadTransport, Work
 
 if TYPE_CHECKING:
@@ -75,7 +75,8 @@ class DeviceTransport:
         self._group_reference = weakref.ref(group)
         self._last_works: Sequence[_StreamWork] = ()
         # The first operation on an NCCL group must involve all of its ranks.
-        dist.all_reduce(torch.zeros(1, device=device), group=group)
+        with errors_of_private_group():
+            dist.all_reduce(torch.zeros(1, device=device), group=group)
 
     @property
     def _group(self) -> ProcessGroup:
@@ -121,6 +122,7 @@ class DeviceTransport:
                 while not work.is_completed() and time.monotonic() < deadline:
                     time.sleep(_EXIT_POLL_INTERVAL)
 
+    @errors_of_private_group()
     def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
         """Post a native collective on contiguous tensors, without modifying ``source``.
 

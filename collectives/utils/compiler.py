@@ -65,9 +65,14 @@ def runs_on_host(function: F) -> F:
     return hide_from_dynamo(function, reason)
 
 
+def is_jit_tracing() -> bool:
+    """Return whether ``torch.jit.trace`` is recording, as in the older exporter for ONNX."""
+    return bool(torch.jit.is_tracing())  # type: ignore[attr-defined, no-untyped-call]
+
+
 def is_tracing() -> bool:
     """Return whether ``torch.compile``, ``torch.export`` or ``torch.jit.trace`` is recording."""
-    return torch.compiler.is_compiling() or torch.jit.is_tracing()
+    return torch.compiler.is_compiling() or is_jit_tracing()
 
 
 def specialize(value: T) -> T:

@@ -10,6 +10,8 @@ import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..errors import ContextError
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -25,6 +27,11 @@ class _InterceptedMethod:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         target = self.target()
+        if target is None:
+            raise ContextError(
+                f"{self.name}: this is a shallow copy of an object that has been freed; create it"
+                " with copy.deepcopy instead"
+            )
         original = self.previous
         if original is None:
             original = partial(getattr(type(target), self.name), target)

@@ -635,6 +635,17 @@ def new_private_group(
 
 
 @contextmanager
+def errors_of_private_group() -> Iterator[None]:
+    """Raise a backend's error, which torch's logger hides when it fails to look the group up."""
+    try:
+        yield
+    except ValueError as error:
+        if isinstance(error.__context__, RuntimeError):
+            raise error.__context__ from None
+        raise
+
+
+@contextmanager
 def _default_group_unbound() -> Iterator[None]:
     """Hide the default group's device, or a new group would be split from it by all ranks."""
     group = dist.distributed_c10d._get_default_group()

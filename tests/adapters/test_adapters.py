@@ -280,7 +280,7 @@ def test_exchange_that_has_run_without_a_group_also_runs_in_a_forked_worker() ->
 
 def test_exchange_rebinds_after_init_process_group() -> None:
     exchange, alone = (Exchange(Ring, RawDDPAdapter(alone=alone)) for alone in (False, True))
-    assert exchange.all_gather(1) == alone.all_gather(1) == [1]
+    assert exchange.all_gather([1]) == alone.all_gather([1]) == [1]
     with fake_world(1, 3):
         assert (exchange.size, alone.size) == (3, 1)
 

@@ -21,7 +21,7 @@ import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer, strategies
-from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
@@ -619,3 +619,27 @@ def test_call_on_one_rank_is_not_taken_for_a_skipped_backward(rank: int) -> None
         make_runtime("Trainer").fit(make_net(training_step=training_step), batches())
     assert "join" not in str(caught.value)
     assert "".join(traceback.format_exception(caught.value)).count("Traceback") == 1
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_exchange_in_an_earlier_callback_is_joined(rank: int) -> None:
+    class Model(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.weight = nn.Parameter(torch.ones(()))
+            self.exchange = Exchange(Ring, LightningAdapter(self))
+            self.received = torch.zeros(())
+
+        def training_step(self, _batch: object) -> Tensor:
+            return self.weight + (self.received if rank == 0 else 0)
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=1)
+
+    def shift(_trainer: Trainer, module: Model, *_: object) -> None:
+        module.received = module.exchange.shift(4 * module.weight)
+
+    model = Model()
+    callback = LambdaCallback(on_train_batch_start=shift)
+    make_runtime("Trainer", max_epochs=1, callbacks=[callback]).fit(model, batches())
+    assert model.weight == 1 - len(batches()) * (1 + 1 + 4) / 2

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from collectives.transport import Message
 from collectives.transport.device import MAX_BATCH_SIZE, split_into_batches
-from collectives.utils.torch_internals import new_private_group
+from collectives.utils.torch_internals import errors_of_private_group, new_private_group
 
 
 def test_batches_of_all_ranks_complete_without_deadlock() -> None:
@@ -66,3 +66,12 @@ def test_private_group_does_not_change_the_names_of_later_groups(rank: int, tmp_
         count = torch.ones(1)
         dist.all_reduce(count, group=group)
         assert count == 3
+
+
+@pytest.mark.ranks(1)
+def test_error_on_a_private_group_is_that_of_its_backend(tmp_path: Path) -> None:
+    store = dist.FileStore(str(tmp_path / "store"))  # type: ignore[attr-defined]
+    assert dist.group.WORLD is not None
+    private = new_private_group(dist.group.WORLD, "gloo", store, "private", timedelta(seconds=10))
+    with pytest.raises(RuntimeError, match="root rank"), errors_of_private_group():
+        dist.broadcast(torch.ones(1), group=private, group_src=5)
