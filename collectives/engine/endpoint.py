@@ -126,8 +126,9 @@ class Endpoint:
         if self.read_alone_at and context.size > 1:
             warnings.warn(
                 f"{self.read_alone_at} has read the rank, size or topology of {self} before there"
-                f" was a process group, and got those of a single rank {at_rank(context)}. If it"
-                " has kept them, read them later, for example in setup() or configure_model()",
+                " was a process group, and got those of a single rank. Now there are several"
+                f" {at_rank(context)}. If that code has kept the values, read them later, for"
+                " example in setup() or configure_model()",
                 stacklevel=2,
             )
             self.read_alone_at = ""
@@ -148,7 +149,7 @@ class Endpoint:
 
     def note_read(self, line: object) -> None:
         """Remember a line that may keep the rank or the size, if these may yet change."""
-        if self.communicator.is_alone and not self.read_alone_at:
+        if not self.read_alone_at and self.communicator.is_alone and not dist.is_initialized():
             self.read_alone_at = str(line)
 
     def close(self, error: BaseException | None = None) -> None:

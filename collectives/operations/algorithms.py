@@ -433,7 +433,7 @@ def _replicate(leaves: Leaves, count: int) -> Parts:
     aliases = []
     for leaf in leaves:
         source = leaf
-        if leaf.requires_grad:
+        if leaf.requires_grad and count > 1:
             # The view makes autograd sum the gradients of the aliases before it adds those of other
             # uses, so that the sum is bitwise identical on all ranks.
             source = leaf.view_as(leaf)

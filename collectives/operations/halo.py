@@ -228,12 +228,12 @@ def _pad_differentiably(exchange: Exchange, x: Tensor, halos: Sequence[_Halo]) -
     """Pad ``x`` so that the backward pass rounds fp16 and bf16 gradients only once."""
     dtype = x.dtype
     *earlier, last = halos
-    # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
-    has_corners = len(halos) > 1
-    edges_overlap = last.before + last.after > x.shape[last.dim]
-    in_several_halos = has_corners or last.mirrors or edges_overlap
-    if in_several_halos and torch.is_grad_enabled():
-        x = upcast(x)
+    if dtype in HALF_DTYPES and torch.is_grad_enabled():
+        # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
+        has_corners = len(halos) > 1
+        edges_overlap = last.before + last.after > x.shape[last.dim]
+        if has_corners or last.mirrors or edges_overlap:
+            x = upcast(x)
     for halo in earlier:
         x = cat(_exchange_edges(exchange, x, halo), halo.dim)
     # The gradients of the last halos are not sums yet, so they need no extra precision.
@@ -259,11 +259,13 @@ def _exchange_edges(
     after = halo.after
     size = x.shape[dim]
     unsent_rows = size - before - after
-    if unsent_rows >= 0:
+    # A comparison of a dynamic size would restrict the inputs of an exported model.
+    is_exported = exchange.endpoint.communicator.is_alone and is_tracing()
+    if not is_exported and unsent_rows >= 0:
         # The backward of split allocates one full-size gradient; narrow allocates one per slice.
         first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)
         pieces = [first_rows, middle, last_rows]
-    else:  # Some rows go to both neighbors.
+    else:  # Some rows may go to both neighbors.
         first_rows = x.narrow(dim, 0, after)
         last_rows = x.narrow(dim, size - before, before)
         pieces = [x]

@@ -15,7 +15,7 @@ from ..engine.messages import STANDARD_DTYPES, Spec, differentiable, spec_of
 from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError
 from ..topology.group import whole_group
-from ..utils.compiler import runs_on_host, specialize
+from ..utils.compiler import is_tracing, runs_on_host, specialize
 from ..utils.precision import with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward
@@ -184,6 +184,8 @@ class CollectiveCall:
         """Return, for each Python value, its counterpart on each participant."""
         if not self.values:
             return []
+        if self._exchange.endpoint.communicator.is_alone and is_tracing():
+            return [[value] for value in self.values]  # A dynamic size could not be encoded.
         return self._gather_values()
 
     @runs_on_host

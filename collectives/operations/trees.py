@@ -236,7 +236,13 @@ def _is_plain(node: Any, depth: int) -> bool:
 
 def _is_scalar(node: object) -> bool:
     # A subclass, such as an enum, would silently arrive as its base class.
-    is_builtin = type(node) in (bool, int, float, str)
+    is_builtin = type(node) in (
+        bool,
+        int,
+        float,
+        str,
+        torch.SymInt,
+    )  # The last is an exported size.
     return is_builtin or isinstance(node, _NUMPY_SCALARS)
 
 
