@@ -18,7 +18,7 @@ direction, in which the Trainer's events reach the Exchange, starts in ``lightni
 
 from __future__ import annotations
 
-from copy import copy
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet, ref
 
@@ -47,7 +47,7 @@ from .lightning_state import count_evaluation_batches, is_running, read_context,
 from .lightning_strategy import extend_trainer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     import torch
     from torch.distributed import ProcessGroup
@@ -60,7 +60,7 @@ _TRAINER_HINT = (
     "Use the exchange in setup() or later, and set the Trainer's devices= and strategy= to match"
     " the launched processes"
 )
-_ADAPTERS = "_exchange_adapters"  # The attribute of a module that holds its _Adapters.
+_ANCHOR = "_exchange_anchor"  # The attribute of a module that holds its _Anchor.
 _FABRIC_HINT = "Call fabric.launch() before the first exchange"
 
 
@@ -134,8 +134,6 @@ class LightningAdapter:
             than one of ``group``, ``mesh_axis`` and ``alone`` is given.
     """
 
-    _reference: ref[Any] | None = None  # To the module. Its _Adapters set this, also in a copy.
-
     def __init__(
         self,
         module_or_trainer: _LightningModule | _LightningTrainer,
@@ -146,9 +144,10 @@ class LightningAdapter:
     ) -> None:
         check_lightning_version(module_or_trainer, "LightningAdapter")
         self._trainer: Any = None  # It is Any because Lightning is not imported.
+        self._link = _Link()
         if is_instance(module_or_trainer, "LightningModule"):
-            adapters = vars(module_or_trainer).setdefault(_ADAPTERS, _Adapters(module_or_trainer))
-            adapters.add(self)
+            anchor = _Anchor(module_or_trainer, self._link)
+            self._link = vars(module_or_trainer).setdefault(_ANCHOR, anchor).link
         elif has_attributes(module_or_trainer, "strategy", "global_rank", "current_epoch"):
             self._trainer = module_or_trainer
         else:
@@ -158,15 +157,12 @@ class LightningAdapter:
                 " RawDDPAdapter"
             )
         self._choice = GroupChoice(group, mesh_axis=mesh_axis, alone=alone)
-        self._exchanges: WeakSet[Exchange] = WeakSet()
         self._request_callback()
 
     @property
     def _module(self) -> Any:
         """The LightningModule, unless the adapter was given a Trainer or has outlived it."""
-        if self._reference is None:
-            return None
-        return self._reference()
+        return self._link.module()
 
     def _request_callback(self) -> None:
         """Have the callback added to every later run of the Trainer, and to the current one."""
@@ -183,15 +179,13 @@ class LightningAdapter:
         """Return ``self``, unless the module is being copied too."""
         if self._module is None or id(self._module) not in memo:
             return self
-        return copy(self)
+        copied = LightningAdapter.__new__(LightningAdapter)
+        vars(copied).update(deepcopy(vars(self), memo))
+        return copied
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the module, and the state that is only valid in this process."""
-        return {"_trainer": None, "_choice": self._choice}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state)
-        self._exchanges = WeakSet()
+        """Exclude the Trainer, which is only valid in this process."""
+        return {**self.__dict__, "_trainer": None}
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.
@@ -222,7 +216,7 @@ class LightningAdapter:
         Raises:
             ContextError: If the module has rank-local parts, but is inside another LightningModule.
         """
-        self._exchanges.add(exchange)
+        self._link.exchanges.add(exchange)
         trainer = self._running_trainer()
         if trainer is None:
             return
@@ -251,7 +245,7 @@ class LightningAdapter:
         # Each run has a new callback, and the Tuner replaces all callbacks for a while. So the
         # current one may not yet know the Exchange objects that were attached earlier.
         callback = install_callback(trainer)
-        for exchange in list(self._exchanges):
+        for exchange in list(self._link.exchanges):
             callback.tracker.track(exchange)
         callback.end_previous_batch(trainer)
         return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
@@ -328,25 +322,29 @@ class LightningAdapter:
         return trainer
 
 
-class _Adapters:
-    """The adapters of a module, which this object gives a weak reference to that module.
+class _Link:
+    """The weak references that the adapters of a module share. A copy or a pickle has none."""
 
-    Only the module holds this object. The module is therefore part of a pickle or of a deep copy
-    only if it is in there anyway, and never because a submodule holds an Exchange.
-    """
-
-    def __init__(self, module: object, adapters: Iterable[LightningAdapter] = ()) -> None:
-        self._reference = ref(module)
-        self.adapters: WeakSet[LightningAdapter] = WeakSet()
-        for adapter in adapters:
-            self.add(adapter)
-
-    def add(self, adapter: LightningAdapter) -> None:
-        self.adapters.add(adapter)
-        adapter._reference = self._reference
+    def __init__(self) -> None:
+        self.module: Callable[[], Any] = lambda: None
+        self.exchanges: WeakSet[Exchange] = WeakSet()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self._reference(), list(self.adapters))
+        return type(self), ()
+
+
+class _Anchor:
+    """Points a link at the module that holds this object, also in a copy or a pickle of it.
+
+    Nothing else holds this object, so a submodule with an Exchange never takes the module along.
+    """
+
+    def __init__(self, module: object, link: _Link) -> None:
+        self.link = link
+        link.module = ref(module)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.link.module(), self.link)
 
 
 def _start_run(module: Any, configure: Callable[[], object]) -> object:
@@ -354,9 +352,8 @@ def _start_run(module: Any, configure: Callable[[], object]) -> object:
     trainer = find_trainer(module)
     if trainer is not None:
         device = trainer.strategy.root_device
-        for adapter in vars(module)[_ADAPTERS].adapters:
-            for exchange in adapter._exchanges:
-                start_run(exchange, world_size=trainer.world_size, device=device)
+        for exchange in vars(module)[_ANCHOR].link.exchanges:
+            start_run(exchange, world_size=trainer.world_size, device=device)
     return configure_callbacks(module, configure)
 
 

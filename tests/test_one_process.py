@@ -146,7 +146,10 @@ def test_export_has_only_operators_of_torch_and_any_length(name: str, grad: bool
 @legacy_exporter
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_trace_holds_for_other_values_and_lengths(name: str) -> None:
-    traced = torch.jit.trace(Apply(OPERATIONS[name].call), example(0, 2))
+    model = Apply(lambda e, x: OPERATIONS[name].call(e, weight * x))
+    weight = nn.Parameter(torch.ones(()))  # The check of a trace repeats it under no_grad.
+    model.weight = weight
+    traced = torch.jit.trace(model, example(0, 2))
     torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
     x = example(1, 3)
     torch.testing.assert_close(traced(x), OPERATIONS[name].reference([x], 0))
@@ -227,6 +230,18 @@ def test_export_between_ranks_is_refused_until_the_group_is_gone(
 def test_topology_of_a_larger_job_shrinks_to_one_rank(topology: Any, expected: Any) -> None:
     exchange = Exchange(topology, RawDDPAdapter())
     assert exchange.topology == expected
+
+
+@pytest.mark.parametrize("rows", [2, 3, 9])
+def test_export_keeps_a_short_halo_and_a_count_dynamic(rows: int) -> None:
+    def smooth(exchange: Exchange, x: Tensor) -> Tensor:
+        return exchange.halo_exchange(x, {0: "ring"}, 1, "reflect") / exchange.all_reduce(x.size(0))
+
+    model = Apply(smooth, partial(Ring, periodic=False))
+    program = torch.export.export(model, (X,), dynamic_shapes=[{0: torch.export.Dim("rows")}])
+    x = torch.randn(rows, 3)
+    expected = nn.functional.pad(x.T, (1, 1), "reflect").T / rows
+    torch.testing.assert_close(program.module()(x), expected)
 
 
 def test_result_without_a_sender_is_filled() -> None:

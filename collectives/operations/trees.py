@@ -236,14 +236,9 @@ def _is_plain(node: Any, depth: int) -> bool:
 
 def _is_scalar(node: object) -> bool:
     # A subclass, such as an enum, would silently arrive as its base class.
-    is_builtin = type(node) in (
-        bool,
-        int,
-        float,
-        str,
-        torch.SymInt,
-    )  # The last is an exported size.
-    return is_builtin or isinstance(node, _NUMPY_SCALARS)
+    is_builtin = type(node) in (bool, int, float, str)
+    is_dynamic_size = type(node) is torch.SymInt  # torch.export makes these.
+    return is_builtin or is_dynamic_size or isinstance(node, _NUMPY_SCALARS)
 
 
 def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
