@@ -58,8 +58,9 @@ class Pending(Generic[T]):
         self._label = f"{operation} started at {find_call_site()}"
         self._wait: Callable[[], Sequence[Tensor]] | None = wait
         self._build = build
-        # The exchange has copied the other inputs.
-        self._versions = [(x, tensor_version(x)) for x in sent if has_own_version(x)]
+        # The exchange has copied the other inputs and, without a process group, all of them.
+        watched = [] if communicator.is_alone else filter(has_own_version, sent)
+        self._versions = [(x, tensor_version(x)) for x in watched]
         # Checkpoint recomputation may stop early, between the start and the wait.
         self._may_be_dropped = inside_backward()
         self._number = communicator.progress.count

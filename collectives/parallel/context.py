@@ -11,7 +11,7 @@ from ..errors import ArgumentError
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
 from .consistency import comparable_inputs
-from .conversion import Part, find_conversions
+from .conversion import Attachment, find_conversions
 from .data import as_axes
 from .huggingface.fused_loss import check_fusable, fuse_loss
 from .huggingface.model import convert_model
@@ -178,13 +178,13 @@ class _UnshardedMethod(Override):
         return self.conversion.unsharded(self.original, *args, **kwargs)
 
 
-class _EmbeddingHooks(Part):
+class _EmbeddingHooks(Attachment):
     """Makes the part of any model that follows its embedding run on sharded tensors."""
 
     conversion: SequenceConversion
 
     def __init__(self, conversion: SequenceConversion) -> None:
-        conversion.add_part(self)
+        conversion.add_attachment(self)
         self.model_arguments: list[object] = []
 
     def register(self, embedding: nn.Module) -> None:

@@ -79,7 +79,7 @@ def find_conversions(model: nn.Module) -> list[Conversion]:
 
 
 class _NoConversion:
-    """Makes a part that has been copied without its model pass its calls through."""
+    """Makes an attachment that has been copied without its model pass its calls through."""
 
     is_paused = True
 
@@ -87,14 +87,14 @@ class _NoConversion:
         return False
 
 
-class Part:
+class Attachment:
     """An override or a hook that a conversion may put on a submodule of its model.
 
-    A copy or a pickle of a part leaves the conversion out, because that refers to the whole model.
-    If the model is copied too, the copy of its conversion claims the part again.
+    A copy or a pickle of it leaves the conversion out, because that refers to the whole model. If
+    the model is copied too, the copy of its conversion claims the attachment again.
     """
 
-    # A default in the state would not do, because a part may be restored after its conversion.
+    # A default in the state would not do, because this may be restored after its conversion.
     conversion: Any = _NoConversion()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -131,21 +131,21 @@ class Conversion:
         self.operation = operation
         self.is_paused = False
         self._changes: list[Override | RemovableHandle] = []
-        self._parts: list[Part] = []
+        self._attachments: list[Attachment] = []
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        for part in self._parts:
-            part.conversion = self
+        for attachment in self._attachments:
+            attachment.conversion = self
 
     def attach(self) -> None:
         """Mark the model as converted."""
         vars(self.model).setdefault(_CONVERSIONS, []).append(self)
 
-    def add_part(self, part: Part) -> None:
-        """Make this the conversion of a part, also in every copy of the model."""
-        part.conversion = self
-        self._parts.append(part)
+    def add_attachment(self, attachment: Attachment) -> None:
+        """Make this the conversion of an attachment, also in every copy of the model."""
+        attachment.conversion = self
+        self._attachments.append(attachment)
 
     def add_override(self, override: Override) -> None:
         """Put an override in the place of its method, until the conversion is removed."""

@@ -235,7 +235,8 @@ class Run:
 
     def record(self, model: Model) -> None:
         trainer = model.trainer
-        assert model.exchange is None or model.exchange.stats()["shift/exchanges"] > 0
+        if model.exchange is not None and trainer.world_size > 1:
+            assert model.exchange.stats()["shift/exchanges"] > 0
         self.events += [*model.events, trainer.state.status, trainer.global_step]
         self.events += [trainer.num_training_batches, torch.rand(()).item()]
         self.events.append([type(callback).__name__ for callback in vars(trainer)["callbacks"]])

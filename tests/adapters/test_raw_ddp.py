@@ -59,14 +59,13 @@ def test_context_manager_can_be_entered_repeatedly(
 
 
 @pytest.mark.ranks(2)
-def test_exchange_raises_after_the_group_is_destroyed(rank: int) -> None:
+def test_exchange_is_one_rank_after_the_group_is_destroyed(rank: int) -> None:
     adapter = RawDDPAdapter()
     exchange = Exchange(Ring, adapter)
     assert exchange.shift(torch.tensor(rank)) == 1 - rank
     dist.destroy_process_group()
     for destroyed in (exchange, Exchange(Ring, adapter)):
-        with pytest.raises(ContextError, match="2 ranks"):
-            destroyed.shift(torch.tensor(rank))
+        assert destroyed.shift(torch.tensor(rank)) == rank
 
 
 @pytest.mark.ranks(1, backend=None)

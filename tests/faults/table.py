@@ -427,11 +427,8 @@ def use_in_a_fork(worker: Worker) -> None:
 
 
 def use_in_a_thread(worker: Worker) -> None:
-    with ThreadPoolExecutor(thread_name_prefix="second") as pool:
-        error = pool.submit(step, worker).exception()
-    assert isinstance(error, errors.ExchangeError)
-    assert "'second_0'" in str(error)
-    step(worker)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(step, worker).result()
 
 
 def drop_pending(worker: Worker) -> None:

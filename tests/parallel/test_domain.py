@@ -287,7 +287,11 @@ class Classifier(LightningModule):
         model, images, labels = make_job()
         self.data, self.batch_size = TensorDataset(images, labels), len(images) // mesh.shape[1]
         self.exchange = Exchange(mesh, LightningAdapter(self))
-        self.model = convert(model.train(training), self.exchange)
+        self.model = convert(model, self.exchange)
+        self.is_training = training
+
+    def on_train_start(self) -> None:
+        self.model.train(self.is_training)  # Lightning 2.1 has just called train().
 
     def train_dataloader(self) -> Any:
         sampler = distributed_sampler(self.data, self.exchange, replicate=0)

@@ -33,7 +33,7 @@ from ...operations.ring import refuse_create_graph
 from ...utils import torch_internals as internals
 from ...utils.compiler import compile_only_callees, disable_compile
 from ...utils.precision import upcast
-from ..conversion import Part
+from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
@@ -99,7 +99,7 @@ class Obstacle(Enum):
     USER_CODE = auto()
 
 
-class LayerForward(Override, Part):
+class LayerForward(Override, Attachment):
     """Replaces ``forward`` of a layer, or of a block directly inside one.
 
     Attributes:
@@ -111,7 +111,7 @@ class LayerForward(Override, Part):
 
     def __init__(self, conversion: TextConversion, module: nn.Module, path: str) -> None:
         super().__init__(module, "forward")
-        conversion.add_part(self)
+        conversion.add_attachment(self)
         self.path = path
         self.token_arguments: TokenArguments | None = None
 

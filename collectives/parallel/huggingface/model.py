@@ -25,7 +25,7 @@ from ...utils.compiler import compile_only_callees, disable_compile
 from ...utils.reporting import rank_error
 from ...utils.torch_internals import inline_or_skip, pytree
 from ..consistency import comparable_inputs
-from ..conversion import Part
+from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import full_tensor
 from .attention import intercept_attention
@@ -113,14 +113,14 @@ def _shard_positions(
     return args, kwargs
 
 
-class _ShardedForward(Override, Part):
+class _ShardedForward(Override, Attachment):
     """Replaces ``forward`` of a model, its backbone and its text model. Any may be called first."""
 
     conversion: TextConversion
 
     def __init__(self, conversion: TextConversion, module: nn.Module) -> None:
         super().__init__(module, "forward")
-        conversion.add_part(self)
+        conversion.add_attachment(self)
         self.is_text_model = module is conversion.text_model
 
     @inline_or_skip
