@@ -144,10 +144,10 @@ class LightningAdapter:
     ) -> None:
         check_lightning_version(module_or_trainer, "LightningAdapter")
         self._trainer: Any = None  # It is Any because Lightning is not imported.
-        self._link = _Link()
+        self._references = _References()
         if is_instance(module_or_trainer, "LightningModule"):
-            anchor = _Anchor(module_or_trainer, self._link)
-            self._link = vars(module_or_trainer).setdefault(_ANCHOR, anchor).link
+            anchor = _Anchor(module_or_trainer, self._references)
+            self._references = vars(module_or_trainer).setdefault(_ANCHOR, anchor).references
         elif has_attributes(module_or_trainer, "strategy", "global_rank", "current_epoch"):
             self._trainer = module_or_trainer
         else:
@@ -162,7 +162,7 @@ class LightningAdapter:
     @property
     def _module(self) -> Any:
         """The LightningModule, unless the adapter was given a Trainer or has outlived it."""
-        return self._link.module()
+        return self._references.module()
 
     def _request_callback(self) -> None:
         """Have the callback added to every later run of the Trainer, and to the current one."""
@@ -216,7 +216,7 @@ class LightningAdapter:
         Raises:
             ContextError: If the module has rank-local parts, but is inside another LightningModule.
         """
-        self._link.exchanges.add(exchange)
+        self._references.exchanges.add(exchange)
         trainer = self._running_trainer()
         if trainer is None:
             return
@@ -245,7 +245,7 @@ class LightningAdapter:
         # Each run has a new callback, and the Tuner replaces all callbacks for a while. So the
         # current one may not yet know the Exchange objects that were attached earlier.
         callback = install_callback(trainer)
-        for exchange in list(self._link.exchanges):
+        for exchange in list(self._references.exchanges):
             callback.tracker.track(exchange)
         callback.end_previous_batch(trainer)
         return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
@@ -322,7 +322,7 @@ class LightningAdapter:
         return trainer
 
 
-class _Link:
+class _References:
     """The weak references that the adapters of a module share. A copy or a pickle has none."""
 
     def __init__(self) -> None:
@@ -334,17 +334,17 @@ class _Link:
 
 
 class _Anchor:
-    """Points a link at the module that holds this object, also in a copy or a pickle of it.
+    """Points the references at the module that holds this object, also in a copy or a pickle of it.
 
     Nothing else holds this object, so a submodule with an Exchange never takes the module along.
     """
 
-    def __init__(self, module: object, link: _Link) -> None:
-        self.link = link
-        link.module = ref(module)
+    def __init__(self, module: object, references: _References) -> None:
+        self.references = references
+        references.module = ref(module)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self.link.module(), self.link)
+        return type(self), (self.references.module(), self.references)
 
 
 def _start_run(module: Any, configure: Callable[[], object]) -> object:
@@ -352,7 +352,7 @@ def _start_run(module: Any, configure: Callable[[], object]) -> object:
     trainer = find_trainer(module)
     if trainer is not None:
         device = trainer.strategy.root_device
-        for exchange in vars(module)[_ANCHOR].link.exchanges:
+        for exchange in vars(module)[_ANCHOR].references.exchanges:
             start_run(exchange, world_size=trainer.world_size, device=device)
     return configure_callbacks(module, configure)
 

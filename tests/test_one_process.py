@@ -108,15 +108,6 @@ def batches() -> DataLoader[Any]:
     return DataLoader(list(X), batch_size=4)  # type: ignore[arg-type]
 
 
-def run_onnx(model: nn.Module, traced: Tensor, x: Tensor, **options: Any) -> Tensor:
-    onnxruntime = pytest.importorskip("onnxruntime")
-    file = io.BytesIO()
-    program = torch.onnx.export(model.eval(), (traced,), file, input_names=["x"], **options)  # type: ignore[arg-type]
-    data = file.getvalue() if program is None else program.model_proto.SerializeToString()
-    (result,) = onnxruntime.InferenceSession(data).run(None, {"x": x.numpy()})
-    return torch.from_numpy(result)
-
-
 # ---- operations ----------------------------------------------------------------------------------
 
 
@@ -158,7 +149,9 @@ def test_trace_holds_for_other_values_and_lengths(name: str) -> None:
 @legacy_exporter
 @pytest.mark.slow_except("False")
 @pytest.mark.parametrize("dynamo", [True, False])
-def test_onnx_export(dynamo: bool) -> None:
+def test_onnx_export(dynamo: bool, tmp_path: Path) -> None:
+    import onnxruntime  # Only this test pays for the import.
+
     open_ring = Exchange(partial(Ring, periodic=False), RawDDPAdapter(device="cpu"))
 
     def run_all(exchange: Exchange, x: Tensor) -> Tensor:
@@ -169,8 +162,11 @@ def test_onnx_export(dynamo: bool) -> None:
 
     model = Apply(run_all)
     x = example(1, 2).float()
-    y = run_onnx(model, example(0, 2).float(), x, dynamo=dynamo)
-    torch.testing.assert_close(y, model(x))
+    file = str(tmp_path / "model.onnx")
+    traced = example(0, 2).float()
+    torch.onnx.export(model.eval(), (traced,), file, input_names=["x"], dynamo=dynamo)
+    (y,) = onnxruntime.InferenceSession(file).run(None, {"x": x.numpy()})
+    torch.testing.assert_close(torch.from_numpy(y), model(x))
 
 
 @pytest.mark.parametrize(

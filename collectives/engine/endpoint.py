@@ -17,7 +17,7 @@ from ..errors import ExchangeClosed, TopologyError
 from ..topology import Cartesian, Graph, Mesh, Ring, Schedule, Topology
 from ..utils.reporting import at_rank
 from ..utils.settings import check_settings
-from ..utils.torch_internals import assume_constant_result, guard_on_default_group
+from ..utils.torch_internals import assume_constant_result
 from .description import Description
 from .registry import registry
 from .statistics import Statistics
@@ -90,7 +90,7 @@ class Endpoint:
         if torch.compiler.is_dynamo_compiling():
             _bind_while_compiling(self.handle)
             if self._bound.is_alone:  # type: ignore[union-attr]
-                guard_on_default_group()  # The code is compiled again once there is a group.
+                dist.group.WORLD  # noqa: B018 - This guard recompiles the code once there is a group.
         elif self._bound is None or not self._bound.usable():
             self.bind()
         return self._bound  # type: ignore[return-value]  # It is not None at this point.

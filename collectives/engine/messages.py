@@ -185,14 +185,14 @@ def _buckets(
 
 def local_copies(plan: Plan, rank: int) -> list[tuple[int, int]]:
     """Return the (send index, receive index) pairs of the tensors that a rank sends to itself."""
-    send_of_key = {}
+    send_of_key = {}  # In torch 2.8, Dynamo cannot use the property sort_key as a key.
     for i, send in enumerate(plan.sends):
         if send.peer == rank:
-            send_of_key[send.sort_key] = i
+            send_of_key[send.channel, send.leaf] = i
     copies = []
     for j, receive in enumerate(plan.receives):
         if receive.peer == rank:
-            copies.append((send_of_key[receive.sort_key], j))
+            copies.append((send_of_key[receive.channel, receive.leaf], j))
     return copies
 
 

@@ -572,14 +572,6 @@ def default_store() -> Store:
     return dist.distributed_c10d._get_default_store()
 
 
-def guard_on_default_group() -> bool:
-    """Return whether there is a default group, in a way that makes Dynamo check it in each call.
-
-    Dynamo takes ``is_initialized()`` for a constant, and in torch 2.8 fails on ``group.WORLD``.
-    """
-    return dist.distributed_c10d._world._default_pg is not None
-
-
 def group_timeout(group: dist.ProcessGroup, device: torch.device) -> float:
     """Return the seconds for which a group waits. Public API can set them, but not read them.
 
