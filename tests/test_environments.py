@@ -116,7 +116,9 @@ class Model(L.LightningModule):
 
 
 if __name__ == "__main__":
-    Path("adapter.pickle").write_bytes(pickle.dumps(LightningAdapter(L.LightningModule())))
+    module = L.LightningModule()
+    module.adapter = LightningAdapter(module)
+    Path("module.pickle").write_bytes(pickle.dumps(module))
     model = Model()
     trainer = L.Trainer(
         accelerator="cpu", devices=2, strategy="ddp_spawn", max_steps=1, barebones=True
@@ -157,4 +159,5 @@ def test_a_project_with_its_own_adapters_trains_in_spawned_ranks(tmp_path: Path)
     # The gradients are 2 on rank 0 and 4 on rank 1, and DDP takes their mean.
     assert float(result.stdout.splitlines()[-1]) == 1 - 3
     # Nothing hides the top-level package in this process.
-    assert type(pickle.loads((tmp_path / "adapter.pickle").read_bytes())) is LightningAdapter
+    module = pickle.loads((tmp_path / "module.pickle").read_bytes())
+    assert type(module.adapter) is LightningAdapter
