@@ -333,14 +333,6 @@ class ExchangeHooks:
         if self.signals is not None:
             self.signals.start_training()
 
-    def start_late(self, trainer: Any) -> None:
-        """Start the checks of the batches in mid-run. All ranks call this in the same batch."""
-        if self.safeguards.coordinator is None and trainer.state.fn == "fit":
-            self.setup(trainer)
-            self.safeguards.find_coordinator(on_all_ranks=True)
-            self.safeguards.start_training()
-            self.defer_signals(trainer)
-
     def _override(self, target: object, name: str, function: Callable[..., Any]) -> None:
         override(target, name, function)
         self._overridden.append((target, name))

@@ -83,13 +83,13 @@ class Safeguards:
         if not self._roll_call.has_answered and self.make_coordinator() is not None:
             self._roll_call.answer()
 
-    def find_coordinator(self, *, on_all_ranks: bool = False) -> None:
-        """Find out whether all ranks take part, unless the caller knows. This may be repeated."""
+    def find_coordinator(self) -> None:
+        """Find out whether all ranks take part. This may be repeated."""
         if self.coordinator is not None:
             return
         # rank_local must be called on all ranks, so a marked module needs no roll call.
         is_marked = find_parts(self._trainer.lightning_module) is not None
-        if on_all_ranks or is_marked or self._roll_call.is_complete():
+        if is_marked or self._roll_call.is_complete():
             self.coordinator = self.make_coordinator()
 
     def start_training(self) -> None:

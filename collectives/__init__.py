@@ -31,6 +31,7 @@ There, join the loss yourself, as in ``fabric.backward(exchange.join(loss))`` or
 Where to go next:
 
 - ``help(Exchange)`` lists the operations, from ``shift`` to ``halo_exchange`` and ``all_gather``.
+- ``collectives.functional`` has them as functions of a process group, for layers and losses.
 - :class:`Ring`, :class:`Mesh`, :class:`Graph` and :class:`Schedule` say who the neighbors are.
 - :func:`rank_local` and :func:`independent_replicas` let the ranks hold different weights.
 - ``collectives.nn`` has ring attention and contrastive losses.
@@ -47,7 +48,7 @@ if torch.__version__ < "2.8.dev0":  # Prereleases of 2.8, as in NVIDIA's contain
         f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}; upgrade torch"
     )
 
-from . import errors
+from . import errors, functional
 from .exchange import Exchange
 from .operations.p2p import Received
 from .operations.pending import Pending
@@ -71,6 +72,7 @@ __all__ = [
     "Schedule",
     "errors",
     "even_steps",
+    "functional",
     "gather_samples",
     "independent_replicas",
     "rank_local",

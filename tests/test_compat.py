@@ -36,12 +36,10 @@ def test_gradients_return_to_the_sender(rank: int, world_size: int) -> None:
     )
     passed = compat.neighbour_exchange_with_grad(left, right, onward)
     loss = (rank + 1) * from_right.sum() + 100 * (rank + 1) * from_left.sum() + passed.sum()
-    # Rank 0 detaches its loss, so only join makes it run backward.
-    compat.join(loss.detach() if rank == 0 else loss).backward()
-    weights = [0.0, *(float(r + 1) for r in range(1, world_size))]
-    expected = [weights[left], 100 * weights[right], float(right != 0)]
+    loss.backward()
+    expected = [left + 1.0, 100 * (right + 1.0), 1.0]
     for x, weight in zip((to_left, to_right, onward), expected, strict=True):
-        torch.testing.assert_close(x.grad, torch.full((2,), weight) if weight else None)
+        torch.testing.assert_close(x.grad, torch.full((2,), weight))
 
 
 @pytest.mark.ranks(2)
@@ -54,16 +52,6 @@ def test_destroyed_group_is_not_kept_alive(rank: int) -> None:
     del group
     gc.collect()
     assert reference() is None
-
-
-def test_non_differentiable_loss_error_names_the_with_grad_variant() -> None:
-    mine = torch.ones(2, requires_grad=True)
-    compat.join(torch.zeros((), requires_grad=True))  # Clear exchanges left by other tests.
-    with pytest.warns(UserWarning, match="not differentiable"):
-        loss = compat.join(compat.neighbour_exchange(0, 0, mine).sum())
-    assert loss.item() == 2
-    with pytest.raises(ArgumentError, match="use neighbour_exchange_with_grad"):
-        loss.backward()
 
 
 @pytest.mark.parametrize(
@@ -90,5 +78,5 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
     with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):
         compat.neighbour_exchange(peer, (rank + 1) % 4, torch.tensor(rank), group=group)
-    with pytest.raises(ContextError, match="not a member"):
+    with pytest.raises(ContextError, match="only on the ranks of the group"):
         compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=groups[1 - rank % 2])

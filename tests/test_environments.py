@@ -93,7 +93,7 @@ from pathlib import Path
 import lightning as L
 import torch
 
-from collectives import Exchange, Ring, compat
+from collectives import Exchange, Ring, functional
 from collectives.adapters.lightning import LightningAdapter
 
 
@@ -104,12 +104,8 @@ class Model(L.LightningModule):
         self.exchange = Exchange(Ring, LightningAdapter(self))
 
     def training_step(self, batch):
-        count = len(self.trainer.callbacks)
-        peer = 1 - self.global_rank
         x = self.weight * (self.global_rank + 1)
-        loss = self.exchange.shift(x) + compat.neighbour_exchange_with_grad(peer, peer, x)
-        assert len(self.trainer.callbacks) == count, "compat has added a second callback"
-        return loss
+        return self.exchange.shift(x) + functional.shift(x)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=1)

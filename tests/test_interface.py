@@ -28,7 +28,7 @@ PUBLIC_NAMES = {
         gather_samples independent_replicas rank_local read_checkpoint
     """,
     "collectives.compat": """
-        join neighbour_exchange neighbour_exchange_bidir
+        neighbour_exchange neighbour_exchange_bidir
         neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
     """,
     "collectives.errors": """
@@ -36,6 +36,10 @@ PUBLIC_NAMES = {
         ExchangeMismatch ExchangeTimeout GatherWarning KernelWarning MalformedRecord PeerLost
         PendingDropped
         TopologyError
+    """,
+    "collectives.functional": """
+        all_gather all_reduce all_to_all broadcast exchange gather halo_exchange halo_reduce permute
+        reduce_scatter scatter shift split sum_gradient
     """,
     "collectives.integration": """
         Coordinator DDPGuard GroupChoice Job RollCall Tracker check_not_in_dataloader_worker

@@ -1,3 +1,3 @@
-"""The second import path of the callback, for ``collectives.compat`` and for pickled modules."""
+"""The second import path of the callback, for pickled modules."""
 
 from adapters.lightning_callback import *  # noqa: F403

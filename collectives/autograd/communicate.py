@@ -11,7 +11,8 @@ In grad mode, every floating-point tensor that a neighbor operation such as ``sh
 requires grad, even if the sender's does not. A rank knows only its neighbors' calls, so a finer
 rule could let one end of a pair record a backward exchange that the other never reaches. All ranks
 take part in a collective, so there only the tensors that require grad on some rank have a backward
-(see ``engine/flow.py``).
+(see ``engine/flow.py``). Where the ranks do not learn that, ``collectives.functional`` follows
+torch: a call has a backward if an input of this rank requires grad, and the ranks must agree on it.
 
 A process without a group needs none of this, and only copies its tensors.
 """
@@ -93,7 +94,7 @@ def communicate(
     if not _needs_autograd(call):
         _, results = request.run(call, tensors, Options(fill=fill))
         if plan.collective and call.grad:
-            record_constant(call.communicator, call.device)
+            record_constant(endpoint, call.device)
         return results
 
     flow = None  # Without it, every floating-point tensor has a gradient.
@@ -208,9 +209,9 @@ def _run_recorded(
     label, results = request.run(call, data, options)
     flow = options.flow
     if flow is not None and not flow.sends and not flow.receives:
-        if not inside_backward():
+        if call.is_chained and not inside_backward():
             call.communicator.order.open_chain()  # So does a rank that does record a node.
-        record_constant(call.communicator, call.device)
+        record_constant(call.endpoint, call.device)
         return results
     backward = _Backward(call, label, tensors, flow)
     outputs = apply_ordered(
@@ -221,6 +222,7 @@ def _run_recorded(
         forward_token,
         *tensors,
         is_gradient=forward_token is not None,
+        is_chained=call.is_chained,
     )
     return outputs[: len(results)]  # An empty output from device_anchor may follow them.
 

@@ -2,7 +2,8 @@
 
 Besides the data, the ``communicate`` operator takes the token (see ``engine/order.py``) and the
 number of the previous exchange. These data dependencies keep the compiler from reordering
-exchanges. In the backward pass, it takes the number and the sequence numbers of its forward.
+exchanges. In the backward pass, it takes the number and the sequence numbers of its forward, and
+the number of the previous exchange of that pass.
 
 Eager mode does not use the operators, because they are slower and do not support forward-mode AD.
 """
@@ -10,7 +11,7 @@ Eager mode does not use the operators, because they are slower and do not suppor
 from __future__ import annotations
 
 import json
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -26,16 +27,22 @@ from ..engine.messages import Spec, spec_of
 from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
 from ..utils.compiler import is_jit_tracing, specialize
-from ..utils.torch_internals import assume_constant_result, inside_backward
+from ..utils.torch_internals import (
+    after_backward,
+    assume_constant_result,
+    backward_pass_id,
+    inside_backward,
+)
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from ..engine.communicator import Communicator
     from ..engine.endpoint import Endpoint
 
 _MAX_COLLECTIVE_PEERS = 32  # A native collective sends 2 * log3(n) envelopes.
+_latest_numbers: dict[int, Tensor] = {}  # For each backward pass, while it is traced or runs.
 
 
 class _Constants(NamedTuple):
@@ -107,13 +114,16 @@ def communicate(
     communicator = endpoint.communicator
     order = communicator.order
     grad = torch.is_grad_enabled()
+    if not endpoint.is_chained:
+        grad = grad and any(x.requires_grad for x in tensors)
     specs: Sequence[tuple[Sequence[int], torch.dtype]] | None = expected
     if specs is None:
         specs = [(x.shape, x.dtype) for x in tensors]
     outputs = tuple([(dtype, len(shape)) for shape, dtype in specs])
     # A rank that only sends has no outputs, but it receives gradients in the backward pass.
     dtypes = [x.dtype for x in tensors] + [dtype for dtype, _ in outputs]
-    is_on_chain = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
+    has_backward = grad and any(dtype.is_floating_point or dtype.is_complex for dtype in dtypes)
+    is_on_chain = has_backward and endpoint.is_chained
     if tensors or device is None:
         device = common_device(communicator, plan.operation, tensors)
     text = _serialize(
@@ -123,7 +133,7 @@ def communicate(
     token = order.token if is_on_chain else None
     received: list[Tensor]
     token, number, _, *received = torch.ops.collectives.communicate(
-        list(tensors), token, order.compiled_number, None, sizes, text
+        list(tensors), token, order.compiled_number, None, sizes, text, None
     )
     order.set_compiled_number(number)
     if is_on_chain:
@@ -139,6 +149,29 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
     return joined
 
 
+def call_in_backward_order(operator: Callable[..., Any], *args: object) -> Any:
+    """Call an operator in a backward pass, so that the compiler keeps it after the previous one.
+
+    The second result of each such operator becomes the last argument of the next.
+    """
+    this_pass = backward_pass_id()
+    results = operator(*args, _latest_numbers.get(this_pass))
+    _latest_numbers[this_pass] = results[1]
+    after_backward(partial(_latest_numbers.pop, this_pass, None))  # type: ignore[arg-type]
+    return results
+
+
+def find_compiled_endpoint(handle: str) -> Endpoint:
+    """Return the endpoint that a graph refers to, or raise a ContextError if it has been freed."""
+    endpoint = find_endpoint(handle)
+    if endpoint is None:
+        raise ContextError(
+            "this compiled code belongs to an Exchange that no longer exists; call"
+            " torch.compiler.reset() to recompile it"
+        )
+    return endpoint
+
+
 # ---- custom operator -----------------------------------------------------------------------------
 
 
@@ -149,27 +182,24 @@ def _run(
     sequence_numbers: Tensor | None,
     sizes: Sequence[int],
     text: str,
+    after: Tensor | None,
 ) -> list[Tensor]:
     """Run an exchange of a compiled graph.
 
     Args:
         tensors: The tensors to send.
-        token: The previous token, or ``None`` if the exchange has no backward.
+        token: The previous token, or ``None`` if the exchange is on no chain.
         number: The number of the previous exchange or, in backward, of the forward exchange.
         sequence_numbers: In backward, the (peer, sequence number) pairs of the forward exchange.
         sizes: The shapes of the results, one after another. They may be dynamic.
         text: The :class:`_Constants`.
+        after: See :func:`call_in_backward_order`.
 
     Returns:
         The next token, this exchange's number and its sequence numbers, and then the results.
     """
     constants = _deserialize(text)
-    endpoint = find_endpoint(constants.handle)
-    if endpoint is None:
-        raise ContextError(
-            f"{constants.plan.operation}: this compiled code belongs to an Exchange that no"
-            " longer exists; call torch.compiler.reset() to recompile it"
-        )
+    endpoint = find_compiled_endpoint(constants.handle)
     call = prepare_call(
         endpoint,
         constants.plan,
@@ -218,6 +248,7 @@ def _fake(
     sequence_numbers: Tensor | None,
     sizes: Sequence[int],
     text: str,
+    after: Tensor | None,
 ) -> list[Tensor]:
     constants = _deserialize(text)
     device = torch.device(constants.device)
@@ -246,7 +277,7 @@ def _specs(constants: _Constants, sizes: Sequence[int]) -> tuple[Spec, ...]:
 
 
 def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Sequence[Tensor]) -> None:
-    tensors, token, _, _, ctx.sizes, ctx.text = inputs
+    tensors, token, _, _, ctx.sizes, ctx.text, _ = inputs
     ctx.is_on_chain = token is not None
     ctx.sent = [spec_of(x) for x in tensors]
     _, number, sequence_numbers, *_ = output
@@ -269,13 +300,13 @@ def _backward(ctx: Any, gradients: Sequence[Tensor | None]) -> tuple[Any, ...]:
     phase = phase_of_gradient(constants.phase)
     text = _serialize(constants.handle, plan, outputs, device, constants.grad, phase, 0)
     sizes = [size for shape, _ in arriving for size in shape]
-    token, _, _, *received = torch.ops.collectives.communicate(
-        filled, grad_token, *ctx.saved_tensors, sizes, text
+    token, _, _, *received = call_in_backward_order(
+        _communicate, filled, grad_token, *ctx.saved_tensors, sizes, text
     )
     results = none_for_integers(ctx.sent, received)
     # PyTorch treats an empty list as a list of tensors, and expects a list as its gradient.
     grad_sizes: list[None] | None = None if ctx.sizes else []
-    return results, token if ctx.is_on_chain else None, None, None, grad_sizes, None
+    return results, token if ctx.is_on_chain else None, None, None, grad_sizes, None, None
 
 
 _communicate = torch.library.custom_op(
@@ -284,7 +315,7 @@ _communicate = torch.library.custom_op(
     mutates_args=(),
     schema=(
         "(Tensor[] tensors, Tensor? token, Tensor number, Tensor? sequence_numbers, SymInt[] sizes,"
-        " str text) -> Tensor[]"
+        " str text, Tensor? after) -> Tensor[]"
     ),
     # Replaying a CUDA graph would skip the host-side work of an exchange.
     tags=(torch.Tag.cudagraph_unsafe,),

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 
     from ..engine.communicator import Communicator
     from ..engine.description import Label
+    from ..engine.endpoint import Endpoint
     from ..engine.order import Chain
 
 _MAX_VISITED_NODES = 1000
@@ -56,6 +57,7 @@ def apply_ordered(
     communicator: Communicator,
     *args: object,
     is_gradient: bool = False,
+    is_chained: bool = True,
 ) -> list[Any]:
     """Call ``function.apply(link, token, *args)`` and return its outputs without the token.
 
@@ -64,11 +66,12 @@ def apply_ordered(
         communicator: The communicator over which the Function exchanges tensors.
         args: The remaining arguments of ``function.forward``.
         is_gradient: Whether the Function sends gradients under ``create_graph=True``.
+        is_chained: With ``False``, the node takes the root token, and no later node takes its own.
     """
     order = communicator.order
     # A checkpoint's recomputation repeats exchanges that are already on a chain.
     recomputing = not is_gradient and inside_backward()
-    if recomputing or communicator.is_alone or not torch.is_grad_enabled():
+    if recomputing or not is_chained or communicator.is_alone or not torch.is_grad_enabled():
         link = Link(communicator, chain=None, is_freed=False)
         _, *outputs = function.apply(link, order.root_token, *args)
         return list(outputs)
@@ -87,14 +90,17 @@ def apply_ordered(
     return list(outputs)
 
 
-def record_constant(communicator: Communicator, device: torch.device) -> None:
+def record_constant(endpoint: Endpoint, device: torch.device) -> None:
     """Record that an operation has exchanged tensors in grad mode, none of which requires grad.
 
     Such an operation needs no backward. A non-reentrant checkpoint repeats it all the same, on the
     ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
     do so, whatever else they have saved and whichever results they use.
     """
-    if communicator.is_alone or not inside_checkpoint() or forward_ad_active():
+    if not endpoint.is_chained or not inside_checkpoint() or forward_ad_active():
+        return
+    communicator = endpoint.communicator
+    if communicator.is_alone:
         return
     if inside_backward():
         after_backward(communicator.order.record_backward_of_constants)
@@ -114,15 +120,18 @@ class _Recompute(torch.autograd.Function):
         return None, None, None
 
 
-def keep_in_backward(communicator: Communicator, x: Tensor) -> Tensor:
+def keep_in_backward(endpoint: Endpoint, x: Tensor) -> Tensor:
     """Return a copy of ``x`` that requires grad, and that ``join`` reaches even if it is unused.
 
     This gives a result that is partly computed locally the behavior of an exchange's results. DDP
     and FSDP wait for the backward pass to reach its parameters on all ranks, if it does on one.
     """
+    communicator = endpoint.communicator
     if communicator.is_alone or transforms_active() or forward_ad_active():
         return x
-    copy: Tensor = apply_ordered(_KeepInBackward, communicator, x)[0]
+    copy: Tensor = apply_ordered(_KeepInBackward, communicator, x, is_chained=endpoint.is_chained)[
+        0
+    ]
     return copy
 
 
@@ -223,7 +232,7 @@ class Link:
 
     def begin_backward_with_token(self, ctx: Any) -> tuple[Tensor, list[Any]]:
         """Like :meth:`begin_backward`, but also return the node's own token."""
-        if saved_tensors_freed(ctx):
+        if self._chain is not None and saved_tensors_freed(ctx):
             raise ExchangeError(
                 f"the backward of {self._label or 'an exchange'} has already run and freed its"
                 f" graph {at_rank(self._communicator)}. A backward pass covers every exchange since"
@@ -242,11 +251,15 @@ class BackwardScope:
 
     Create it in the forward, at the same point on all ranks. Enter it in the backward, after the
     saved tensors have been unpacked, because ranks may recompute a checkpoint at different times.
+    A forward that has sent nothing needs a ``number`` instead, which is the same on all ranks.
     """
 
-    def __init__(self, communicator: Communicator) -> None:
+    def __init__(self, communicator: Communicator, number: int | None = None) -> None:
         self._communicator = communicator
-        self._sequence_numbers = dict(communicator.progress.last_sent)
+        if number is None:
+            self._sequence_numbers = dict(communicator.progress.last_sent)
+        else:
+            self._sequence_numbers = dict.fromkeys(range(communicator.size), number)
 
     def __enter__(self) -> None:
         self._communicator.backward_of = self._sequence_numbers

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from .description import Description
 
+FUNCTIONAL = "collectives.functional"  # The name of the Exchange objects behind those functions.
 LONGER_TIMEOUT = (
     "If a rank is only slow, increase the timeout of the process group, as in"
     " DDPStrategy(timeout=) or init_process_group(timeout=), or that of the Exchange if it has one."
@@ -24,6 +25,7 @@ _DISCOVER = "shapes='discover'"
 _WITH_LIKE = ("shift", "exchange", "permute", "neighbor_allgather", "neighbor_alltoall")
 _WITH_ONLY_DISCOVER = ("ring_pass", "broadcast", "scatter")
 _GATHERS = ("all_gather", "gather")
+_WITH_SIZES = {"all_gather": "sizes=", "gather": "sizes=", "all_to_all": "cat_sizes="}
 _SPEC = re.compile(r"(\w+)\[[\d, ]*\]")  # The dtype and the shape of a tensor, as in float32[2, 3].
 _PYTHON_VALUE = re.compile(r"\bvalue\b")  # A leaf of a pytree that is not a tensor.
 _DTYPE_OPTION = re.compile(r"dtype=[\w./]+")
@@ -44,6 +46,10 @@ _JOIN_FIRST = (
 _USE_NO_GRAD = (
     "A tensor from a neighbor always requires grad, so exchange constants and metrics under"
     " torch.no_grad()."
+)
+_USE_RESULT = (
+    "Use the result of a functional call on all ranks or on none. A rank that does not need it can"
+    " add 0 * result.sum() to its loss. Or make the call through an Exchange, and join the loss."
 )
 _SAME_ORDER = "Keep the calls of backward() and of wait() in the same order on all ranks."
 
@@ -137,11 +143,19 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
         problem = f"the dtypes differ: {contrast}"
         return Diagnosis(problem, _same_dtypes(name))
     problem = f"the shapes differ: {contrast}"
+    if sender.description.name == FUNCTIONAL and name in _WITH_SIZES:
+        remedy = (
+            "Only the size of the dimension that is split or concatenated may differ. In compiled"
+            f" code, pass {_DISCOVER} or {_WITH_SIZES[name]} for that."
+        )
+        return Diagnosis(problem, remedy)
     return Diagnosis(problem, _same_shapes(name))
 
 
 def remedy_for_absence(waiting: Description) -> str:
     """Return the remedy if a peer does not come to this exchange."""
+    if waiting.name == FUNCTIONAL and not waiting.is_backward:  # This may be a backward of split.
+        return f"{_ON_ALL_RANKS} {_USE_RESULT}"
     if not waiting.is_backward:
         return f"{_ON_ALL_RANKS} {_EVEN_STEPS}"
     return _run_backward(waiting)
@@ -175,7 +189,8 @@ def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosi
     is_next_step = call.step != gradient.step
     if not call.step and call.operation == gradient.operation:
         is_next_step = True  # Without step numbers, a repeated call suggests a new step.
-    if is_before_join and not is_next_step and not gradient.retained:
+    is_certain = not gradient.retained and gradient.name != FUNCTIONAL
+    if is_before_join and not is_next_step and is_certain:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
     remedy = _run_backward(gradient)
     if call.step == gradient.step:
@@ -185,6 +200,8 @@ def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosi
 
 def _run_backward(*gradients: Description) -> str:
     """Return the remedies for a backward exchange that one rank does not run."""
+    if any(gradient.name == FUNCTIONAL for gradient in gradients):
+        return _USE_RESULT
     if any(gradient.retained for gradient in gradients):
         return _JOIN_FIRST
     if any(gradient.unjoined for gradient in gradients):
@@ -364,6 +381,11 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
     both_are_differentiable = ours.grad and theirs.grad
     if both_are_differentiable and ours.grad != theirs.grad:
         contrast = _contrast({first.rank: ours.grad, second.rank: theirs.grad})
+        if ours.name == FUNCTIONAL:
+            remedy = (
+                "Pass inputs that require grad on all ranks or on none, as in x.requires_grad_()."
+            )
+            return Diagnosis(f"only some ranks expect a gradient: {contrast}", remedy)
         return Diagnosis(
             f"the grad modes differ: {contrast}",
             f"Call {_name(ours)} under torch.no_grad() on all ranks or on none. Detaching its input"

@@ -57,6 +57,8 @@ class Endpoint:
         settings: Its arguments.
 
     Attributes:
+        owner: A weak reference to the Exchange.
+        is_chained: Whether its exchanges are on the token chain. Those of ``functional`` are not.
         handle: The name by which compiled graphs, which cannot hold Python objects, refer to it.
         topology: The topology for the size of the group, once the endpoint has been bound.
         description: What all of its calls have in common: the name and the topology.
@@ -69,9 +71,10 @@ class Endpoint:
     """
 
     def __init__(self, owner: object, settings: Settings) -> None:
-        self._owner = weakref.ref(owner)
+        self.owner = weakref.ref(owner)
         self._bound: Communicator | None = None
         self.settings = settings
+        self.is_chained = True
         self.handle = f"exchange {next(_handles)}"  # Dynamo may treat an integer as dynamic.
         self.topology: Topology | None = None
         self.description = Description(name=settings.name)
@@ -133,7 +136,7 @@ class Endpoint:
             )
             self.read_alone_at = ""
 
-        owner = self._owner()
+        owner = self.owner()
         attach = getattr(adapter, "attach", None)
         if attach is not None and owner is not None:
             attach(owner)

@@ -63,7 +63,8 @@ def lost_gradient(debtor: str, creditor: str) -> ExchangeMismatch:
     """Return the error for an exchange in which that happens."""
     return ExchangeMismatch(
         f"{describe_lost_gradient(debtor, creditor)}.\nUse the same grad mode on all ranks. Outside"
-        " of compiled code, it is also enough to detach the tensors that are sent."
+        " of compiled code, it is also enough to detach the tensors that are sent. In a compiled"
+        " functional call, the input must require grad on all ranks or on none."
     )
 
 

@@ -12,6 +12,9 @@ exchange k, and ``join(loss)`` makes the loss depend on the last token of the ch
 Autograd reaches the second ``shift`` through its token, although its result is unused, and it
 reaches the first one only afterward. Tokens never leave their rank.
 
+The calls of ``collectives.functional`` are on no chain, so their graphs are freed with their
+results. Autograd runs them in reverse order of their creation, like any other nodes.
+
 This module holds the state of the chain. ``autograd/token.py`` adds autograd nodes to it.
 """
 

@@ -140,6 +140,7 @@ class Progress:
 
     Attributes:
         count: The number of exchanges so far, without those that return their gradients.
+        local_calls: The number of calls so far that communicate only in their backward pass.
         latest: The exchange that was started last.
         wait: What the rank is blocked on.
         last_sent: For each peer, the sequence number of the last envelope sent to it.
@@ -155,6 +156,7 @@ class Progress:
     def __init__(self, *, has_streams: bool = False) -> None:
         self.has_streams = has_streams
         self.count = 0
+        self.local_calls = 0
         self.latest: Label | None = None
         self.wait: Wait | None = None
         self.last_sent: dict[int, int] = {}

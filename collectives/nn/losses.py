@@ -17,10 +17,11 @@ the logit of a pair, which lies on the diagonal that starts at the rank's offset
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.functional import logsigmoid, pad
 from torch.utils.checkpoint import checkpoint
 
@@ -28,7 +29,10 @@ from ..autograd.token import keep_in_backward, record_constant
 from ..engine.flow import describe_lost_gradient
 from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError, ExchangeMismatch
+from ..exchange import Exchange
+from ..functional import find_exchange
 from ..operations.metadata import Subject, gather_sizes
+from ..runtime.bind import GroupChoice
 from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
 from ..utils.reporting import rank_error
@@ -39,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..engine.plan import Axis
-    from ..exchange import Exchange
+    from ..functional import GroupOrMesh
     from ..topology.group import Group
 
 _LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.
@@ -60,6 +64,7 @@ class _LossInputs(NamedTuple):
 class _GlobalBatch(NamedTuple):
     """The layout of the global batch. The sizes are indexed by position along the axis."""
 
+    exchange: Exchange
     num_pairs: Sequence[int]
     num_negatives: Sequence[int]
     offset: int  # The index of this rank's first pair.
@@ -69,12 +74,22 @@ class _GlobalBatch(NamedTuple):
 class _ContrastiveLoss(nn.Module, ABC):
     """The base class of losses that are a sum over the rows of the logits."""
 
-    def __init__(self, exchange: Exchange, *, axis: Axis, symmetric: bool) -> None:
+    def __init__(
+        self, exchange: Exchange | None, *, axis: Axis, group: GroupOrMesh, symmetric: bool
+    ) -> None:
         super().__init__()
+        self._name = type(self).__name__
+        if exchange is not None and (not isinstance(cast("object", exchange), Exchange) or group):
+            raise ArgumentError(
+                f"{self._name}: expected either an Exchange or group=, got {exchange!r:.80} and"
+                f" group={group!r:.80}"
+            )
+        if isinstance(group, DeviceMesh):
+            group = group.get_group()
+        self._group = GroupChoice(group)
         self.exchange = exchange
         self.axis = axis
         self.symmetric = symmetric
-        self._name = type(self).__name__
 
     @torch.jit.unused  # TorchScript would compile it even in a model that never calls it.
     @disable_compile
@@ -123,7 +138,8 @@ class _ContrastiveLoss(nn.Module, ABC):
             ArgumentError: If the shapes, dtypes or devices are inconsistent.
             ExchangeError: If communication fails or the calls of two ranks do not match.
         """
-        group = find_group(self.exchange.topology, self.exchange.rank, self.axis, self._name)
+        exchange = self._find_exchange(image_features)
+        group = find_group(exchange.topology, exchange.rank, self.axis, self._name)
         self._check_output_dict(output_dict)
         image = _autocast(image_features)
         text = _autocast(text_features)
@@ -138,14 +154,14 @@ class _ContrastiveLoss(nn.Module, ABC):
         if logit_bias is not None:
             bias = self._prepare_scalar("logit_bias", logit_bias, image)
         inputs = _LossInputs(image, text, negatives, labels, scale, bias)
-        batch = self._agree_on_batch(group, inputs)
+        batch = self._agree_on_batch(exchange, group, inputs)
         with torch.set_grad_enabled(batch.requires_grad):
             loss = self._compute(batch, inputs)
         if batch.requires_grad:
             # The scale, the bias and perhaps the images are not sent, so no exchange leads to them.
-            loss = keep_in_backward(self.exchange.endpoint.communicator, loss)
+            loss = keep_in_backward(exchange.endpoint, loss)
         elif torch.is_grad_enabled():
-            record_constant(self.exchange.endpoint.communicator, image.device)
+            record_constant(exchange.endpoint, image.device)
         if output_dict:
             return {"contrastive_loss": loss}
         return loss
@@ -169,7 +185,7 @@ class _ContrastiveLoss(nn.Module, ABC):
             local["image"] = inputs.image
         if inputs.labels is not None:
             local["labels"] = inputs.labels
-        gathered = self.exchange.all_gather(local, axis=self.axis, sizes=batch.num_pairs)
+        gathered = batch.exchange.all_gather(local, axis=self.axis, sizes=batch.num_pairs)
         labels = gathered.get("labels")
         texts = self._append_negatives(batch, inputs, gathered["text"])
 
@@ -188,7 +204,7 @@ class _ContrastiveLoss(nn.Module, ABC):
         if any(batch.num_negatives):
             if negatives is None:
                 negatives = texts.new_empty(0, texts.size(1))
-            negatives = self.exchange.all_gather(
+            negatives = batch.exchange.all_gather(
                 negatives, axis=self.axis, sizes=batch.num_negatives
             )
         if negatives is None:
@@ -249,7 +265,12 @@ class _ContrastiveLoss(nn.Module, ABC):
 
     # ---- agreement between the ranks -------------------------------------------------------------
 
-    def _agree_on_batch(self, group: Group, inputs: _LossInputs) -> _GlobalBatch:
+    def _find_exchange(self, *tensors: Tensor) -> Exchange:
+        return self.exchange or find_exchange(self._group.find(strategy=None), *tensors)
+
+    def _agree_on_batch(
+        self, exchange: Exchange, group: Group, inputs: _LossInputs
+    ) -> _GlobalBatch:
         """Learn the batch sizes of the other ranks, and whether the loss requires grad."""
         grad_enabled = torch.is_grad_enabled()
         requires_grad = any(x is not None and x.requires_grad for x in inputs)
@@ -268,7 +289,7 @@ class _ContrastiveLoss(nn.Module, ABC):
         features = format_arguments(dim=inputs.image.size(1), dtype=inputs.image.dtype)
         arguments = join_arguments(self.extra_repr(), features)
         subject = Subject(self._name, arguments)
-        table = gather_sizes(self.exchange, group, subject, own_row)
+        table = gather_sizes(exchange, group, subject, own_row)
         num_pairs, num_negatives, has_labels, grad_modes, wants_grad = zip(*table, strict=True)
 
         if any(has_labels) and not all(has_labels):
@@ -288,6 +309,7 @@ class _ContrastiveLoss(nn.Module, ABC):
                 kind=ExchangeMismatch,
             )
         return _GlobalBatch(
+            exchange=exchange,
             num_pairs=num_pairs,
             num_negatives=num_negatives,
             offset=sum(num_pairs[: group.position]),
@@ -352,7 +374,7 @@ class _ContrastiveLoss(nn.Module, ABC):
     def _error(
         self, problem: str, remedy: str = "", *, kind: type[CollectivesError] = ArgumentError
     ) -> CollectivesError:
-        return rank_error(self.exchange, self._name, problem, remedy, kind=kind)
+        return rank_error(self._find_exchange(), self._name, problem, remedy, kind=kind)
 
 
 class SigLipLoss(_ContrastiveLoss):
@@ -366,14 +388,16 @@ class SigLipLoss(_ContrastiveLoss):
     grows linearly with the global batch.
 
     Args:
-        exchange: The Exchange over the ranks that share the global batch.
+        exchange: An Exchange over the ranks that share the global batch. Without one, the loss
+            works like ``collectives.functional``, and needs no ``join``.
         axis: The mesh axis that the batch is sharded along. Optional if there is only one.
+        group: Without an Exchange, the process group or one-dimensional ``DeviceMesh`` that shares
+            the global batch. Defaults to all ranks.
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
-        ...     loss = SigLipLoss(exchange)
-        ...     features = torch.eye(4).chunk(2)[exchange.rank]
+        ...     loss = SigLipLoss()
+        ...     features = torch.eye(4).chunk(2)[adapter.rank]
         ...     return round(loss(features, features, logit_scale=10.0, logit_bias=-5.0).item(), 4)
         >>> simulate(2, program)
         [0.0269, 0.0269]
@@ -381,9 +405,11 @@ class SigLipLoss(_ContrastiveLoss):
     Source: Zhai et al. 2023, "Sigmoid loss for language image pre-training".
     """
 
-    def __init__(self, exchange: Exchange, *, axis: Axis = None) -> None:
+    def __init__(
+        self, exchange: Exchange | None = None, *, axis: Axis = None, group: GroupOrMesh = None
+    ) -> None:
         # The rows of the images already cover every combination of an image and a text.
-        super().__init__(exchange, axis=axis, symmetric=False)
+        super().__init__(exchange, axis=axis, group=group, symmetric=False)
 
     def _sum_over_tile(self, logits: Tensor, offset: int, other_positives: Tensor | None) -> Tensor:
         signed = -logits
@@ -405,16 +431,18 @@ class ClipLoss(_ContrastiveLoss):
     memory grows linearly with the global batch.
 
     Args:
-        exchange: The Exchange over the ranks that share the global batch.
+        exchange: An Exchange over the ranks that share the global batch. Without one, the loss
+            works like ``collectives.functional``, and needs no ``join``.
         axis: The mesh axis that the batch is sharded along. Optional if there is only one.
+        group: Without an Exchange, the process group or one-dimensional ``DeviceMesh`` that shares
+            the global batch. Defaults to all ranks.
         symmetric: If ``True``, average the image-to-text and text-to-image cross-entropies. If
             ``False``, use only image-to-text (query-to-document), as is usual for text embeddings.
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
-        ...     loss = ClipLoss(exchange)
-        ...     features = torch.eye(4).chunk(2)[exchange.rank]
+        ...     loss = ClipLoss()
+        ...     features = torch.eye(4).chunk(2)[adapter.rank]
         ...     return round(loss(features, features, logit_scale=2.0).item(), 4)
         >>> simulate(2, program)
         [0.3408, 0.3408]
@@ -424,8 +452,15 @@ class ClipLoss(_ContrastiveLoss):
     2022, "Unified contrastive learning in image-text-label space".
     """
 
-    def __init__(self, exchange: Exchange, *, axis: Axis = None, symmetric: bool = True) -> None:
-        super().__init__(exchange, axis=axis, symmetric=bool(symmetric))
+    def __init__(
+        self,
+        exchange: Exchange | None = None,
+        *,
+        axis: Axis = None,
+        group: GroupOrMesh = None,
+        symmetric: bool = True,
+    ) -> None:
+        super().__init__(exchange, axis=axis, group=group, symmetric=bool(symmetric))
 
     def extra_repr(self) -> str:
         """Return the options to show in ``repr``."""

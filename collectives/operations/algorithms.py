@@ -110,10 +110,10 @@ class Steps:
         (received,) = self._send(outgoing, incoming)
         return received
 
-    def to_root(self, root: int, leaves: Leaves, expected: PartSpecs) -> Parts:
-        """Send to ``root``. Return the leaves of each participant there, and nothing elsewhere."""
+    def to_root(self, root: int, leaves: Leaves, expected: PartSpecs, elsewhere: Specs) -> Parts:
+        """Send to ``root``. Return the leaves of each participant there, and zeros elsewhere."""
         outgoing = [(root, leaves)]
-        incoming = []
+        incoming: Sequence[tuple[int | None, Specs]] = [(None, elsewhere)] if elsewhere else []
         if self.position == root:
             incoming = list(enumerate(expected))
         return self._send(outgoing, incoming)
@@ -132,7 +132,7 @@ class Steps:
     def _send(
         self,
         outgoing: Sequence[tuple[int | None, Leaves]],
-        incoming: Sequence[tuple[int, Specs]],
+        incoming: Sequence[tuple[int | None, Specs]],
     ) -> Parts:
         """Run one exchange, and return the leaves from each source.
 
@@ -153,7 +153,9 @@ class Steps:
         receives: list[Transfer] = []
         expected: list[Spec] = []
         for source, specs in incoming:
-            distance = (self.position - source) % self.size
+            distance = 0
+            if source is not None:
+                distance = (self.position - source) % self.size
             receives += self._transfers(source, channel=distance)
             expected += specs
 
@@ -202,10 +204,19 @@ def all_gather(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int) -> L
     return _concatenate(blocks, dim)
 
 
-def gather(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, root: int) -> Leaves:
-    """Concatenate the leaves of all participants on ``root``. The others get no tensors."""
+def gather(
+    steps: Steps,
+    leaves: Leaves,
+    lengths: Lengths,
+    *,
+    dim: int,
+    root: int,
+    returns_empty: bool = False,
+) -> Leaves:
+    """Concatenate the leaves of all participants on ``root``. Others get none, or empty ones."""
+    elsewhere = [resized(x, dim, length=0) for x in leaves] if returns_empty else []
     expected = _part_specs(leaves, lengths, dim, steps.size)
-    blocks = steps.to_root(root, leaves, expected)
+    blocks = steps.to_root(root, leaves, expected, elsewhere)
     return _concatenate(blocks, dim)
 
 

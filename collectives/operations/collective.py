@@ -309,6 +309,7 @@ def all_to_all(
     *,
     axis: Axis = None,
     sizes: Sizes | None = None,
+    cat_sizes: Sizes | None = None,
     shapes: Shapes = "discover",
 ) -> T:
     """Split tensors along ``dim``, send part i to rank i, and concatenate the received parts.
@@ -325,6 +326,8 @@ def all_to_all(
             parallelism, for example, splits the heads and concatenates the tokens.
         axis: The mesh axis to exchange over. Defaults to all ranks.
         sizes: The size of the part for each rank. Defaults to the sizes of ``torch.tensor_split``.
+        cat_sizes: The size along ``cat_dim`` of the part from each rank, if all ranks know theirs.
+            This skips shape discovery, so that uneven parts need no graph break.
         shapes: With "discover", the ranks first exchange their sizes on the host, which breaks a
             compiled graph. With "same", all ranks must have the same shapes and ``sizes``.
 
@@ -332,7 +335,7 @@ def all_to_all(
         A pytree of new tensors with the structure of ``tree``.
 
     Raises:
-        ArgumentError: ``dim``, ``cat_dim`` or ``sizes`` does not match a tensor.
+        ArgumentError: ``dim``, ``cat_dim``, ``sizes`` or ``cat_sizes`` does not match a tensor.
         ExchangeError: Communication failed.
 
     Example:
@@ -351,22 +354,27 @@ def all_to_all(
     call.check_dim(cat_dim)
     lengths = call.split_lengths(dim, sizes)
 
-    own_row = []  # _incoming_parts shows an example.
-    for x in call.tensors:
-        own_row += [x.shape[dim], x.shape[cat_dim]]
-    arguments = ""
-    if sizes is not None and call.tensors:
-        own_row += lengths[0]  # These are the checked sizes, which all tensors share.
-        arguments = "sizes=[...]"
-    rows = call.gather_rows(own_row, shapes, arguments)
-    incoming = _incoming_parts(call, rows, dim, cat_dim)
-    if shapes == "discover":
-        results = [_concatenated(specs, cat_dim) for specs in incoming]
-        call.check_results(results)
-
-    # All ranks have the same rows, so they choose the same algorithm.
     is_even = all(algorithms.all_equal(parts) for parts in lengths)
-    equal_shapes = is_even and algorithms.all_equal(rows)
+    if cat_sizes is None:
+        own_row = []  # _incoming_parts shows an example.
+        for x in call.tensors:
+            own_row += [x.shape[dim], x.shape[cat_dim]]
+        arguments = ""
+        if sizes is not None and call.tensors:
+            own_row += lengths[0]  # These are the checked sizes, which all tensors share.
+            arguments = "sizes=[...]"
+        rows = call.gather_rows(own_row, shapes, arguments)
+        incoming = _incoming_parts(call, rows, dim, cat_dim)
+        if shapes == "discover":
+            results = [_concatenated(specs, cat_dim) for specs in incoming]
+            call.check_results(results)
+        # All ranks have the same rows, so they choose the same algorithm.
+        equal_shapes = is_even and algorithms.all_equal(rows)
+    else:
+        incoming = _known_parts(call, lengths, dim, cat_dim, cat_sizes)
+        # Only if the dimensions differ do all ranks hold the same sizes, and can choose alike.
+        is_transpose = all(dim % x.dim() != cat_dim % x.dim() for x in call.tensors)
+        equal_shapes = is_transpose and is_even and all(map(algorithms.all_equal, incoming))
     algorithm = partial(algorithms.all_to_all, dim=dim, cat_dim=cat_dim, equal_shapes=equal_shapes)
     tensors = call.run(algorithm, lengths, incoming)
     return cast("T", call.unflatten(tensors, call.values))
@@ -448,6 +456,23 @@ def _incoming_parts(
                 shape[dim] = algorithms.part_length(split_length, call.size, call.position)
             specs.append(Spec(tuple(shape), x.dtype))
         incoming.append(specs)
+    return incoming
+
+
+def _known_parts(
+    call: CollectiveCall, lengths: list[list[int]], dim: int, cat_dim: int, cat_sizes: Sizes
+) -> list[list[Spec]]:
+    """Like :func:`_incoming_parts`, if the caller has given the size of each part."""
+    given = call.check_sizes(cat_sizes, "cat_sizes")
+    incoming = []
+    for x, parts in zip(call.tensors, lengths, strict=True):
+        own_part = x.narrow(dim, 0, parts[call.position])
+        if own_part.shape[cat_dim] != given[call.position]:
+            raise call.error(
+                f"cat_sizes= expects {given[call.position]} elements in dim {cat_dim} from this"
+                f" rank itself, but its part has {own_part.shape[cat_dim]}"
+            )
+        incoming.append([algorithms.resized(own_part, cat_dim, length) for length in given])
     return incoming
 
 

@@ -23,7 +23,7 @@ from torch import Tensor
 from ..autograd.communicate import communicate
 from ..engine.plan import Axis, Plan, Transfer, find_group
 from ..utils.compiler import is_jit_tracing, is_tracing, specialize
-from ..utils.memory import storage_address
+from ..utils.memory import in_format_of, memory_format_of, storage_address
 from ..utils.precision import HALF_DTYPES, cat, upcast
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import forward_ad_active, transforms_active
@@ -127,12 +127,13 @@ def halo_exchange(
     if _is_recording():
         padded = _pad_differentiably(self, x, halos)
         if out is None:
-            return padded
+            return in_format_of(x, padded)
         return out.detach().copy_(padded)
 
     # Writing into a single buffer copies the shard once instead of once per dimension.
     if out is None:
-        out = x.new_empty(_padded_shape(x, halos))
+        shape = _padded_shape(x, halos)
+        out = torch.empty(shape, dtype=x.dtype, device=x.device, memory_format=memory_format_of(x))
     views = _nested_views(x, halos, out)
     interior = views[0]
     if interior.data_ptr() != x.data_ptr():
@@ -179,13 +180,13 @@ def halo_reduce(
         [[2.0, 2.0], [2.0, 2.0], [2.0, 2.0]]
     """
     halos = _plan_halos(self, "halo_reduce", y, dims, width, mode, is_padded=True)
-    dtype = y.dtype
-    sum_dtype = dtype
-    if dtype in HALF_DTYPES:
+    sum_dtype = y.dtype
+    if y.dtype in HALF_DTYPES:
         sum_dtype = torch.float32
+    shard = y
     for halo in reversed(halos):
-        y = _reduce_edges(self, y, halo, sum_dtype)
-    return y.to(dtype)
+        shard = _reduce_edges(self, shard, halo, sum_dtype)
+    return in_format_of(y, shard.to(y.dtype))
 
 
 # ---- moving the rows -----------------------------------------------------------------------------

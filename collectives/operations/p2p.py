@@ -120,7 +120,8 @@ def shift(
             for containers other than tuples, lists and dicts. All ranks must pass the same value.
 
     Returns:
-        The pytree of the source rank. Its tensors are new and contiguous.
+        The pytree of the source rank. Its tensors are new. They are contiguous, or channels-last
+        where those of ``like`` or ``tree`` are.
 
     Raises:
         TopologyError: If the axis does not exist.

@@ -16,6 +16,7 @@ from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError
 from ..topology.group import whole_group
 from ..utils.compiler import is_tracing, runs_on_host, specialize
+from ..utils.memory import in_format_of
 from ..utils.precision import with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward
@@ -104,8 +105,8 @@ class CollectiveCall:
             # Outside of its destination, gather returns no tensors.
             for position, result in enumerate(algorithm(steps, leaves, *arguments)):
                 index = indices[position]
-                dtype = self.tensors[index].dtype
-                results[index] = result.to(dtype)
+                x = self.tensors[index]
+                results[index] = in_format_of(x, result.to(x.dtype))
         in_order = [results[index] for index in range(len(results))]
         return accept_sparse_gradients(in_order)
 
@@ -160,7 +161,7 @@ class CollectiveCall:
         self.check_dim(dim)
         check_shapes_option(self._exchange, self._operation, shapes)
         if sizes is not None:
-            given = self._check_sizes(sizes)
+            given = self.check_sizes(sizes)
             self._check_length(dim, given[self.position])
             return [given] * len(self.tensors)
 
@@ -225,7 +226,7 @@ class CollectiveCall:
         arguments = ""
         if sizes is not None:
             # Each rank cuts its own part out of a list, so no tensor would reveal different sizes.
-            arguments = format_arguments(sizes=self._check_sizes(sizes))
+            arguments = format_arguments(sizes=self.check_sizes(sizes))
         own = b""
         if self.position == root:
             own = encode_values(self.values)
@@ -255,7 +256,7 @@ class CollectiveCall:
         """Return two lines of JSON: ``sizes``, and the description of the pytree."""
         given = []
         if sizes is not None:
-            given = self._check_sizes(sizes)
+            given = self.check_sizes(sizes)
         flat = FlatTree(self.tensors, self.values, self._spec)
         encoded_sizes = encode_values([given])
         description = encode_tree(self._tree, flat)
@@ -285,7 +286,7 @@ class CollectiveCall:
         self.check_dim(dim)
         if sizes is None:
             return [self._even_lengths(x.shape[dim]) for x in self.tensors]
-        given = self._check_sizes(sizes)
+        given = self.check_sizes(sizes)
         self._check_length(dim, sum(given))
         return [given] * len(self.tensors)
 
@@ -303,7 +304,7 @@ class CollectiveCall:
     def _own_items(self, items: Rows, sizes: Sizes | None, row_counts: list[int]) -> Rows:
         """Return this participant's part of a list, which must be as long as one of the tensors."""
         count = len(items)
-        lengths = self._even_lengths(count) if sizes is None else self._check_sizes(sizes)
+        lengths = self._even_lengths(count) if sizes is None else self.check_sizes(sizes)
         if sum(lengths) != count:
             problem = f"sizes= implies {sum(lengths)} items, but a list has {count}"
             raise self.error(problem)
@@ -390,14 +391,14 @@ class CollectiveCall:
         count = self.size
         return [part_length(total, count, position) for position in range(count)]
 
-    def _check_sizes(self, sizes: Sizes) -> list[int]:
+    def check_sizes(self, sizes: Sizes, name: str = "sizes") -> list[int]:
         """Check that there is one size per participant, and return them as ints."""
         try:
             given = [operator.index(size) for size in sizes]
         except TypeError:
             given = []
         if len(given) != self.size or min(given) < 0:
-            problem = f"sizes must be {self.size} non-negative ints, one per rank, got {sizes!r}"
+            problem = f"{name} must be {self.size} non-negative ints, one per rank, got {sizes!r}"
             raise self.error(problem)
         return given
 

@@ -10,6 +10,7 @@ and every rank runs them in the same order:
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import torch
@@ -21,6 +22,7 @@ from ..engine.messages import Spec, spec_of
 from ..engine.plan import Plan, Transfer
 from ..utils.capture import is_capturing
 from ..utils.compiler import cached_unless_compiling, disable_compile, runs_on_host
+from ..utils.memory import in_format_of
 from ..utils.reporting import rank_error
 from ..utils.values import format_arguments, join_arguments
 from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
@@ -59,7 +61,8 @@ def send_trees(
     """
     endpoint = exchange.endpoint
     if _are_bare_tensors(trees, like, default_like, shapes):
-        return communicate(endpoint, plan, trees, fill=fill)  # type: ignore[arg-type]
+        tensors = cast("Sequence[Tensor]", trees)
+        return _in_formats_of(tensors, communicate(endpoint, plan, tensors, fill=fill))
     if shapes != "same" and torch.compiler.is_dynamo_compiling():
         # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
         pending = start_trees(
@@ -91,7 +94,8 @@ def start_trees(
     if _are_bare_tensors(trees, like, default_like, shapes):
         tensors = cast("Sequence[Tensor]", trees)
         wait = start_communicate(endpoint, plan, tensors, fill=fill)
-        return Pending(endpoint.communicator, plan.operation, tensors, wait, list)
+        build = partial(_in_formats_of, tensors)
+        return Pending(endpoint.communicator, plan.operation, tensors, wait, build)
 
     call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
     waits = [
@@ -169,14 +173,22 @@ class _PreparedCall(NamedTuple):
 
     parts: list[_Part]
     incoming: list[IncomingTree]
+    templates: list[Tensor]
 
     def build(self, received: Sequence[Tensor]) -> list[Any]:
         """Assemble the pytrees from the tensors that the parts have received, one after another."""
         indices = [index for part in self.parts for index in part.results]
         by_index = dict(zip(indices, received, strict=True))
         in_order = [by_index[index] for index in range(len(indices))]
-        remaining = iter(in_order)  # Each pytree takes as many as it has.
+        remaining = iter(_in_formats_of(self.templates, in_order))  # Each pytree takes its share.
         return [unflatten(tree.spec, remaining, tree.values) for tree in self.incoming]
+
+
+def _in_formats_of(templates: Sequence[Tensor], received: Sequence[Tensor]) -> list[Tensor]:
+    """Give the results the memory formats of their templates, unless discovery has found others."""
+    if len(templates) != len(received):
+        return list(received)
+    return list(map(in_format_of, templates, received))
 
 
 def _are_bare_tensors(
@@ -227,7 +239,7 @@ def _prepare(
     receives = _per_tensor(plan.receives, [tree.spec for tree in incoming])
     flat_plan = Plan(plan.name, sends, receives, plan.arguments)
     parts = _divide_by_device(exchange, flat_plan, tensors, incoming)
-    return _PreparedCall(parts, incoming)
+    return _PreparedCall(parts, incoming, [x for tree in templates for x in tree.tensors])
 
 
 def _resembling(exchange: Exchange, template: FlatTree, meta_device: torch.device) -> IncomingTree:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
@@ -13,6 +14,9 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
     from ..transport import Transport
+
+# In the thread of a simulated rank, its attribute `adapter` takes the place of the default group.
+simulated_rank = threading.local()
 
 
 @dataclass(frozen=True, slots=True)

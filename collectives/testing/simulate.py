@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 
 from ..errors import ArgumentError
-from ..runtime.context import Context
+from ..runtime.context import Context, simulated_rank
 from ..transport.simulator import SimulatedTransport, Traffic, World
 
 if TYPE_CHECKING:
@@ -56,7 +56,8 @@ class Simulation:
 
     Deadlocks and mismatched messages are detected immediately, without a timeout, and raise
     :class:`~collectives.errors.ExchangeMismatch` on every rank. If a rank raises any other
-    exception, the remaining ranks are stopped.
+    exception, the remaining ranks are stopped. For ``collectives.functional``, the simulated ranks
+    are the default group.
 
     The ranks share process-wide state, such as the default dtype and the global random generator,
     so give each rank its own ``torch.Generator``. They inherit the caller's grad mode but no other
@@ -104,7 +105,12 @@ class Simulation:
         """
         world = self._new_world()
         self.traffic = world.traffic
-        return world.run(lambda transport: fn(SimulatedAdapter(transport), *args))
+
+        def run_rank(transport: SimulatedTransport) -> T:
+            simulated_rank.adapter = SimulatedAdapter(transport)
+            return fn(simulated_rank.adapter, *args)
+
+        return world.run(run_rank)
 
 
 def simulate(

@@ -36,11 +36,15 @@ CLASS_OF_VARIABLE = {"exchange": "Exchange", "pending": "Pending", "parts": "Loc
 # These plain words have no other meaning in the guides.
 OUR_WORDS = {"join", "shift", "simulate"}
 # These pages document another join or shift.
-PAGES_WITHOUT_OUR_WORDS = {"reference/compat", "reference/integration", "reference/topology"}
+PAGES_WITHOUT_OUR_WORDS = {"reference/functional", "reference/integration", "reference/topology"}
 # torch.distributed has functions of the same names.
 SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
-# The first module copies the names of open_clip, and the second has very general names.
-MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.integration.")
+# These modules repeat the names of open_clip or of the methods, or have very general names.
+MODULES_WITHOUT_BARE_NAMES = (
+    "collectives.compat.",
+    "collectives.functional.",
+    "collectives.integration.",
+)
 # This page quotes other libraries, which also have a ClipLoss or a neighbor_allreduce.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
 # On this page, a call such as gather(tree, destination) is always ours.

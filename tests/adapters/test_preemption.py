@@ -32,7 +32,7 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh, Ring, compat, rank_local, read_checkpoint
+from collectives import Exchange, Mesh, Ring, rank_local, read_checkpoint
 from collectives.errors import PeerLost
 from tests.support import accelerator, docs
 from tests.support.lightnings import GroupRanks, make_runtime
@@ -661,16 +661,9 @@ class OldName(PreemptibleHooks, pytorch_lightning.LightningModule):
 
 @pytest.mark.ranks(2, timeout=120)
 def test_sigterm_under_other_settings(tmp_path: Path) -> None:
-    def with_compat() -> Any:
-        model = Preemptible(has_adapter=False)  # The first exchange then installs the callback.
-        peer = 1 - dist.get_rank()
-        model.shift = lambda x: compat.neighbour_exchange_with_grad(peer, peer, x)
-        return model
-
     settings: list[dict[str, Any]] = [
         {"make": lambda: Preemptible(is_manual=True)},
         {"make": OldName, "namespace": "pytorch_lightning"},
-        {"make": with_compat},
         {"accumulate_grad_batches": 2},
     ]
     for index, options in enumerate(settings):

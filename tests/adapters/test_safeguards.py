@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring, compat, even_steps
+from collectives import Exchange, Ring, even_steps
 from collectives.errors import (
     CollectivesError,
     ContextError,
@@ -63,7 +63,6 @@ pytestmark = [
         "test_model_that_is_frozen_by_accident_is_noticed",
         "test_ranks_with_different_parameters_name_rank_local",
         "test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers",
-        "test_compat_is_joined_without_any_adapter[ranks=2-False]",
     ),
 ]
 
@@ -362,22 +361,17 @@ def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
-@pytest.mark.parametrize("setup", ["compat", "adapter of the Trainer", "dataloader_iter"])
+@pytest.mark.parametrize("setup", ["adapter of the Trainer", "dataloader_iter"])
 def test_uneven_batches_raise_in_other_setups(setup: str, rank: int) -> None:
     def initialize(self: Any) -> None:
         pl.LightningModule.__init__(self)
         self.layer = linear(0)
 
-    def with_compat(self: Any, x: Tensor) -> Any:
-        return compat.neighbour_exchange_with_grad(1 - rank, 1 - rank, self.layer(x)).sum()
-
     def with_iterator(self: Any, dataloader_iter: Any) -> Any:
         return Model.training_step(self, next(dataloader_iter)[0])
 
     trainer = make_trainer(val_check_interval=3)
-    if setup == "compat":
-        model = make_model(__init__=initialize, training_step=with_compat, validation_step=None)
-    elif setup == "dataloader_iter":
+    if setup == "dataloader_iter":
         model = make_model(training_step=with_iterator)
     else:
         model = make_model(__init__=initialize)
@@ -740,40 +734,6 @@ def test_backward_through_autograd_grad_is_left_alone(rank: int) -> None:
             make_trainer().fit(model, loader(rank))
     assert messages == []
     assert_same(models[1].state_dict(), models[0].state_dict())
-
-
-@pytest.mark.ranks(2, 3, timeout=100)
-@pytest.mark.parametrize("manual", [False, True])
-def test_compat_is_joined_without_any_adapter(manual: bool, rank: int, world_size: int) -> None:
-    class Copied(pl.LightningModule):
-        def __init__(self) -> None:
-            super().__init__()
-            self.layer = linear(0)
-            self.automatic_optimization = not manual
-
-        def training_step(self, x: Tensor) -> Tensor:
-            y: Tensor = self.layer(x)
-            left = (rank - 1) % world_size
-            right = (rank + 1) % world_size
-            _, from_left = compat.neighbour_exchange_bidir_with_grad(left, right, y, y)
-            loss = (y * from_left).sum() if rank else y.sum()
-            if manual:
-                self.manual_backward(loss)
-            return loss
-
-        def on_after_backward(self) -> None:
-            self.gradient = self.layer.weight.grad
-
-        def configure_optimizers(self) -> Any:
-            return adam(self.parameters())
-
-    module = Copied()
-    make_trainer(limit_train_batches=1).fit(module, loader(rank))
-    expected = linear(0)
-    ys = [expected(batches(other)[0]) for other in range(world_size)]
-    total = ys[0].sum() + sum((ys[other] * ys[other - 1]).sum() for other in range(1, world_size))
-    (total / world_size).backward()
-    assert_same(module.gradient, expected.weight.grad)
 
 
 @pytest.mark.ranks(1, 2, timeout=100)

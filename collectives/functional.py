@@ -1,0 +1,530 @@
+"""Differentiable communication as plain functions, for layers and losses that have only a group.
+
+These are the operations of :class:`~collectives.Exchange`, without an adapter and without ``join``.
+They work in any training loop, and without a process group they act as a single rank::
+
+    from collectives import functional
+
+    features = functional.all_gather(x)  # The ranks may have different numbers of rows.
+
+All ranks of the group must call the same functions in the same order. As in torch, the backward of
+a call runs if the loss depends on its result, so **either all ranks use a result or none does**.
+Otherwise they raise. If ranks must use different results, take an Exchange and join the output.
+
+Gradients are those of the **sum over ranks** of the losses, which is what DDP and FSDP expect. If
+all ranks compute the same loss and it should count once, as in Megatron, use ``same_loss=True``,
+:func:`split` and :func:`sum_gradient`.
+
+All functions take ``group``, which is a process group or a one-dimensional ``DeviceMesh`` and
+defaults to all ranks. Ranks are numbered within it, and its timeout applies. A result requires grad
+if an input does. The ranks must agree on that, except in the collectives of uncompiled code. All
+functions raise :class:`~collectives.errors.ArgumentError` for an invalid argument, and
+:class:`~collectives.errors.ExchangeError` if communication fails or the calls do not match.
+
+With ``shapes="discover"``, the ranks first exchange their sizes on the host. That is the default of
+the collectives. In compiled code, their default is ``shapes="same"``, which needs no graph break.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Literal, cast
+
+import torch
+from torch import Tensor
+from torch import distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from .engine.diagnosis import FUNCTIONAL
+from .errors import ContextError
+from .exchange import Exchange
+from .operations import algorithms, conjugate
+from .operations.participants import CollectiveCall
+from .runtime.bind import GroupAdapter
+from .runtime.context import simulated_rank
+from .topology import Ring
+from .utils.reporting import rank_error
+from .utils.torch_internals import assume_constant_result, process_groups
+
+if TYPE_CHECKING:
+    from .operations.algorithms import Op
+    from .operations.p2p import Pairs, Received
+    from .operations.participants import Sizes
+    from .operations.send import Shapes
+
+__all__ = [
+    "all_gather",
+    "all_reduce",
+    "all_to_all",
+    "broadcast",
+    "exchange",
+    "gather",
+    "halo_exchange",
+    "halo_reduce",
+    "permute",
+    "reduce_scatter",
+    "scatter",
+    "shift",
+    "split",
+    "sum_gradient",
+]
+
+GroupOrMesh = dist.ProcessGroup | DeviceMesh | None
+PaddingMode = Literal["zeros", "replicate", "reflect", "circular"]
+
+
+# ---- collectives ---------------------------------------------------------------------------------
+
+
+def all_gather(
+    x: Tensor,
+    dim: int = 0,
+    *,
+    group: GroupOrMesh = None,
+    sizes: Sizes | None = None,
+    shapes: Shapes | None = None,
+    same_loss: bool = False,
+) -> Tensor:
+    """Concatenate the tensors of all ranks along ``dim``. The backward pass is a reduce-scatter.
+
+    Args:
+        x: A tensor of which only the size of ``dim`` may differ between ranks. Scalars are stacked.
+        dim: The dimension to concatenate along.
+        group: The ranks that take part.
+        sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.
+        shapes: Whether to discover the sizes, or to require the same on all ranks.
+        same_loss: Whether all ranks compute the same loss from the result, which then counts once.
+            The backward pass takes this rank's slice of the gradient, and does not communicate.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     x = torch.full((adapter.rank + 1,), float(adapter.rank), requires_grad=True)
+        ...     gathered = functional.all_gather(x)
+        ...     gathered.sum().backward()
+        ...     return gathered.tolist(), x.grad.tolist()
+        >>> simulate(2, program)
+        [([0.0, 1.0, 1.0], [2.0]), ([0.0, 1.0, 1.0], [2.0, 2.0])]
+
+    Source: MPI_Allgatherv.
+    """
+    ring = find_exchange(group, x)
+    shapes = shapes or _default_shapes()
+    if not same_loss or ring.size == 1:
+        return ring.all_gather(x, dim, sizes=sizes, shapes=shapes)
+    x = torch.atleast_1d(x)
+    with torch.no_grad():
+        call = CollectiveCall(ring, "all_gather", x, None, dim=dim, same_loss=True)
+        lengths = call.gather_lengths(dim, sizes, shapes)
+        (whole,) = call.run(partial(algorithms.all_gather, dim=dim), lengths)
+    return conjugate.as_replicated(ring, x, whole, dim, lengths[0])
+
+
+def all_reduce(
+    x: Tensor, op: Op = "sum", *, group: GroupOrMesh = None, same_loss: bool = False
+) -> Tensor:
+    """Reduce tensors of the same shape elementwise. The backward pass sums the gradients.
+
+    Args:
+        x: This rank's tensor.
+        op: "sum", "mean", "max" or "min".
+        group: The ranks that take part.
+        same_loss: Whether all ranks compute the same loss from the result, which then counts once.
+            The backward pass does not communicate. This supports only "sum" and "mean".
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter, same_loss):
+        ...     x = torch.tensor(adapter.rank + 1.0, requires_grad=True)
+        ...     total = functional.all_reduce(x, same_loss=same_loss)
+        ...     total.backward()
+        ...     return total.item(), x.grad.item()
+        >>> simulate(2, program, False), simulate(2, program, True)
+        ([(3.0, 2.0), (3.0, 2.0)], [(3.0, 1.0), (3.0, 1.0)])
+
+    Source: MPI_Allreduce.
+    """
+    ring = find_exchange(group, x)
+    if same_loss and op in ("max", "min"):
+        problem = f"same_loss=True supports only 'sum' and 'mean', got {op!r}"
+        raise rank_error(ring, "all_reduce", problem, "reduce a detached tensor without it")
+    if not same_loss or ring.size == 1:
+        return ring.all_reduce(x, op)
+    with torch.no_grad():
+        call = CollectiveCall(ring, "all_reduce", x, None, op=op, same_loss=True)
+        call.check_op(op)
+        (whole,) = call.run(partial(algorithms.all_reduce, op=op))
+    term = x / ring.size if op == "mean" else x
+    return conjugate.as_replicated(ring, term, whole, 0, None)
+
+
+def reduce_scatter(
+    x: Tensor,
+    dim: int = 0,
+    op: Op = "sum",
+    *,
+    group: GroupOrMesh = None,
+    sizes: Sizes | None = None,
+) -> Tensor:
+    """Reduce tensors of the same shape elementwise, and return this rank's part along ``dim``.
+
+    ``sizes`` defaults to those of ``torch.tensor_split``. The backward pass is an all-gather.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(2, lambda _: functional.reduce_scatter(torch.arange(3)).tolist())
+        [[0, 2], [4]]
+
+    Source: MPI_Reduce_scatter.
+    """
+    return find_exchange(group, x).reduce_scatter(x, dim, op, sizes=sizes)
+
+
+def all_to_all(
+    x: Tensor,
+    dim: int = 0,
+    cat_dim: int | None = None,
+    *,
+    group: GroupOrMesh = None,
+    sizes: Sizes | None = None,
+    cat_sizes: Sizes | None = None,
+    shapes: Shapes | None = None,
+) -> Tensor:
+    """Split ``x`` along ``dim``, send part i to rank i, and concatenate the received parts.
+
+    The gradient of each part flows back to the rank that sent it.
+
+    Args:
+        x: A tensor of which only the sizes of ``dim`` and ``cat_dim`` may differ between ranks.
+        dim: The dimension to split.
+        cat_dim: The dimension to concatenate along. Defaults to ``dim``.
+        group: The ranks that take part.
+        sizes: The size of the part for each rank. Defaults to the sizes of ``torch.tensor_split``.
+        cat_sizes: The size along ``cat_dim`` of the part from each rank, if known. This skips shape
+            discovery, so that uneven parts need no graph break.
+        shapes: Without ``cat_sizes``, whether to discover them, or to require the same shapes and
+            ``sizes`` on all ranks.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):  # A matrix of 7 x 5 is split by rows, and then by columns.
+        ...     rows = torch.ones([4, 3][adapter.rank], 5)
+        ...     return tuple(functional.all_to_all(rows, 1, 0, cat_sizes=[4, 3]).shape)
+        >>> simulate(2, program)
+        [(7, 3), (7, 2)]
+
+    Source: MPI_Alltoallv.
+    """
+    ring = find_exchange(group, x)
+    shapes = shapes or _default_shapes()
+    return ring.all_to_all(x, dim, cat_dim, sizes=sizes, cat_sizes=cat_sizes, shapes=shapes)
+
+
+def broadcast(
+    x: Tensor, source: int, *, group: GroupOrMesh = None, shapes: Shapes | None = None
+) -> Tensor:
+    """Return the tensor of rank ``source``, which receives the sum of all ranks' gradients.
+
+    On the other ranks, ``x`` is a placeholder on the same type of device. With ``shapes="same"``,
+    it also needs the source's shape and dtype.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(2, lambda adapter: functional.broadcast(torch.tensor(adapter.rank), 1).item())
+        [1, 1]
+
+    Source: MPI_Bcast.
+    """
+    return find_exchange(group, x).broadcast(x, source, shapes=shapes or _default_shapes())
+
+
+def scatter(
+    x: Tensor,
+    source: int,
+    dim: int = 0,
+    *,
+    group: GroupOrMesh = None,
+    sizes: Sizes | None = None,
+    shapes: Shapes | None = None,
+) -> Tensor:
+    """Split the tensor of rank ``source`` along ``dim``, and return part i on rank i.
+
+    On the other ranks, ``x`` is a placeholder, as in :func:`broadcast`. ``sizes`` defaults to those
+    of ``torch.tensor_split``. The backward pass is a gather.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(2, lambda _: functional.scatter(torch.arange(3), 0).tolist())
+        [[0, 1], [2]]
+
+    Source: MPI_Scatterv.
+    """
+    ring = find_exchange(group, x)
+    return ring.scatter(x, source, dim, sizes=sizes, shapes=shapes or _default_shapes())
+
+
+def gather(
+    x: Tensor,
+    destination: int,
+    dim: int = 0,
+    *,
+    group: GroupOrMesh = None,
+    sizes: Sizes | None = None,
+    shapes: Shapes | None = None,
+) -> Tensor:
+    """Concatenate the tensors of all ranks along ``dim`` on rank ``destination``.
+
+    The other ranks get a tensor whose ``dim`` is empty. They receive their gradients through it, so
+    their losses must use it too, as in ``gathered.sum()``. :func:`all_gather` has the arguments.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(2, lambda adapter: functional.gather(torch.tensor([adapter.rank]), 0).tolist())
+        [[0, 1], []]
+
+    Source: MPI_Gatherv.
+    """
+    ring = find_exchange(group, x)
+    x = torch.atleast_1d(x)
+    call = CollectiveCall(ring, "gather", x, None, destination=destination, dim=dim)
+    root = call.check_root("destination", destination)
+    lengths = call.gather_lengths(dim, sizes, shapes or _default_shapes())
+    algorithm = partial(algorithms.gather, dim=dim, root=root, returns_empty=True)
+    return cast("Tensor", call.run(algorithm, lengths)[0])
+
+
+# ---- the convention of Megatron ------------------------------------------------------------------
+
+
+def split(
+    x: Tensor, dim: int = 0, *, group: GroupOrMesh = None, sizes: Sizes | None = None
+) -> Tensor:
+    """Return this rank's part of a tensor that all ranks hold, and give each its whole gradient.
+
+    This is the inverse of ``all_gather(same_loss=True)``. Only the backward pass communicates.
+    ``sizes`` defaults to those of ``torch.tensor_split``.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     x = torch.arange(3.0, requires_grad=True)
+        ...     part = functional.split(x)
+        ...     functional.all_reduce(part.square().sum(), same_loss=True).backward()
+        ...     return part.tolist(), x.grad.tolist()
+        >>> simulate(2, program)
+        [([0.0, 1.0], [0.0, 2.0, 4.0]), ([2.0], [0.0, 2.0, 4.0])]
+
+    Source: Megatron's ``scatter_to_tensor_model_parallel_region``.
+    """
+    ring = find_exchange(group, x)
+    (lengths,) = CollectiveCall(ring, "split", x, None, dim=dim).split_lengths(dim, sizes)
+    return conjugate.to_local(ring, x, dim, lengths)
+
+
+def sum_gradient(x: Tensor, *, group: GroupOrMesh = None) -> Tensor:
+    """Return a view of a tensor that all ranks hold, and sum its gradient over them.
+
+    Apply this to the input of a layer whose outputs are split between the ranks, or to a weight
+    that each rank applies to its own part of a sample. Only the backward pass communicates.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     x = torch.ones((), requires_grad=True)
+        ...     term = (adapter.rank + 1) * functional.sum_gradient(x)
+        ...     functional.all_reduce(term, same_loss=True).backward()
+        ...     return x.grad.item()
+        >>> simulate(2, program)
+        [3.0, 3.0]
+
+    Source: Megatron's ``copy_to_tensor_model_parallel_region``.
+    """
+    return conjugate.to_local(find_exchange(group, x), x, 0, None)
+
+
+# ---- neighbors -----------------------------------------------------------------------------------
+
+
+def shift(
+    x: Tensor,
+    offset: int = 1,
+    *,
+    group: GroupOrMesh = None,
+    periodic: bool = True,
+    shapes: Shapes = "same",
+) -> Tensor:
+    """Return the tensor of rank ``r - offset`` on rank ``r``. Gradients flow back to the sender.
+
+    Unless the ring is ``periodic``, ranks without a sender get zeros.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(3, lambda adapter: functional.shift(torch.tensor(adapter.rank)).item())
+        [2, 0, 1]
+
+    Source: MPI_Cart_shift with MPI_Sendrecv.
+    """
+    return find_exchange(group, x, periodic=periodic).shift(x, offset, shapes=shapes)
+
+
+def exchange(
+    *,
+    to_left: Tensor,
+    to_right: Tensor,
+    group: GroupOrMesh = None,
+    periodic: bool = True,
+    shapes: Shapes = "same",
+) -> Received[Tensor, Tensor]:
+    """Send a tensor to each of the two neighbors, and return ``(from_left, from_right)``.
+
+    Unless the ring is ``periodic``, zeros take the place of a missing neighbor. Gradients flow back
+    to the senders. It is enough that each rank uses one of the two results.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     x = torch.tensor(adapter.rank)
+        ...     from_left, from_right = functional.exchange(to_left=x, to_right=x)
+        ...     return from_left.item(), from_right.item()
+        >>> simulate(3, program)
+        [(2, 1), (0, 2), (1, 0)]
+
+    Source: MPI_Neighbor_alltoall on a Cartesian communicator.
+    """
+    ring = find_exchange(group, to_left, to_right, periodic=periodic)
+    return ring.exchange(to_left=to_left, to_right=to_right, shapes=shapes)
+
+
+def permute(
+    x: Tensor, pairs: Pairs, *, group: GroupOrMesh = None, shapes: Shapes = "same"
+) -> Tensor:
+    """Send tensors between ``(source, destination)`` pairs, which all ranks pass alike.
+
+    A rank that is not a destination gets zeros. Gradients flow back to the senders.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     return functional.permute(torch.tensor(adapter.rank), [(2, 0)]).item()
+        >>> simulate(3, program)
+        [2, 0, 0]
+
+    Source: JAX ppermute.
+    """
+    return find_exchange(group, x).permute(x, pairs, shapes=shapes)
+
+
+def halo_exchange(
+    x: Tensor,
+    dim: int,
+    width: int | tuple[int, int] = 1,
+    mode: PaddingMode = "zeros",
+    *,
+    group: GroupOrMesh = None,
+) -> Tensor:
+    """Pad this rank's shard along ``dim`` with the adjacent rows of its neighbors.
+
+    For a field that is split along several dimensions, call this for each with its group, which
+    also fills the corners. The backward pass is equivalent to :func:`halo_reduce`.
+
+    Args:
+        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo.
+        dim: The sharded dimension.
+        width: The halo width in rows, or a ``(before, after)`` pair.
+        mode: The padding at the two ends of the field, as in ``torch.nn.Conv2d``.
+        group: The ranks that hold the shards, in their order.
+
+    Example:
+        >>> from collectives import functional
+        >>> def program(adapter):
+        ...     x = torch.tensor([1, 2]) + 2 * adapter.rank
+        ...     return functional.halo_exchange(x, 0).tolist()
+        >>> simulate(2, program)
+        [[0, 1, 2, 3], [2, 3, 4, 0]]
+    """
+    if mode == "circular":
+        return find_exchange(group, x).halo_exchange(x, {dim: 0}, width)
+    return find_exchange(group, x, periodic=False).halo_exchange(x, {dim: 0}, width, mode)
+
+
+def halo_reduce(
+    y: Tensor,
+    dim: int,
+    width: int | tuple[int, int] = 1,
+    mode: PaddingMode = "zeros",
+    *,
+    group: GroupOrMesh = None,
+) -> Tensor:
+    """Add each halo of a padded shard to the rows that it came from, and return the shard.
+
+    This is the adjoint of :func:`halo_exchange`, and takes the same arguments.
+
+    Example:
+        >>> from collectives import functional
+        >>> simulate(2, lambda _: functional.halo_reduce(torch.ones(4), 0).tolist())
+        [[1.0, 2.0], [2.0, 1.0]]
+    """
+    if mode == "circular":
+        return find_exchange(group, y).halo_reduce(y, {dim: 0}, width)
+    return find_exchange(group, y, periodic=False).halo_reduce(y, {dim: 0}, width, mode)
+
+
+# ---- the Exchange objects behind the functions ---------------------------------------------------
+
+
+def _default_shapes() -> Shapes:
+    return "same" if torch.compiler.is_compiling() else "discover"
+
+
+def find_exchange(group: GroupOrMesh, *tensors: Tensor, periodic: bool = True) -> Exchange[Ring]:
+    """Return the Exchange without a token chain that sends these tensors within a group."""
+    device = "cpu"
+    for x in cast("tuple[object, ...]", tensors):
+        if not isinstance(x, Tensor):
+            problem = f"expected a tensor, got {type(x).__name__}"
+            remedy = "to send pytrees and Python values, use an Exchange"
+            raise rank_error(find_exchange(group), FUNCTIONAL, problem, remedy)
+        if not x.is_cpu:
+            device = str(x.device)
+    if isinstance(group, DeviceMesh):
+        group = group.get_group()
+    name = None
+    if isinstance(group, dist.ProcessGroup):
+        name = group.group_name
+    elif group is not None:
+        raise ContextError(
+            f"{FUNCTIONAL}: expected a ProcessGroup or a DeviceMesh that contains this process, got"
+            f" {group!r:.80}; call the function only on the ranks of the group"
+        )
+    return getattr(_Exchanges, _find_key(name, device, periodic))  # type: ignore[no-any-return]
+
+
+class _Exchanges:
+    """Has an attribute for each Exchange. Dynamo would not see a key that is added in tracing."""
+
+
+@assume_constant_result
+def _find_key(group_name: str | None, device: str, periodic: bool) -> str:  # noqa: FBT001
+    """Create an Exchange if there is none yet, outside of any graph, and return its attribute."""
+    adapter = getattr(simulated_rank, "adapter", None)
+    key = f"ring_{group_name}_{device.replace(':', '')}_{periodic}_{id(adapter)}"
+    if hasattr(_Exchanges, key):
+        return key
+    for old_key, old in list(vars(_Exchanges).items()):
+        if isinstance(old, Exchange) and old.endpoint.bound and not old.endpoint.bound.usable():
+            delattr(_Exchanges, old_key)
+    if adapter is None:
+        # Looking the group up by its name keeps no destroyed group alive.
+        find_group = None if group_name is None else partial(_find_group_by_name, group_name)
+        adapter = GroupAdapter(find_group, torch.device(device))
+    ring = Exchange(partial(Ring, periodic=periodic), adapter, name=FUNCTIONAL)
+    ring.endpoint.is_chained = False
+    setattr(_Exchanges, key, ring)
+    return key
+
+
+def _find_group_by_name(name: str) -> dist.ProcessGroup:
+    for group in process_groups():
+        if group.group_name == name:
+            return group
+    raise ContextError(f"{FUNCTIONAL}: the given group has been destroyed; create a new one")
