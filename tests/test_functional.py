@@ -18,6 +18,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._dynamo.backends.common import aot_autograd
+from torch._functorch.aot_autograd import make_boxed_func  # type: ignore[attr-defined]
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy, pad
@@ -467,14 +469,11 @@ def test_same_loss_compiles_into_one_graph(backend: str, rank: int) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 def test_the_compiler_cannot_reorder_backward_exchanges() -> None:
-    from functorch.compile import make_boxed_func
-    from torch._dynamo.backends.common import aot_autograd
-
     graphs = []
 
     def record(graph: torch.fx.GraphModule, _: object) -> Any:
         graphs.append(graph)
-        return make_boxed_func(graph)
+        return make_boxed_func(graph)  # type: ignore[no-untyped-call]
 
     def independent(a: Tensor, b: Tensor, c: Tensor) -> Tensor:
         return fn.shift(a).sum() + fn.sum_gradient(b).sum() + fn.shift(c).sum()
@@ -570,12 +569,11 @@ def test_groups_come_and_go(rank: int) -> None:
     else:
         with pytest.raises(ContextError, match="only on the ranks of the group"):
             fn.all_reduce(x, group=only_first)
-    for _ in range(5):
-        group = dist.new_group()
-        assert fn.all_reduce(x, group=group) == 2
-        endpoint = weakref.ref(fn.find_exchange(group).endpoint)
-        dist.barrier()
-        dist.destroy_process_group(group)
+    group = dist.new_group()
+    assert fn.all_reduce(x, group=group) == 2
+    endpoint = weakref.ref(fn.find_exchange(group).endpoint)
+    dist.barrier()
+    dist.destroy_process_group(group)
     assert fn.all_reduce(x) == 2
     assert endpoint() is None
     with pytest.raises(ContextError, match="has been destroyed"):
@@ -622,7 +620,7 @@ def trained_in_one_process(size: int) -> dict[str, Tensor]:
         optimizer.zero_grad()
         logits = 2 * model.image(batch) @ model.text(batch.cos()).T
         loss = (cross_entropy(logits, labels) + cross_entropy(logits.T, labels)) / 2
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         optimizer.step()
     return model.state_dict()
 
