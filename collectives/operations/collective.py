@@ -51,9 +51,11 @@ def all_gather(
 
     Args:
         tree: A tensor or pytree of tensors. Only the size of ``dim`` may differ between ranks. A
-            number or a string becomes a list with one item per rank. Lists without tensors, and
-            tuples of strings, are concatenated like rows. Other tuples without tensors are
-            refused inside a pytree, because their items could be rows or fields.
+            tensor of shape ``()`` gives one of shape ``(ranks,)``, and a number or a string gives a
+            list with one item per rank. Lists without tensors, and tuples of strings, are
+            concatenated like rows. A sequence whose items could be rows or fields is refused, such
+            as a tuple of numbers inside a pytree, or a list of dicts of tensors. For a record per
+            sample, see :func:`~collectives.gather_samples`.
         dim: The dimension to concatenate along.
         axis: The mesh axis to gather over. Defaults to all ranks.
         sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.
@@ -81,6 +83,7 @@ def all_gather(
     call = CollectiveCall(self, "all_gather", tree, axis, dim=dim)
     call.check_has_tree()
     call.check_rows()
+    call.unsqueeze_scalars()
     lengths = call.gather_lengths(dim, sizes, shapes)
     values = _concatenate_values(call)
     algorithm = partial(algorithms.all_gather, dim=dim)
@@ -135,6 +138,7 @@ def gather(
     call = CollectiveCall(self, "gather", tree, axis, destination=destination, dim=dim)
     call.check_has_tree()
     call.check_rows()
+    call.unsqueeze_scalars()
     root = call.check_root("destination", destination)
     lengths = call.gather_lengths(dim, sizes, shapes)
     values = _concatenate_values(call)

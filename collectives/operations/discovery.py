@@ -27,7 +27,7 @@ from ..engine.messages import Spec
 from ..errors import ArgumentError
 from ..utils.compiler import runs_on_host
 from .metadata import check_allocation, reject_metadata
-from .trees import FlatTree, TreeSpec, Value, flatten, is_value
+from .trees import FlatTree, TreeSpec, Value, flatten, is_tensor_or_array, is_value
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -63,15 +63,15 @@ class IncomingTree(NamedTuple):
     values: Sequence[Value | None]
 
 
-class _CustomContainerError(Exception):
-    """A pytree has a container that a receiver could not create."""
+class CustomContainerError(Exception):
+    """A pytree has an object that a receiver could not create. The message describes it."""
 
 
 def encode_tree(tree: object, flat: FlatTree) -> bytes:
     """Return the description of a pytree, given the result of flattening it."""
     try:
-        structure = _encode_structure(tree)
-    except _CustomContainerError:
+        structure = encode_structure(tree)
+    except CustomContainerError:
         structure = ["custom", flat.spec.signature]
     tensors = []
     for x in flat.tensors:
@@ -170,24 +170,25 @@ def _excerpt(text: object) -> str:
     return str(text)[:200].encode(errors="backslashreplace").decode()
 
 
-def _encode_structure(node: Any) -> Any:
+def encode_structure(node: Any) -> Any:
+    """Return the structure of a pytree as JSON data, or raise :class:`CustomContainerError`."""
     if node is None:
         return None
-    if isinstance(node, Tensor):
-        return "tensor"
+    if is_tensor_or_array(node):
+        return "tensor" if isinstance(node, Tensor) else "array"
     if is_value(node):
         return "value"
     kind = type(node)
     if kind in _SEQUENCES.values():
-        children = [_encode_structure(child) for child in node]
+        children = [encode_structure(child) for child in node]
         return [kind.__name__, children]
     if kind not in _DICTIONARIES.values():
-        raise _CustomContainerError
+        raise CustomContainerError(f"an object of type {kind.__name__}")
 
     keys = list(node)
     if any(type(key) not in _KEY_TYPES for key in keys):
-        raise _CustomContainerError
-    children = [_encode_structure(child) for child in node.values()]
+        raise CustomContainerError("a key that is not a str, an int or a float")
+    children = [encode_structure(child) for child in node.values()]
     return [kind.__name__, keys, children]
 
 
@@ -198,6 +199,8 @@ def _decode_structure(structure: object) -> object:
             return None
         case "tensor":
             return _ANY_TENSOR
+        case "array":
+            return np.empty(0)
         case "value":
             return 0  # Unlike a string, this does not turn its tuple into a single value.
         case [str(kind), list(children)]:

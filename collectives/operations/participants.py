@@ -327,6 +327,10 @@ class CollectiveCall:
         flat = FlatTree(self.tensors, self.values, self._spec)
         check_rows(self._tree, flat, self._exchange, self._operation, splits=splits)
 
+    def unsqueeze_scalars(self) -> None:
+        """Let each tensor without dimensions count as one row, as a Python number does."""
+        self.tensors = [x.unsqueeze(0) if x.dim() == 0 else x for x in self.tensors]
+
     def check_only_tensors(self) -> None:
         """Check that the pytree has no Python values."""
         self.check_has_tree()
@@ -345,7 +349,7 @@ class CollectiveCall:
             if -ndim <= dim < ndim:
                 continue
             problem = f"every tensor must have dim {dim}, got shape {tuple(x.shape)}"
-            remedy = "use x.unsqueeze(0) for a scalar"
+            remedy = "add dimensions with x.unsqueeze(0)"
             if self._name == "scatter":
                 remedy = "to copy a scalar to all ranks, pass x.item() or broadcast it"
             raise self.error(problem, remedy)

@@ -3,7 +3,8 @@
 The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
 sequence whose items count as rows, so that their number may differ between ranks. Such a sequence
 is a list of plain data, or a tuple of strings, which ``default_collate`` creates. Plain data is a
-scalar, ``None``, or a list, tuple or dict of plain data.
+scalar, ``None``, or a list, tuple or dict of plain data. A NumPy array of numbers travels as a CPU
+tensor, and becomes an array again when the pytree is rebuilt.
 
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
@@ -36,6 +37,7 @@ Rows = list[Any] | tuple[Any, ...]
 Value = Scalar | Rows
 
 _MAX_DEPTH = 100
+_ARRAY_SIGNATURE = "array"
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
@@ -48,6 +50,10 @@ _OBJECTS_REMEDY = (
 _COLLATED_REMEDY = (
     "make each row a plain list, as in [[pred, ref], ...], or pass columns as a dict, as in"
     " {'pred': preds, 'ref': refs}"
+)
+_RECORDS_REMEDY = (
+    "pass fields as a dict, as in {'query': query, 'document': document}. For a record per sample,"
+    " use collectives.gather_samples, or pass a list and convert its tensors with .tolist()"
 )
 
 
@@ -121,10 +127,11 @@ def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> Non
 def check_rows(
     tree: object, flat: FlatTree, where: Ranked, operation: str, *, splits: bool
 ) -> None:
-    """Raise an ArgumentError for a sequence without tensors whose items may be rows or fields.
+    """Raise an ArgumentError for a sequence whose items may be rows or fields.
 
     ``zip(*samples)`` puts rows into tuples, and ``default_collate`` puts fields into lists. Lengths
     could often tell the two apart, but then the meaning would change with the batch size.
+    A sequence with tensors holds fields, unless it has the form of a record per sample.
 
     Args:
         tree: A pytree whose rows are to be concatenated or split.
@@ -150,6 +157,8 @@ def check_rows(
                 raise refuse(node, path, _OBJECTS_REMEDY)
             if not holds_fields(spec):
                 raise refuse(node, path, _TUPLE_REMEDY)
+        if spec.num_tensors and may_hold_records(node):
+            raise refuse(node, path, _RECORDS_REMEDY)
         container = cast("_Node", _open_container(node))
         for index, child_spec in spec.children:
             key = container.keys[index] if container.keys else index
@@ -171,6 +180,28 @@ def check_rows(
         return rank_error(where, operation, problem, remedy)
 
     check(tree, root, path="tree")
+
+
+def may_hold_records(node: Any) -> bool:
+    """Return whether a node has the form of a sequence with one record per sample.
+
+    That is a list none of whose items is itself a tensor, as detection models return, or a tuple of
+    dicts with the same keys, as ``zip(*samples)`` creates. No length is taken into account.
+    """
+    if not _is_unnamed_sequence(node):
+        return False
+    if not isinstance(node, tuple):
+        return not any(is_tensor_or_array(item) for item in node)
+    if not all(isinstance(item, Mapping) for item in node):
+        return False
+    return all(set(item) == set(node[0]) for item in node)
+
+
+def is_tensor_or_array(node: Any) -> bool:
+    """Return whether a node is a tensor, or a NumPy array that can travel as one."""
+    if type(node) in (np.ndarray, np.memmap):  # A masked array would lose its mask.
+        return node.dtype.kind in "biufc"
+    return isinstance(node, Tensor)
 
 
 def _is_unnamed_sequence(node: object) -> bool:
@@ -248,6 +279,8 @@ def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) 
         for index, child_spec in spec.children:
             children[index] = _build(child_spec, tensors, values)
         return spec.build(children)
+    if spec.signature == _ARRAY_SIGNATURE:
+        return next(tensors).numpy(force=True)
     if spec.num_tensors:
         return next(tensors)
     if spec.num_values:
@@ -272,6 +305,9 @@ def _flatten_into(
     if is_value(tree):
         values.append(tree)
         return TreeSpec("value", num_values=1)
+    if is_tensor_or_array(tree):
+        tensors.append(torch.from_numpy(tree.copy()))  # torch refuses read-only or reversed arrays.
+        return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
 
     if len(path) > _MAX_DEPTH:
         location = "".join(path[:8])
@@ -321,8 +357,8 @@ def _cannot_flatten(
     location = "tree" + "".join(path)
     if node is None:
         problem = (
-            "expected a tensor, a real number or a string, or a tuple, list, dict or dataclass"
-            f" (without init=False fields) of those, got {kind} at {location}"
+            "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
+            f" or dataclass (without init=False fields) of those, got {kind} at {location}"
         )
         remedy = "convert it to a tensor, remove it, or register its class as a pytree node"
     else:

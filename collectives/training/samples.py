@@ -6,24 +6,37 @@ any error so far, so that they all raise or none does. Only then do indices and 
 
 With 5 samples on 2 ranks, the indices are ``[0, 2, 4]`` and ``[1, 3, 0]``. Rank 1 does not send its
 last row, whose index has occurred before. The rows arrive as 0, 2, 4, 1, 3, and are then sorted.
+
+Types alone decide what is a row: the first dimension of a tensor, and the items of a list. Lengths
+are only checked. The items of a list may be *records* with tensors of any shapes, which are packed
+into one buffer for each dtype and device.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from ..autograd.arguments import checked
-from ..operations.discovery import decode_values, encode_values
+from ..operations.discovery import (
+    CustomContainerError,
+    decode_tree,
+    decode_values,
+    encode_structure,
+    encode_tree,
+    encode_values,
+)
 from ..operations.metadata import Subject, gather_bytes
+from ..operations.send import flatten_checked
 from ..operations.steps import loader_length
-from ..operations.trees import is_value
+from ..operations.trees import flatten, is_tensor_or_array, is_value, may_hold_records, unflatten
 from ..topology.group import whole_group
 from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
@@ -40,18 +53,27 @@ from .sampling import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from numpy.typing import NDArray
 
+    from ..engine.messages import Spec
     from ..exchange import Exchange
+    from ..operations.discovery import IncomingTree
 
 _NAME = "gather_samples"
 _ONE_PER_BATCH = (
     "append one output per batch, or None to skip it, and clear the list before each pass, also"
     " after the sanity check. Under a Trainer, pass its loader, such as trainer.val_dataloaders"
 )
-_SAME_FORM = "return the same keys and dtypes every time, and pad to one size or call .tolist()"
+_SAME_FORM = (
+    "return the same keys and dtypes every time. For shapes that vary, return a list with a dict"
+    " for each sample, as in [{'mask': mask} for mask in masks]"
+)
+_SAMPLES_OR_FIELDS = (
+    "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
+    " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
+)
 
 _Column = Tensor | list[Any]
 
@@ -125,9 +147,12 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
     Args:
         outputs: This rank's output for each batch since the start of the pass, or ``None`` for a
             step without one. An output is a tensor or a NumPy array of shape ``(batch, *)``, a list
-            or tuple with a string or a number per sample, or a nested dict, tuple or namedtuple of
-            those. For rows of different lengths, use a list of lists. With ``batch_size=None``, an
-            output is a single row, of shape ``(*)``.
+            with one item per sample, a tuple with one string per sample, or a nested dict, tuple or
+            namedtuple of those. An item is a string, a number, or a plain dict, list or tuple that
+            may also contain tensors and arrays of any shapes, like the records of a detection
+            model. A list of bare tensors and a tuple of dicts with the same keys are refused,
+            because their items could be samples or fields. With ``batch_size=None``, an output is a
+            single row, of shape ``(*)``.
         loader: The ``DataLoader`` that yielded the batches. Under a Trainer, that is
             ``trainer.val_dataloaders``, ``test_dataloaders`` or ``predict_dataloaders``. All ranks
             must have the same map-style dataset, and divide it with a ``DistributedSampler``, with
@@ -136,7 +161,7 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
 
     Returns:
         The structure of one output. Tensors and arrays have the shape ``(samples, *)`` and stay on
-        their kind of device. Strings and numbers are in lists. Nothing requires grad; for a
+        their kind of device. Lists have one item per sample. Nothing requires grad; for a
         differentiable result, use :meth:`Exchange.all_gather`.
 
     Raises:
@@ -314,11 +339,10 @@ def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
 
     def is_leaf(node: Any) -> bool:
         if type(node) is not tuple:
-            return is_value(node)
-        # default_collate may put the strings of a batch into a tuple. Other tuples are structure.
-        if not is_batch:
-            return False
-        return all(np.isscalar(item) and is_value(item) for item in node)
+            return isinstance(node, list)
+        # default_collate may put the strings of a batch into a tuple. Other tuples hold fields,
+        # except that one of records is kept whole, so that it can be refused.
+        return is_batch and (is_value(node) or may_hold_records(node))
 
     leaves = {}
 
@@ -335,19 +359,21 @@ def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
 
 def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tuple[_Form, _Column]:
     """Return the form and the rows of a leaf for ``size`` samples, or for an unbatched one."""
-    if is_instance(leaf, "ShardedTensor"):
-        remedy = "call collectives.parallel.full_tensor on the output before you append it"
-        raise SampleError(f"{name} is a ShardedTensor", remedy)
-    is_array = isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biufc"
-    if is_array:
-        leaf = torch.from_numpy(leaf.copy())  # torch refuses read-only and reversed arrays.
-    if isinstance(leaf, Tensor):
-        leaf = checked(exchange.endpoint.communicator, _NAME, leaf)
-    elif not is_value([leaf]):
+    try:
+        encode_structure(leaf)
+    except CustomContainerError as error:
         raise SampleError(
-            f"{name} is of type {type(leaf).__name__}",
-            "return tensors, numeric arrays, or lists of strings or numbers, in dicts and tuples",
-        )
+            f"{name} has {error}",
+            "return tensors, numeric arrays, strings and numbers, in plain dicts, lists and tuples",
+        ) from None
+    tensors = flatten(leaf, exchange, _NAME).tensors
+    if any(is_instance(x, "ShardedTensor") for x in tensors):
+        remedy = "call collectives.parallel.full_tensor on the output before you append it"
+        raise SampleError(f"{name} has a ShardedTensor", remedy)
+    tensors = [checked(exchange.endpoint.communicator, _NAME, x) for x in tensors]
+    is_array = isinstance(leaf, np.ndarray)
+    if is_tensor_or_array(leaf):
+        (leaf,) = tensors
 
     if size is not None:
         _check_rows(leaf, size, name)
@@ -378,21 +404,29 @@ def _check_rows(leaf: Any, size: int, name: str) -> None:
     if is_scalar_tensor or np.isscalar(leaf):
         raise SampleError(
             f"{name} is one value for the whole batch",
-            "compute one per sample, for example with reduction='none', or leave it out",
+            "return a tensor or a list with one per sample, for example with reduction='none', or"
+            " leave it out",
         )
+    if _may_hold_fields(leaf):
+        kind = type(leaf).__name__
+        problem = f"cannot tell whether the items of the {kind} {name} are samples or fields"
+        raise SampleError(problem, _SAMPLES_OR_FIELDS)
     if len(leaf) != size:
         raise SampleError(
             f"{name} has {len(leaf)} rows, but its batch has {size} samples",
             f"return one row per sample, {_ONE_PER_BATCH}",
         )
-    if not isinstance(leaf, list):
-        return
-    # default_collate transposes a list of strings in each sample into a list of tuples.
-    if all(type(item) is tuple and is_value(item) for item in leaf):
-        raise SampleError(
-            f"cannot tell whether the tuples of strings in {name} are rows or columns",
-            "use a list for each row, or a dict of columns",
-        )
+
+
+def _may_hold_fields(leaf: Any) -> bool:
+    """Return whether a leaf is a sequence whose items may as well be the fields of a batch."""
+    if isinstance(leaf, Tensor):
+        return False
+    if isinstance(leaf, tuple):
+        return not is_value(leaf)
+    # default_collate puts fields into a list: each is a tensor, or a tuple of strings.
+    has_only_strings = all(type(item) is tuple and is_value(item) for item in leaf)
+    return has_only_strings or not may_hold_records(leaf)
 
 
 def _find_difference(forms: dict[str, _Form], others: dict[str, _Form]) -> str | None:
@@ -425,7 +459,8 @@ def _encode_manifest(manifest: _SampleManifest) -> bytes:
 
 
 def _decode_manifest(message: bytes, exchange: Exchange) -> _SampleManifest:
-    manifest = _SampleManifest(*_decode(message, exchange))
+    (fields,) = decode_values(exchange, _NAME, message, count=1)
+    manifest = _SampleManifest(*cast("list[Any]", fields))
     if manifest.forms is None:
         return manifest
     forms = {path: _Form(*form) for path, form in manifest.forms.items()}
@@ -552,17 +587,46 @@ def _select_rows(indices: list[int], exchange: Exchange, *, may_overlap: bool) -
 
 
 def _gather_list(column: Any, row_order: _RowOrder, exchange: Exchange) -> list[object]:
-    """Gather a column of Python values, which is ``None`` on a rank without outputs."""
-    own_values = [column[row] for row in row_order.kept.tolist()]
-    # The values travel in a tensor, whose size has no limit. JSON contains no line break.
-    own_line = encode_values([own_values]) + b"\n"
+    """Gather a column of values or records, which is ``None`` on a rank without outputs."""
+    own_rows = [column[row] for row in row_order.kept.tolist()]
+    own = flatten_checked(exchange, _NAME, own_rows)
+    # The description travels in a tensor, whose size has no limit. JSON contains no line break.
+    own_line = encode_tree(own_rows, own) + b"\n"
     own_bytes = torch.frombuffer(bytearray(own_line), dtype=torch.uint8)
     all_bytes = exchange.all_gather(own_bytes)
-    text = all_bytes.numpy().tobytes()
-    values = []
-    for line in text.splitlines():
-        values.extend(_decode(line, exchange))
-    return [values[row] for row in row_order.order.tolist()]
+    lines = all_bytes.numpy().tobytes().splitlines()
+    trees = [decode_tree(exchange, _NAME, line, placeholder=own.spec) for line in lines]
+
+    tensors = _gather_packed(own.tensors, trees, exchange)
+    rows = []
+    for tree in trees:
+        rows.extend(unflatten(tree.spec, tensors, tree.values))
+    return [rows[row] for row in row_order.order.tolist()]
+
+
+def _gather_packed(
+    own: list[Tensor], trees: list[IncomingTree], exchange: Exchange
+) -> Iterator[Tensor]:
+    """Return the tensors of all ``trees`` in turn, with one gather for each device and dtype."""
+    own_parts = defaultdict(list)
+    for x in own:
+        own_parts[x.is_cpu, x.dtype].append(x.flatten())
+    incoming: list[tuple[torch.device, Spec]] = []
+    for tree in trees:
+        incoming.extend(zip(tree.devices, tree.tensors, strict=True))
+    lengths = defaultdict(list)
+    for device, spec in incoming:
+        lengths[device, spec.dtype].append(math.prod(spec.shape))
+
+    pieces = {}
+    for device, dtype in lengths:
+        parts = own_parts[device.type == "cpu", dtype]
+        if not parts:
+            parts = [torch.empty(0, dtype=dtype, device=device)]
+        buffer = exchange.all_gather(torch.cat(parts))
+        pieces[device, dtype] = iter(buffer.split(lengths[device, dtype]))
+    # Without the copy, saving one record would save the whole buffer.
+    return (next(pieces[device, spec.dtype]).view(spec.shape).clone() for device, spec in incoming)
 
 
 def _gather_tensor(
@@ -582,8 +646,3 @@ def _gather_tensor(
     if form.kind == "numpy":
         return rows.numpy()
     return rows
-
-
-def _decode(message: bytes, exchange: Exchange) -> Any:
-    (value,) = decode_values(exchange, _NAME, message, count=1)
-    return value

@@ -267,6 +267,9 @@ def test_fullgraph_compile(rank: int) -> None:
     def step(x: Tensor) -> Tensor:
         y = exchange.all_to_all(exchange.all_gather(x * 2, shapes="same"), 1, 0, shapes="same")
         y = exchange.reduce_scatter(exchange.all_reduce(y, "mean"))
+        sums, (pair,) = exchange.all_gather((x.sum(), [x]), shapes="same")
+        first, _ = exchange.all_gather(({"a": x}, {"b": x}), shapes="same")
+        y = y * sums[0] + sums[1] * (pair * first["a"]).mean()
         return exchange.join(exchange.broadcast(y, 1, shapes="same").sin().sum())
 
     results = []
@@ -278,9 +281,29 @@ def test_fullgraph_compile(rank: int) -> None:
     torch.testing.assert_close(results[0], results[1])
 
 
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("shapes", ["discover", "same"])
+def test_scalars_are_stacked(size: int, shapes: Any) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.tensor(float(exchange.rank), requires_grad=True)
+        expected = torch.arange(float(size))
+        everywhere = exchange.all_gather(x, shapes=shapes)
+        torch.testing.assert_close(everywhere, expected)
+        loss = everywhere @ expected
+        on_first = exchange.gather({"x": x}, 0, dim=-1, shapes=shapes)
+        if on_first is not None:
+            torch.testing.assert_close(on_first["x"], expected)
+            loss = loss + on_first["x"].sum()
+        exchange.join(loss).backward()
+        torch.testing.assert_close(x.grad, torch.tensor(size * exchange.rank + 1.0))
+
+    simulate(size, program)
+
+
 ONES = torch.ones(4)
 INVALID_CALLS: dict[str, tuple[Callable[[Any], object], str]] = {
-    "a number": (lambda e: e.all_gather({"a": ONES[0]}), r"dim 0, got shape \(\)"),
+    "a number": (lambda e: e.reduce_scatter({"a": ONES[0]}), r"dim 0, got shape \(\)"),
     "no such dim": (lambda e: e.all_to_all(ONES, 0, -2), "dim -2"),
     "a name for a dim": (lambda e: e.all_gather(ONES, "x"), "dim must be an int, got 'x'"),
     "no tensor": (lambda e: e.all_reduce([1j]), "complex at tree"),

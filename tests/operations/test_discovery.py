@@ -323,6 +323,52 @@ def test_remedies_for_unclear_rows(unclear: object, remedy: str, clear: object) 
     assert simulate(2, program, clear) == [clear] * 2
 
 
+@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("operation", ["all_gather", "gather", "scatter"])
+def test_records_with_tensors_are_refused(operation: str, count: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    boxes = torch.ones(2, 4)
+    records = [{"boxes": boxes}] * count
+    pairs = [(boxes.numpy(), "cat")] * count
+    for tree in (records, tuple(records), {"found": records}, (boxes, tuple(records)), pairs):
+        with pytest.raises(ArgumentError, match=r"(?s)rows or fields.*as a dict.*\.tolist\(\)"):
+            getattr(exchange, operation)(tree, 0)
+
+
+def test_remedies_for_records_with_tensors() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.full((2, 4), exchange.rank)
+        records = exchange.all_gather([{"boxes": x.tolist()}] * 3)
+        assert records == [{"boxes": [[rank] * 4] * 2} for rank in (0, 0, 0, 1, 1, 1)]
+        whole = exchange.all_gather(x)
+        fields: list[Callable[[Tensor], object]] = [
+            lambda x: {"query": {"ids": x}, "document": {"ids": -x}},
+            lambda x: [x, -x],
+            lambda x: [x, {"ids": x}],
+            lambda x: ({"a": x}, {"b": x}),
+        ]
+        for make in fields:
+            assert_same(exchange.all_gather(make(x)), make(whole))
+
+    simulate(2, program)
+
+
+@on_every_size
+def test_arrays_arrive_as_arrays(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        own = np.full(exchange.rank, exchange.rank, dtype=np.float32)[::-1]
+        expected = np.repeat(np.arange(size, dtype=np.float32), range(size))
+        assert_same(exchange.all_gather({"a": own}), {"a": expected})
+        assert_same(exchange.all_gather(np.array(exchange.rank)), np.arange(size))
+        assert_same(exchange.all_reduce(np.ones(2)), np.full(2, float(size)))
+        assert_same(exchange.broadcast(None if exchange.rank else [expected], 0), [expected])
+        assert_same(exchange.shift(expected), expected)
+
+    simulate(size, program)
+
+
 def test_tuple_of_none_beside_a_tensor_is_refused() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     with pytest.raises(ArgumentError, match=r"tuple at tree\[1\] are rows or fields"):

@@ -78,7 +78,7 @@ def jagged() -> Tensor:
 INVALID_CALLS = [
     # trees and tensors
     argument(r"bytes at tree\['a'\]\[1\]", lambda e: e.shift({"a": [X, b"3"]})),
-    argument("ndarray at tree", lambda e: e.shift(X.numpy())),
+    argument("ndarray at tree", lambda e: e.shift(X.numpy().astype(str))),
     argument("init=False .* got NonInitField at tree", lambda e: e.shift(NonInitField(X))),
     argument("the tree contains itself", lambda e: e.shift(cyclic_tree())),
     argument("a meta tensor has no data", lambda e: e.shift(X.to("meta"))),

@@ -102,9 +102,9 @@ def test_kinds_of_outputs(mode: Any) -> None:
     def step(x: Tensor, reverse: bool = False) -> dict[Any, Any]:
         output = {
             "pair": Pair(x.double().requires_grad_() * 2, (x > 2, None)),
-            "numbers": tuple(x.tolist()),
+            "numbers": x.tolist(),
             "ragged": [list(range(i)) for i in x.tolist()],
-            0: [x.bfloat16(), tuple(map(str, x.tolist()))],
+            0: (x.bfloat16(), tuple(map(str, x.tolist()))),
             "array": x.flip(0).numpy()[::-1],
         }
         return dict(reversed(output.items())) if reverse else output
@@ -127,6 +127,90 @@ def test_kinds_of_outputs(mode: Any) -> None:
         assert result["ragged"] == expected["ragged"]
         assert isinstance(result["array"], np.ndarray)
         assert result["array"].tolist() == list(range(7))
+
+
+def detection(index: int, device: torch.device | str = "cpu") -> dict[str, Any]:
+    """Return the record of an image. Every third has no boxes, and only one has a mask."""
+    count = index % 3
+    record = {
+        "boxes": torch.arange(4.0 * count, device=device).view(4, count).t() + index,
+        "labels": torch.full((count,), index),
+        "id": torch.tensor(index, device=device),
+        "areas": np.arange(count, dtype=np.float32)[::-1],
+        "parts": [(torch.ones(part, dtype=torch.bfloat16), None) for part in range(count)],
+        "file": f"é\n{index}.png",
+    }
+    if index == 1:
+        record["mask"] = torch.eye(2, dtype=torch.bool)
+    return record
+
+
+def detections(indices: Any, device: torch.device | str = "cpu") -> list[dict[str, Any]]:
+    return [detection(int(index), device) for index in indices]
+
+
+def numbers(exchange: Exchange, count: int, batch_size: int | None) -> Loader:
+    data: Any = range(count)
+    sampler: Any = DistributedSampler(data, exchange.size, exchange.rank)
+    return DataLoader(data, batch_size=batch_size, sampler=sampler)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+@pytest.mark.parametrize("count", [1, 7])
+@pytest.mark.parametrize("batch_size", [1, 2, 4])
+def test_a_record_for_each_sample(size: int, count: int, batch_size: int) -> None:
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        loader = numbers(exchange, count, batch_size)
+        expected = detections(range(count))
+        result = gather_samples([detections(x) for x in loader], loader, exchange)
+        assert repr(result) == repr(expected)
+        for record in result:
+            assert record["boxes"].untyped_storage().nbytes() == record["boxes"].nbytes
+        outputs = [{"ids": x, "found": detections(x)} for x in loader]
+        result = gather_samples(outputs, loader, exchange)
+        assert repr(result) == repr({"ids": torch.arange(count), "found": expected})
+
+
+def test_records_with_an_idle_rank_or_without_a_batch_size() -> None:
+    @on_ranks(3)
+    def _(exchange: Exchange) -> None:
+        data: Any = range(5)
+        loader = DataLoader(data, batch_size=2, sampler=[[], [4, 0, 1], [3, 2]][exchange.rank])
+        result = gather_samples([detections(x) for x in loader], loader, exchange)
+        assert repr(result) == repr(detections(data))
+        loader = numbers(exchange, 5, batch_size=None)
+        result = gather_samples([[detection(index)] for index in loader], loader, exchange)
+        assert repr(result) == repr([[record] for record in detections(data)])
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 4])
+@pytest.mark.parametrize("rows", [2, 4])
+def test_lengths_never_decide_between_samples_and_fields(batch_size: int, rows: int) -> None:
+    def masks(indices: Tensor) -> list[Tensor]:
+        return [torch.arange(rows) + 10 * index for index in indices]
+
+    def records(indices: Tensor) -> list[dict[str, Tensor]]:
+        return [{"mask": mask} for mask in masks(indices)]
+
+    unclear: list[Callable[[Tensor], object]] = [
+        masks,
+        lambda x: {"masks": [mask.numpy() for mask in masks(x)]},
+        lambda x: (x, tuple(records(x))),
+        lambda x: [x, -x],
+    ]
+
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        loader = numbers(exchange, 8, batch_size)
+        for step in unclear:
+            message = r"samples or fields.*for mask in masks.*list\(targets\).*tuple\(batch\)"
+            refused(message, [step(x) for x in loader], loader, exchange)
+        # These are the remedies.
+        outputs = [(records(x), (x, -x), ({"a": x}, {"b": x})) for x in loader]
+        x = torch.arange(8)
+        expected = (records(x), (x, -x), ({"a": x}, {"b": x}))
+        torch.testing.assert_close(gather_samples(outputs, loader, exchange), expected)
 
 
 def test_without_a_batch_size() -> None:
@@ -197,7 +281,7 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         sampler = distributed_sampler(dataset, exchange, replicate="cp")
         loader = DataLoader(dataset, batch_size=2, sampler=sampler)
         outputs = [{**batch, "x": shard(batch["x"], exchange, {1: "cp"})} for batch in loader]
-        refused(r"\['x'\] is a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange)
+        refused(r"\['x'\] has a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange)
         expect(gather_samples([full_tensor(x) for x in outputs], loader, exchange), range(7))
 
     simulate(shape[0] * shape[1], program)
@@ -219,9 +303,13 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         (r"shape \(1,\), but .*\(2,\) on rank 0", lambda outputs: [x[:, :1] for x in outputs]),
         ("float32 .*, but int64 .* on rank 0", lambda outputs: [x.float() for x in outputs]),
         ("is missing, but int64", lambda outputs: [{"x": x} for x in outputs]),
-        ("is of type object", lambda outputs: [object()]),
-        ("is of type ndarray", lambda outputs: [np.array(["a", "b"])]),
-        ("rows or columns", lambda outputs: [[("a", "b"), ("c", "d")]]),
+        ("has an object of type object", lambda outputs: [object()]),
+        ("has an object of type ndarray", lambda outputs: [np.array(["a", "b"])]),
+        ("has an object of type Pair", lambda outputs: [[Pair(x, x) for x in outputs[0]]]),
+        ("has a key that is not", lambda outputs: [[{(0, 1): x} for x in outputs[0]]]),
+        ("expected a dense tensor", lambda outputs: [[{"x": x.to_sparse()} for x in outputs[0]]]),
+        ("one value for the whole batch", lambda outputs: [(0.5, 0.9)]),
+        ("samples or fields", lambda outputs: [[("a", "b"), ("c", "d")]]),
         ("expected a dense tensor", lambda outputs: [x.to_sparse() for x in outputs]),
     ],
 )
@@ -513,3 +601,6 @@ def test_accelerator_tensors(rank: int) -> None:
         assert result["x"].device == accelerator.device()
         assert result["host"].is_cpu
         expect(result, range(7))
+        records = [detections(batch["x"][:, 0], exchange.device) for batch in loader]
+        result = gather_samples(records, loader, exchange)
+        assert repr(result) == repr(detections(range(7), exchange.device))

@@ -479,12 +479,12 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
 
     def gather(self, tensor: object) -> object:
         replicas = self.replicas
-        gathered = full_tensor(tensor)
+        # Accelerate treats the items of every list as fields, even those of a list of dicts.
+        leaves, spec = pytree.tree_flatten(full_tensor(tensor))
         for axis in reversed(replicas.axes):  # Replicas are numbered in row-major order.
             with torch.no_grad():
-                rows = pytree.tree_map(torch.atleast_1d, gathered)
-                gathered = replicas.exchange.all_gather(rows, axis=axis)
-        return gathered
+                leaves = replicas.exchange.all_gather(leaves, axis=axis)
+        return pytree.tree_unflatten(leaves, spec)
 
     def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> object:
         # This method drops the samples that pad the last batch. For tensors, it calls self.gather.

@@ -436,7 +436,7 @@ def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
         assert (view.process_index, view.num_processes) == (replica, 2)
         assert (view.is_main_process, view.is_last_process) == (rank == 0, rank == 3)
         x = torch.tensor(replica + 1.0)
-        assert view.gather({"x": x})["x"].tolist() == [1, 2]
+        assert view.gather([{"x": x}])[0]["x"].tolist() == [1, 2]
         assert [view.reduce(x, op).item() for op in ("sum", "mean", "max")] == [3, 1.5, 2]
         with view.split_between_processes(list("abc")) as letters:
             assert view.gather_for_metrics(letters) == list("abc")
