@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from functools import partial
 from typing import Any
 
 import torch
@@ -9,13 +11,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
-from collectives import Exchange, Ring, gather_samples
+from collectives import Ring, gather_samples
 
-from .exchange import Job, format_results, measure
+from .exchange import BASELINE, Call, format_results, make_exchanges
 from .harness import Times, run_ranks
 
 IMAGES = 5000
 MAX_BOXES = 100
+ROUNDS = 5
 
 Record = dict[str, Tensor]
 
@@ -30,7 +33,7 @@ def detect() -> Record:
     }
 
 
-def measure_records() -> dict[str, Times]:
+def measure_records() -> Times:
     """Time both ways to gather the records on this rank."""
     torch.manual_seed(dist.get_rank())
     dataset: Any = range(IMAGES)
@@ -43,13 +46,26 @@ def measure_records() -> dict[str, Times]:
         dist.all_gather_object(gathered, own)
         return [record for records in zip(*gathered, strict=True) for record in records]
 
-    def ours(exchange: Exchange) -> object:
-        return gather_samples(outputs, loader, exchange)
+    calls: dict[str, Call] = {BASELINE: baseline}
+    expected = baseline()
+    for name, exchange in make_exchanges(Ring(2)).items():
+        calls[name] = partial(gather_samples, outputs, loader, exchange)
+        for record, other in zip(gather_samples(outputs, loader, exchange), expected, strict=True):
+            if not all(torch.equal(record[key], other[key]) for key in other):
+                raise AssertionError(f"{name}: the records differ")
 
-    title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes"
-    return measure(Ring(2), [Job(title, baseline, ours)])
+    # A call takes so long that one per round is enough.
+    times: Times = {name: [] for name in calls}
+    for _ in range(ROUNDS):
+        for name, call in calls.items():
+            dist.barrier()
+            start = time.perf_counter()
+            call()
+            times[name].append(time.perf_counter() - start)
+    return times
 
 
 def report() -> str:
     """Run the job on two ranks, and return the table."""
-    return format_results(run_ranks(2, measure_records)[0])
+    title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes"
+    return format_results({title: run_ranks(2, measure_records)[0]})
