@@ -1,0 +1,71 @@
+"""Times ``gather_samples`` on the records of a detection model against ``all_gather_object``."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler
+
+from collectives import Ring, gather_samples
+
+from .exchange import BASELINE, Call, format_results, make_exchanges
+from .harness import Times, run_ranks
+
+IMAGES = 5000
+MAX_BOXES = 100
+ROUNDS = 5
+
+Record = dict[str, Tensor]
+
+
+def detect() -> Record:
+    """Return a record like those of torchvision's detection models."""
+    count = int(torch.randint(MAX_BOXES + 1, ()))
+    return {
+        "boxes": torch.rand(count, 4),
+        "scores": torch.rand(count),
+        "labels": torch.randint(80, (count,)),
+    }
+
+
+def measure_records() -> Times:
+    """Time both ways to gather the records on this rank."""
+    torch.manual_seed(dist.get_rank())
+    dataset: Any = range(IMAGES)
+    loader = DataLoader(dataset, batch_size=8, sampler=DistributedSampler(dataset, shuffle=False))
+    outputs = [[detect() for _ in batch] for batch in loader]
+
+    def baseline() -> list[Record]:
+        own = [record for output in outputs for record in output]
+        gathered: list[Any] = [None] * dist.get_world_size()
+        dist.all_gather_object(gathered, own)
+        return [record for records in zip(*gathered, strict=True) for record in records]
+
+    calls: dict[str, Call] = {BASELINE: baseline}
+    expected = baseline()
+    for name, exchange in make_exchanges(Ring(2)).items():
+        calls[name] = partial(gather_samples, outputs, loader, exchange)
+        for record, other in zip(gather_samples(outputs, loader, exchange), expected, strict=True):
+            if not all(torch.equal(record[key], other[key]) for key in other):
+                raise AssertionError(f"{name}: the records differ")
+
+    # A call takes so long that one per round is enough.
+    times: Times = {name: [] for name in calls}
+    for _ in range(ROUNDS):
+        for name, call in calls.items():
+            dist.barrier()
+            start = time.perf_counter()
+            call()
+            times[name].append(time.perf_counter() - start)
+    return times
+
+
+def report() -> str:
+    """Run the job on two ranks, and return the table."""
+    title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes"
+    return format_results({title: run_ranks(2, measure_records)[0]})
