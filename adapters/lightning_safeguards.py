@@ -93,9 +93,9 @@ class Safeguards:
             self.coordinator = self.make_coordinator()
 
     def start_training(self) -> None:
-        """Start to compare the batches, if all ranks take part. This may be repeated."""
+        """Start to compare the batches, if all ranks take part."""
         self._roll_call.withdraw()
-        if self.coordinator is None or self.batches is not None:
+        if self.coordinator is None:
             return
         trainer = self._trainer
         if ignores_epochs(trainer) or not internals.supports(trainer, internals.BATCH_CHECKS):

@@ -496,7 +496,8 @@ def find_exchange(group: GroupOrMesh, *tensors: Tensor, periodic: bool = True) -
             f"{FUNCTIONAL}: expected a ProcessGroup or a DeviceMesh that contains this process, got"
             f" {group!r:.80}; call the function only on the ranks of the group"
         )
-    return getattr(_Exchanges, _find_key(name, device, periodic))  # type: ignore[no-any-return]
+    key = _find_key(name, device, periodic, simulated_rank.key)
+    return getattr(_Exchanges, key)  # type: ignore[no-any-return]
 
 
 class _Exchanges:
@@ -504,15 +505,15 @@ class _Exchanges:
 
 
 @assume_constant_result
-def _find_key(group_name: str | None, device: str, periodic: bool) -> str:  # noqa: FBT001
+def _find_key(group_name: str | None, device: str, periodic: bool, rank_key: str) -> str:  # noqa: FBT001
     """Create an Exchange if there is none yet, outside of any graph, and return its attribute."""
-    adapter = getattr(simulated_rank, "adapter", None)
-    key = f"ring_{group_name}_{device.replace(':', '')}_{periodic}_{id(adapter)}"
+    key = f"ring_{group_name}_{device.replace(':', '')}_{periodic}_{rank_key}"
     if hasattr(_Exchanges, key):
         return key
     for old_key, old in list(vars(_Exchanges).items()):
         if isinstance(old, Exchange) and old.endpoint.bound and not old.endpoint.bound.usable():
             delattr(_Exchanges, old_key)
+    adapter = simulated_rank.adapter
     if adapter is None:
         # Looking the group up by its name keeps no destroyed group alive.
         find_group = None if group_name is None else partial(_find_group_by_name, group_name)

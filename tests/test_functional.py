@@ -184,10 +184,10 @@ def check(case: Case, rank: int, size: int, *, device: Any = "cpu", order: int =
     y = case.call(x, rank, size)
     loss = loss_of(y, rank)
     if order == 2:
-        expected = expected + total([other.sum() for other in xs])  # Every input has a slope.
+        expected = expected + total([other.square().sum() for other in xs])
         slopes = torch.autograd.grad(expected, xs, create_graph=True)
         expected = total([slope.square().sum() for slope in slopes])
-        (slope,) = torch.autograd.grad(loss + x.sum(), x, create_graph=True)
+        (slope,) = torch.autograd.grad(loss + x.square().sum(), x, create_graph=True)
         loss = slope.square().sum()
     (loss + 0 * x.sum()).backward()  # Without a group, an open ring returns constant zeros.
     exact(y, ys[rank])
@@ -214,7 +214,7 @@ def test_without_a_process_group(name: str) -> None:
     check(CASES[name], 0, 1)
 
 
-@pytest.mark.parametrize("name", ["large all_gather", "large all_reduce", "routing", "exchange"])
+@pytest.mark.parametrize("name", CASES)
 def test_second_derivatives(name: str) -> None:
     simulate(3, lambda adapter: check(CASES[name], adapter.rank, 3, order=2), seed=1)
 
@@ -240,6 +240,12 @@ def test_halos_along_two_dimensions_of_a_device_mesh(rank: int) -> None:
     expected = pad(field, (1, 1, 1, 1))[top : top + 4, left : left + 5]
     exact(torch.compile(with_halos, backend="eager", fullgraph=True)(tile, mesh["x"]), expected)
     exact(with_halos(tile, mesh["x"]), expected)
+
+
+def test_simulated_ranks_may_share_a_compiled_function() -> None:
+    own_part = torch.compile(lambda x: fn.split(x), backend="eager", fullgraph=True)  # noqa: PLW0108
+    assert simulate(2, lambda _: own_part(torch.arange(4)).tolist()) == [[0, 1], [2, 3]]
+    assert own_part(torch.arange(4)).tolist() == [0, 1, 2, 3]
 
 
 def test_transforms_and_checkpoints() -> None:

@@ -41,6 +41,7 @@ from . import compile as compiled
 from . import transforms
 from .absent import propagate_absence
 from .arguments import check_fill, check_not_vectorized, common_device, make_call, send_tangents
+from .join import attach
 from .sparse import to_dense
 from .token import (
     Link,
@@ -100,7 +101,7 @@ def communicate(
     flow = None  # Without it, every floating-point tensor has a gradient.
     if plan.collective and call.has_envelopes and not forward_ad_active():
         flow = GradientFlow(call, [x.requires_grad for x in tensors])
-    return _run_recorded(call, Options(fill=fill, flow=flow), tensors)
+    return _run_recorded(call, Options(fill=fill, flow=flow), tensors)[: len(call.expected)]
 
 
 def start_communicate(
@@ -203,18 +204,21 @@ def _run_recorded(
 
     In a backward pass with ``create_graph=True``, ``forward_token`` is the token of the node that
     is being differentiated. It is an input of the new node, because its chain may be closed.
+
+    Returns:
+        The results, which an empty output from ``device_anchor`` may follow.
     """
     # Detaching keeps both gradients and tangents out of the copies that the engine makes.
     data = [x if x is None else x.detach() for x in tensors]
     label, results = request.run(call, data, options)
     flow = options.flow
     if flow is not None and not flow.sends and not flow.receives:
-        if call.is_chained and not inside_backward():
+        if call.endpoint.is_chained and not inside_backward():
             call.communicator.order.open_chain()  # So does a rank that does record a node.
         record_constant(call.endpoint, call.device)
         return results
     backward = _Backward(call, label, tensors, flow)
-    outputs = apply_ordered(
+    return apply_ordered(
         _ExchangeNode,
         call.communicator,
         backward,
@@ -222,9 +226,8 @@ def _run_recorded(
         forward_token,
         *tensors,
         is_gradient=forward_token is not None,
-        is_chained=call.is_chained,
+        is_chained=call.endpoint.is_chained,
     )
-    return outputs[: len(results)]  # An empty output from device_anchor may follow them.
 
 
 class _Backward:
@@ -238,6 +241,7 @@ class _Backward:
     """
 
     _wait_for_gradients: Callable[[], Sequence[Tensor | None]]
+    _output: Tensor | None = None  # One of a recorded exchange of gradients that is on no chain.
 
     def __init__(
         self,
@@ -279,8 +283,10 @@ class _Backward:
         gradients = [to_dense(grad_outputs[j]) for j in self._receives]
         check_not_vectorized(call.communicator, call.plan, gradients)
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
-            received = _run_recorded(call, options, gradients, forward_token=token)
-            self._wait_for_gradients = lambda: received
+            outputs = _run_recorded(call, options, gradients, forward_token=token)
+            self._wait_for_gradients = lambda: outputs[: len(call.expected)]
+            if not call.endpoint.is_chained:
+                self._output = next((x for x in outputs if x is not None), None)
         else:
             self._wait_for_gradients = request.start(call, gradients, options).wait
 
@@ -292,6 +298,13 @@ class _Backward:
         for i, gradient in zip(self._sends, wait(), strict=True):
             if self._requires_grad[i]:
                 gradients[i] = gradient
+        if self._output is not None:
+            # Only its results lead the next backward pass to that exchange, so none may be absent.
+            for i, (shape, dtype) in enumerate(self.call.sent):
+                if self._requires_grad[i] and gradients[i] is None:
+                    zeros = torch.zeros(shape, dtype=dtype, device=self.call.device)
+                    gradients[i] = attach(zeros, self._output)
+            self._output = None
         wanted = compress(gradients, self._requires_grad)
         if any(gradient is None for gradient in wanted):
             propagate_absence(ctx)  # FSDP and DeepSpeed need a gradient on every rank.
@@ -325,7 +338,7 @@ class _ExchangeNode(torch.autograd.Function):
     @staticmethod
     def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
         def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
-            return _run_recorded(call, Options(), tensors)
+            return _run_recorded(call, Options(), tensors)[: len(call.expected)]
 
         call = ctx.backward_pass.call
         num_other_arguments = len(tangents) - len(call.sent)

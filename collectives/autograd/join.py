@@ -30,8 +30,13 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
         observer(loss)
     token = communicator.order.join()
     if token is not None:
-        loss = cast("Tensor", _Join.apply(loss, token))  # type: ignore[no-untyped-call]
+        loss = attach(loss, token)
     return check_fsdp2_in_backward(communicator, loss)
+
+
+def attach(x: Tensor, token: Tensor) -> Tensor:
+    """Return an alias of ``x`` whose backward also visits the node of ``token``."""
+    return cast("Tensor", _Join.apply(x, token))  # type: ignore[no-untyped-call]
 
 
 def check_grad_arguments(

@@ -81,7 +81,6 @@ class Call:
         # A weak reference avoids a cycle with the endpoint's cache.
         self._endpoint = weakref.ref(endpoint)
         self.communicator = communicator
-        self.is_chained = endpoint.is_chained
         self.plan = plan
         self.sent = sent
         self.expected = expected

@@ -13,7 +13,7 @@ Autograd reaches the second ``shift`` through its token, although its result is 
 reaches the first one only afterward. Tokens never leave their rank.
 
 The calls of ``collectives.functional`` are on no chain, so their graphs are freed with their
-results. Autograd runs them in reverse order of their creation, like any other nodes.
+results. Autograd orders them like any other nodes.
 
 This module holds the state of the chain. ``autograd/token.py`` adds autograd nodes to it.
 """

@@ -54,8 +54,8 @@ def all_gather(
             tensor of shape ``()`` gives one of shape ``(ranks,)``, and a number or a string gives a
             list with one item per rank. Lists without tensors, and tuples of strings, are
             concatenated like rows. A sequence whose items could be rows or fields is refused, such
-            as a tuple of numbers inside a pytree, or a list of dicts of tensors. For a record per
-            sample, see :func:`~collectives.gather_samples`.
+            as a tuple of numbers inside a pytree, or a list of dicts or tuples of tensors. For a
+            record per sample, see :func:`~collectives.gather_samples`.
         dim: The dimension to concatenate along.
         axis: The mesh axis to gather over. Defaults to all ranks.
         sizes: The size of ``dim`` on each rank, if known. This skips shape discovery.

@@ -15,7 +15,6 @@ import torch
 from torch import distributed as dist
 
 from ..errors import ArgumentError, ContextError
-from ..utils.classes import is_instance
 from ..utils.reporting import RankAndSize, at_rank, rank_error
 from .context import Context
 from .device import accelerator_kind, with_index
@@ -156,11 +155,6 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
         " and select a dimension with axis= in each operation",
         kind=ContextError,
     )
-
-
-def is_lightning_module(candidate: object) -> bool:
-    """Return whether an object is a LightningModule of either package."""
-    return is_instance(candidate, "LightningModule")
 
 
 def find_context(

@@ -15,8 +15,15 @@ if TYPE_CHECKING:
 
     from ..transport import Transport
 
-# In the thread of a simulated rank, its attribute `adapter` takes the place of the default group.
-simulated_rank = threading.local()
+
+class _SimulatedRank(threading.local):
+    """In the thread of a simulated rank, what takes the place of the default group."""
+
+    adapter: Adapter | None = None
+    key = ""  # It tells the ranks apart in compiled code, which is guarded on it.
+
+
+simulated_rank = _SimulatedRank()
 
 
 @dataclass(frozen=True, slots=True)

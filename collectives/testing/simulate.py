@@ -107,8 +107,10 @@ class Simulation:
         self.traffic = world.traffic
 
         def run_rank(transport: SimulatedTransport) -> T:
-            simulated_rank.adapter = SimulatedAdapter(transport)
-            return fn(simulated_rank.adapter, *args)
+            adapter = SimulatedAdapter(transport)
+            simulated_rank.adapter = adapter
+            simulated_rank.key = f"simulated{id(adapter)}"
+            return fn(adapter, *args)
 
         return world.run(run_rank)
 
