@@ -473,6 +473,24 @@ def test_same_loss_compiles_into_one_graph(backend: str, rank: int) -> None:
     check_same_loss(model if rank else split_model, 2)
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=200)
+@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Dynamo instantiates a Function.
+def test_checkpoints_compile_into_one_graph(backend: str, rank: int) -> None:
+    def in_checkpoint(function: Any) -> Any:
+        torch.compiler.reset()
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            return checkpoint(partial(function, **kwargs), *args, use_reentrant=False)
+
+        return torch.compile(run, backend=backend, fullgraph=True)
+
+    check_same_loss(in_checkpoint(split_model), 2)
+    for name in ("all_gather", "exchange"):
+        check(CASES[name]._replace(call=in_checkpoint(CASES[name].call)), rank, 2)
+
+
 @pytest.mark.ranks(2, timeout=100)
 def test_the_compiler_cannot_reorder_backward_exchanges() -> None:
     graphs = []

@@ -32,6 +32,7 @@ from ..utils.torch_internals import (
     assume_constant_result,
     backward_pass_id,
     inside_backward,
+    traces_subgraph,
 )
 from .arguments import check_fill, common_device, drop_integers, none_for_integers, zeros_for_absent
 
@@ -135,7 +136,7 @@ def communicate(
     token, number, _, *received = torch.ops.collectives.communicate(
         list(tensors), token, order.compiled_number, None, sizes, text, None
     )
-    order.set_compiled_number(number)
+    keep_order(endpoint, number)
     if is_on_chain:
         order.advance(token)
     return received
@@ -147,6 +148,12 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
         return loss
     joined: Tensor = torch.ops.collectives.join(loss, communicator.order.join_in_graph())
     return joined
+
+
+def keep_order(endpoint: Endpoint, number: Tensor) -> None:
+    """Have the next exchange take this number, unless that is all that would break the graph."""
+    if endpoint.is_chained or not traces_subgraph():
+        endpoint.communicator.order.set_compiled_number(number)
 
 
 def call_in_backward_order(operator: Callable[..., Any], *args: object) -> Any:

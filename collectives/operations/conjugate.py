@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
-from ..autograd.compile import call_in_backward_order, find_compiled_endpoint
+from ..autograd.compile import call_in_backward_order, find_compiled_endpoint, keep_order
 from ..autograd.token import BackwardScope
 from ..engine.envelope import ANY_FORWARD
 from ..utils.torch_internals import inside_backward
@@ -46,10 +46,10 @@ def to_local(exchange: Exchange, x: Tensor, dim: int, sizes: Slices) -> Tensor:
         return _own_part(exchange, x, dim, sizes)
     if torch.compiler.is_compiling():
         # Like an exchange, the call takes the previous number, which keeps the calls in order.
-        order = exchange.endpoint.communicator.order
-        handle = exchange.endpoint.handle
-        local, number = torch.ops.collectives.to_local(x, handle, dim, sizes, order.compiled_number)
-        order.set_compiled_number(number)
+        endpoint = exchange.endpoint
+        previous = endpoint.communicator.order.compiled_number
+        local, number = torch.ops.collectives.to_local(x, endpoint.handle, dim, sizes, previous)
+        keep_order(endpoint, number)
         return cast("Tensor", local)
     return cast("Tensor", _Local.apply(x, exchange, dim, sizes))  # type: ignore[no-untyped-call]
 

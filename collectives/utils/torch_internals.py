@@ -272,6 +272,14 @@ def assume_constant_result(function: F) -> F:
     return function
 
 
+@assume_constant_result
+def traces_subgraph() -> bool:
+    """Return whether Dynamo is inside a checkpoint or a Function, where objects must not change."""
+    from torch._dynamo.symbolic_convert import InstructionTranslator
+
+    return InstructionTranslator.current_tx().output.current_tracer.parent is not None
+
+
 def call_with_compiler(
     compiler: DynamoCallback, function: Callable[..., object], /, *args: object, **kwargs: object
 ) -> object:
