@@ -461,6 +461,33 @@ def test_same_loss_counts_once(world_size: int) -> None:
     check_same_loss(partial(checkpoint, split_model, use_reentrant=False), world_size)
 
 
+@pytest.mark.parametrize("extra", ["a trial", "a checkpoint"])
+def test_one_rank_may_run_more_of_what_sends_nothing(extra: str) -> None:
+    def program(adapter: SimulatedAdapter) -> Tensor | None:
+        x = torch.ones(1, requires_grad=True)
+        for _ in range(2):
+            layer: Any = lambda x: 2 * fn.sum_gradient(x)  # noqa: E731
+            if adapter.rank == 0 and extra == "a trial":
+                layer(x)
+            elif adapter.rank == 0:
+                layer = partial(checkpoint, layer, use_reentrant=True)
+            fn.all_reduce(layer(x), same_loss=True).backward()
+        return x.grad
+
+    exact(simulate(2, program), [torch.tensor([8.0])] * 2)
+
+
+def test_accumulated_gradients_share_no_memory() -> None:
+    def program(_adapter: SimulatedAdapter) -> list[Tensor | None]:
+        leaves = [torch.ones(2, requires_grad=True) for _ in range(2)]
+        for _ in range(3):
+            a, b = (fn.all_reduce(x, same_loss=True) for x in leaves)
+            ((a + b) * torch.ones(2)).sum().backward()
+        return [x.grad for x in leaves]
+
+    exact(simulate(2, program), [[torch.full((2,), 3.0)] * 2] * 2)
+
+
 @pytest.mark.slow_except("ranks=2-aot_eager")
 @pytest.mark.ranks(2, timeout=300)
 @pytest.mark.parametrize("backend", ["aot_eager", "inductor"])

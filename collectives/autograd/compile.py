@@ -136,7 +136,9 @@ def communicate(
     token, number, _, *received = torch.ops.collectives.communicate(
         list(tensors), token, order.compiled_number, None, sizes, text, None
     )
-    keep_order(endpoint, number)
+    # In a checkpoint, this would break the graph. Only the chain is worth that.
+    if endpoint.is_chained or not traces_subgraph():
+        order.set_compiled_number(number)
     if is_on_chain:
         order.advance(token)
     return received
@@ -148,12 +150,6 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
         return loss
     joined: Tensor = torch.ops.collectives.join(loss, communicator.order.join_in_graph())
     return joined
-
-
-def keep_order(endpoint: Endpoint, number: Tensor) -> None:
-    """Have the next exchange take this number, unless that is all that would break the graph."""
-    if endpoint.is_chained or not traces_subgraph():
-        endpoint.communicator.order.set_compiled_number(number)
 
 
 def call_in_backward_order(operator: Callable[..., Any], *args: object) -> Any:

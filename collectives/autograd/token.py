@@ -251,15 +251,12 @@ class BackwardScope:
 
     Create it in the forward, at the same point on all ranks. Enter it in the backward, after the
     saved tensors have been unpacked, because ranks may recompute a checkpoint at different times.
-    A forward that has sent nothing needs a ``number`` instead, which is the same on all ranks.
+    The ``identity`` of the call is a number for each peer, by default that of the last envelope.
     """
 
-    def __init__(self, communicator: Communicator, number: int | None = None) -> None:
+    def __init__(self, communicator: Communicator, identity: dict[int, int] | None = None) -> None:
         self._communicator = communicator
-        if number is None:
-            self._sequence_numbers = dict(communicator.progress.last_sent)
-        else:
-            self._sequence_numbers = dict.fromkeys(range(communicator.size), number)
+        self._sequence_numbers = identity or dict(communicator.progress.last_sent)
 
     def __enter__(self) -> None:
         self._communicator.backward_of = self._sequence_numbers

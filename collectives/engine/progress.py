@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import CollectivesError, ExchangeError
@@ -132,6 +133,14 @@ class PublishedStatus(NamedTuple):
     status: Status
 
 
+@dataclass
+class QuietCalls:
+    """Counts the calls after an exchange that communicate only in their backward pass."""
+
+    after: int
+    count: int = 0
+
+
 class Progress:
     """How far a rank has come. The exchanging thread writes this, and other threads read it.
 
@@ -140,7 +149,6 @@ class Progress:
 
     Attributes:
         count: The number of exchanges so far, without those that return their gradients.
-        local_calls: The number of calls so far that communicate only in their backward pass.
         latest: The exchange that was started last.
         wait: What the rank is blocked on.
         last_sent: For each peer, the sequence number of the last envelope sent to it.
@@ -156,7 +164,7 @@ class Progress:
     def __init__(self, *, has_streams: bool = False) -> None:
         self.has_streams = has_streams
         self.count = 0
-        self.local_calls = 0
+        self._quiet_calls = QuietCalls(after=0)
         self.latest: Label | None = None
         self.wait: Wait | None = None
         self.last_sent: dict[int, int] = {}
@@ -170,6 +178,12 @@ class Progress:
         """Record why this rank will post no more exchanges. The first reason is kept."""
         if not self.exit_reason:
             self.exit_reason = f"{reason[:_MAX_TEXT_LENGTH]} after {self.format_count()}"
+
+    def calls_since_exchange(self) -> QuietCalls:
+        """Return the counter that belongs to the time between the latest exchange and the next."""
+        if self._quiet_calls.after != self.count:
+            self._quiet_calls = QuietCalls(after=self.count)
+        return self._quiet_calls
 
     def format_count(self) -> str:
         """Return a phrase such as ``3 exchanges``."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
-from ..autograd.compile import call_in_backward_order, find_compiled_endpoint, keep_order
+from ..autograd.compile import call_in_backward_order, find_compiled_endpoint
 from ..autograd.token import BackwardScope
 from ..engine.envelope import ANY_FORWARD
 from ..utils.torch_internals import inside_backward
@@ -30,12 +30,17 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
 
 Slices = list[int] | None
+_SEQUENCE_BITS = 40  # No pair of ranks runs more exchanges than that.
 
 
 def as_replicated(
     exchange: Exchange, local: Tensor, whole: Tensor, dim: int, sizes: Slices
 ) -> Tensor:
     """Return ``whole``, which was gathered or summed from ``local`` outside of autograd."""
+    if sizes is not None and torch.compiler.is_compiling():
+        # Compiled code has no second derivative, and torch 2.8 garbles dynamic sizes in a Function.
+        start = sum(sizes[: exchange.rank])
+        return whole.slice_scatter(local, dim, start, start + local.shape[dim])
     apply: Any = _Replicated.apply
     return cast("Tensor", apply(local, whole, exchange, dim, sizes))
 
@@ -45,37 +50,25 @@ def to_local(exchange: Exchange, x: Tensor, dim: int, sizes: Slices) -> Tensor:
     if exchange.size == 1 or not (torch.is_grad_enabled() and x.requires_grad):
         return _own_part(exchange, x, dim, sizes)
     if torch.compiler.is_compiling():
-        # Like an exchange, the call takes the previous number, which keeps the calls in order.
-        endpoint = exchange.endpoint
-        previous = endpoint.communicator.order.compiled_number
-        local, number = torch.ops.collectives.to_local(x, endpoint.handle, dim, sizes, previous)
-        keep_order(endpoint, number)
-        return cast("Tensor", local)
+        handle = exchange.endpoint.handle
+        return cast("Tensor", torch.ops.collectives.to_local(x, handle, dim, sizes))
     return cast("Tensor", _Local.apply(x, exchange, dim, sizes))  # type: ignore[no-untyped-call]
 
 
 def _own_part(exchange: Exchange, x: Tensor, dim: int, sizes: Slices) -> Tensor:
     if sizes is None:
-        return x.view_as(x)
+        return x
     rank = exchange.rank
     part = x.narrow(dim, sum(sizes[:rank]), sizes[rank])
     return part.clone()  # A view would keep the whole tensor alive.
 
 
-def _number_call(exchange: Exchange) -> int:
-    """Return a number by which the ranks recognize the backward of a call that has sent nothing."""
-    if inside_backward():  # Ranks may differ in how much of a checkpoint they recompute.
-        return ANY_FORWARD
-    progress = exchange.endpoint.communicator.progress
-    progress.local_calls += 1
-    return progress.local_calls
-
-
 def _replicate_gradient(
-    exchange: Exchange, gradient: Tensor, number: int, dim: int, sizes: Slices
+    exchange: Exchange, gradient: Tensor, identity: dict[int, int] | None, dim: int, sizes: Slices
 ) -> Tensor:
-    """Run the backward of the call of :func:`to_local` that has this number."""
-    with torch.no_grad(), BackwardScope(exchange.endpoint.communicator, number):
+    """Run the backward of :func:`to_local`. Without an ``identity``, it meets any equal one."""
+    identity = identity or dict.fromkeys(range(exchange.size), ANY_FORWARD)
+    with torch.no_grad(), BackwardScope(exchange.endpoint.communicator, identity):
         if sizes is None:
             call = CollectiveCall(exchange, "sum_gradient", gradient, None, op="sum")
             (whole,) = call.run(partial(algorithms.all_reduce, op="sum"))
@@ -100,67 +93,73 @@ class _Replicated(torch.autograd.Function):
 
 
 class _Local(torch.autograd.Function):
+    """The forward sends nothing, so ranks recognize it by its place between two exchanges.
+
+    That place is counted from the end, so that it does not matter if one rank has made such a call
+    before the step, for example to log a result.
+    """
+
     @staticmethod
     def forward(ctx: Any, x: Tensor, exchange: Exchange, dim: int, sizes: Slices) -> Tensor:
-        ctx.arguments = (exchange, _number_call(exchange), dim, sizes)
+        ctx.arguments = (exchange, dim, sizes)
+        ctx.last_sent = None
+        if not inside_backward():  # Ranks may differ in what they recompute, and when.
+            progress = exchange.endpoint.communicator.progress
+            ctx.last_sent = dict(progress.last_sent)
+            ctx.calls = progress.calls_since_exchange()
+            ctx.calls.count += 1
+            ctx.index = ctx.calls.count
         return _own_part(exchange, x, dim, sizes)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        exchange, number, dim, sizes = ctx.arguments
-        return _replicate_gradient(exchange, gradient, number, dim, sizes), None, None, None
+        exchange, dim, sizes = ctx.arguments
+        identity = None
+        if ctx.last_sent is not None:
+            place = (1 + ctx.calls.count - ctx.index) << _SEQUENCE_BITS
+            identity = {peer: place + ctx.last_sent.get(peer, 0) for peer in range(exchange.size)}
+        return _replicate_gradient(exchange, gradient, identity, dim, sizes), None, None, None
 
 
 # ---- compiled code -------------------------------------------------------------------------------
-# Dynamo cannot trace an exchange in the backward of a Function, so two operators call the above.
+# Dynamo could not keep an exchange in the backward of a Function in order, so operators run it.
 
 
 def _find_exchange(handle: str) -> Exchange:
     return cast("Exchange", find_compiled_endpoint(handle).owner())
 
 
-@torch.library.custom_op("collectives::to_local", mutates_args=())
-def _to_local_op(
-    x: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor
-) -> tuple[Tensor, Tensor]:
-    exchange = _find_exchange(handle)
-    number = torch.tensor([_number_call(exchange)], device="cpu")
-    return _own_part(exchange, x, dim, sizes).clone(), number
-
-
-@_to_local_op.register_fake
-def _(x: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor) -> tuple[Tensor, Tensor]:
-    number = torch.empty(1, dtype=torch.int64, device="cpu")
-    return _own_part(_find_exchange(handle), x, dim, sizes).clone(), number
+def _copy_own_part(x: Tensor, handle: str, dim: int, sizes: Slices) -> Tensor:
+    return _own_part(_find_exchange(handle), x, dim, sizes).clone()  # An operator returns no alias.
 
 
 @torch.library.custom_op("collectives::replicate_gradient", mutates_args=())
 def _replicate_gradient_op(
-    gradient: Tensor, number: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
+    gradient: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    whole = _replicate_gradient(_find_exchange(handle), gradient, int(number), dim, sizes)
-    return whole.contiguous(), number.clone()
+    whole = _replicate_gradient(_find_exchange(handle), gradient, None, dim, sizes)
+    return whole.contiguous(), torch.zeros(1, device="cpu")
 
 
 @_replicate_gradient_op.register_fake
 def _(
-    gradient: Tensor, number: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
+    gradient: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
 ) -> tuple[Tensor, Tensor]:
     shape = list(gradient.shape)
     if sizes is not None:
         shape[dim] = sum(sizes)
-    return gradient.new_empty(shape), number.clone()
+    return gradient.new_empty(shape), torch.zeros(1, device="cpu")
 
 
-def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> None:
-    ctx.arguments = inputs[1:-1]
-    ctx.save_for_backward(output[1])
+def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    ctx.arguments = inputs[1:]
 
 
-def _backward(ctx: Any, gradient: Tensor, _: object) -> tuple[Tensor | None, ...]:
-    arguments = (gradient, *ctx.saved_tensors, *ctx.arguments)
-    whole, _ = call_in_backward_order(_replicate_gradient_op, *arguments)
-    return whole, None, None, None, None
+def _backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+    whole, _ = call_in_backward_order(_replicate_gradient_op, gradient, *ctx.arguments)
+    return whole, None, None, None
 
 
+_to_local_op = torch.library.custom_op("collectives::to_local", _copy_own_part, mutates_args=())
+_to_local_op.register_fake(_copy_own_part)
 _to_local_op.register_autograd(_backward, setup_context=_setup_context)
