@@ -34,15 +34,38 @@ def test_copied_loss_lacks_only_the_gradients_from_other_ranks(rank: int, world_
     assert torch.allclose(copied_lower, exact_lower) == (world_size == 1)
 
 
+def recall(*, shards: int, seed: int) -> float:
+    return demo.evaluate(*demo.train_single_process(shards=shards, seed=seed)).recall.item()
+
+
 @pytest.mark.matrix
-def test_only_the_copied_function_loses_recall(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("seed", range(5))
+def test_exchange_beats_four_ranks_without_one(seed: int) -> None:
+    """The smallest gap among these seeds is 4.7 points."""
+    assert recall(shards=1, seed=seed) > recall(shards=4, seed=seed) + 0.03
+
+
+def test_sorting_only_moves_digits_between_ranks() -> None:
+    """The demo reports one result with an exchange for both orders."""
+    model, _ = demo.new_model()
+    in_order = next(iter(demo.batches()))
+    shuffled = next(iter(demo.batches(is_sorted=False)))
+    assert not torch.equal(in_order, shuffled)
+    assert_close(demo.local_loss(model(in_order)), demo.local_loss(model(shuffled)))
+
+
+@pytest.mark.matrix
+def test_demo_reports_every_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The demo itself exits with an error if a run with this library differs from one process."""
     monkeypatch.chdir(tmp_path)
-    output = run_command("python -m examples.demo")
+    output = run_command("RANKS=2 SEEDS=1 python -m examples.demo")  # The defaults take longer.
     recalls = re.findall(r"\.\d{4} +([\d.]+)%", output)
-    reference, *with_library, copied = map(float, recalls)
+    reference, *with_library, copied, no_exchange = map(float, recalls)
     assert with_library == [reference] * 3
     assert copied < reference / 2
+
+    # The table of seeds comes from one process, which must give the results of real ranks.
+    assert re.search(rf"exchange, either order +{reference}%", output)
+    assert re.search(rf"no exchange, sorted +{no_exchange}%", output)
+    assert no_exchange != reference
     assert (tmp_path / "demo.png").exists()
