@@ -389,6 +389,7 @@ def plot(outcomes: dict[str, Outcome], recalls: dict[str, list[float]]) -> None:
     curves.legend()
     bars.set(title="Recall at 10 on unseen digits, sorted batches", ylabel="%")
     bars.margins(y=0.1)
+    bars.tick_params(axis="x", labelsize="small")
     dots.set(title="Recall at 10, one line for each seed", ylabel="%")
     dots.margins(x=0.25)
     figure.suptitle(
