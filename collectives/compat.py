@@ -22,7 +22,7 @@ from torch import Tensor
 from torch import distributed as dist
 
 from .engine.plan import Plan, Transfer
-from .functional import find_exchange
+from .groups import find_exchange
 from .operations.send import send_trees
 from .utils.compiler import specialize
 from .utils.reporting import at_rank, rank_error

@@ -31,6 +31,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, compat
 from collectives import functional as fn
 from collectives.errors import ArgumentError, ContextError, ExchangeError, ExchangeMismatch
+from collectives.groups import find_exchange
 from collectives.nn import ClipLoss, SigLipLoss
 from collectives.testing import SimulatedAdapter, simulate
 from tests.support import accelerator
@@ -524,7 +525,7 @@ def test_the_compiler_cannot_reorder_backward_exchanges() -> None:
 
     def record(graph: torch.fx.GraphModule, _: object) -> Any:
         graphs.append(graph)
-        return make_boxed_func(graph)  # type: ignore[no-untyped-call]
+        return make_boxed_func(graph)
 
     def independent(a: Tensor, b: Tensor, c: Tensor) -> Tensor:
         return fn.shift(a).sum() + fn.sum_gradient(b).sum() + fn.shift(c).sum()
@@ -622,7 +623,7 @@ def test_groups_come_and_go(rank: int) -> None:
             fn.all_reduce(x, group=only_first)
     group = dist.new_group()
     assert fn.all_reduce(x, group=group) == 2
-    endpoint = weakref.ref(fn.find_exchange(group).endpoint)
+    endpoint = weakref.ref(find_exchange(group).endpoint)
     dist.barrier()
     dist.destroy_process_group(group)
     assert fn.all_reduce(x) == 2

@@ -140,7 +140,9 @@ def views_of_any_strides_can_be_sent(exchange: Exchange) -> object:
         base[0, 0, 0].expand(3, 6),
         base.contiguous(memory_format=torch.channels_last),
     ]
-    return [torch.equal(x, y) and x.is_contiguous() for x, y in zip(exchange.shift(views), views)]  # noqa: B905
+    formats = [torch.contiguous_format] * 3 + [torch.channels_last]
+    results = zip(exchange.shift(views), views, formats, strict=True)
+    return [torch.equal(x, y) and x.is_contiguous(memory_format=kept) for x, y, kept in results]
 
 
 _NAMES = """bool uint8 int8 int16 int32 int64 uint16 uint32 uint64 float16 bfloat16 float32 float64

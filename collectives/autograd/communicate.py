@@ -286,7 +286,7 @@ class _Backward:
             outputs = _run_recorded(call, options, gradients, forward_token=token)
             self._wait_for_gradients = lambda: outputs[: len(call.expected)]
             if not call.endpoint.is_chained:
-                self._output = next((x for x in outputs if x is not None), None)
+                self._output = next(filter(torch.is_tensor, outputs), None)
         else:
             self._wait_for_gradients = request.start(call, gradients, options).wait
 

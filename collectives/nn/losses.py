@@ -30,7 +30,7 @@ from ..engine.flow import describe_lost_gradient
 from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError, ExchangeMismatch
 from ..exchange import Exchange
-from ..functional import find_exchange
+from ..groups import find_exchange
 from ..operations.metadata import Subject, gather_sizes
 from ..runtime.bind import GroupChoice
 from ..utils.compiler import disable_compile
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..engine.plan import Axis
-    from ..functional import GroupOrMesh
+    from ..groups import GroupOrMesh
     from ..topology.group import Group
 
 _LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.

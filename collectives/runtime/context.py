@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 class _SimulatedRank(threading.local):
     """In the thread of a simulated rank, what takes the place of the default group."""
 
-    adapter: Adapter | None = None
-    key = ""  # It tells the ranks apart in compiled code, which is guarded on it.
+    def __init__(self) -> None:
+        self.adapter: Adapter | None = None
+        self.key = ""  # It tells the ranks apart in compiled code, which is guarded on it.
 
 
 simulated_rank = _SimulatedRank()
