@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 import warnings
-from contextlib import contextmanager
 from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,13 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from collectives.integration import is_instance
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from types import ModuleType
 
 # The private methods that are overridden.
 EVALUATION_STEP = "_evaluation_step"
 BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Older releases have no such broadcast to skip.
-RESTORE_MODULES = "_restore_modules_and_callbacks"
 
 
 class Feature(NamedTuple):
@@ -74,10 +71,6 @@ DEFERRED_SIGNALS = Feature(
         f"fit_loop.epoch_loop.val_loop.{EVALUATION_STEP}",
     ),
     ("trainer.connectors.signal_connector._HandlersCompose",),
-)
-AVERAGED_PARTS = Feature(
-    "weight averaging misses the parts that setup() builds",
-    (f"_checkpoint_connector.{RESTORE_MODULES}", "lightning_module._current_fx_name"),
 )
 SPAWNED_PARTS = Feature(
     "after ddp_spawn, the main process has only the part of rank 0",
@@ -210,21 +203,6 @@ def is_spawned(trainer: Any) -> bool:
     """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
     launcher = trainer.strategy.launcher
     return supports(trainer, SPAWNED_PARTS) and is_instance(launcher, "_MultiProcessingLauncher")
-
-
-def checkpoint_connector(trainer: Any) -> Any:
-    """Return the object that loads the Trainer's checkpoints."""
-    return trainer._checkpoint_connector  # private Lightning API
-
-
-@contextmanager
-def as_setup_hook(module: Any) -> Iterator[None]:
-    """Make :func:`current_hook` return ``"setup"`` between two hooks."""
-    module._current_fx_name = "setup"  # private Lightning API
-    try:
-        yield
-    finally:
-        module._current_fx_name = None  # private Lightning API
 
 
 def averaged_model(callback: object) -> Any:

@@ -10,12 +10,11 @@ from __future__ import annotations
 import weakref
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
 from collectives.errors import ContextError
@@ -57,11 +56,14 @@ def _check_supported(strategy: object, parts: LocalParts) -> None:
         )
 
 
-def _writer(strategy: Any, storage_options: object) -> Method:
-    """Return the strategy's function that writes a file, and returns once that is complete."""
+def _writer(strategy: Any, storage_options: object) -> Method | None:
+    """Return the function of the user's plugin that writes a file, if there is such a plugin.
+
+    Lightning's own holds the whole file in memory once more, and is not atomic in every release.
+    """
     plugin = strategy.checkpoint_io
-    if is_instance(plugin, "AsyncCheckpointIO"):
-        plugin = plugin.checkpoint_io
+    if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
+        return None
     return partial(plugin.save_checkpoint, storage_options=storage_options)
 
 
@@ -72,15 +74,12 @@ def extend_trainer(trainer: Any, parts: LocalParts) -> None:
     """Extend a Trainer's strategy. This must precede the strategy's ``setup``."""
     strategy = trainer.strategy
     _check_supported(strategy, parts)
-    override(strategy, "setup", _setup)
     override(strategy, "model_to_device", _model_to_device)
     override(strategy, "save_checkpoint", _save_checkpoint)
     override(strategy, "load_checkpoint", _load_checkpoint)
+    override(strategy, "load_optimizer_state_dict", _load_optimizer_state_dict)
     override(strategy, "teardown", _teardown)
     override(strategy.precision_plugin, "clip_grad_by_norm", partial(_clip_grad_by_norm, strategy))
-    if internals.supports(trainer, internals.AVERAGED_PARTS):
-        # In every run, this method follows setup() and configure_model().
-        override(internals.checkpoint_connector(trainer), internals.RESTORE_MODULES, _restore)
 
 
 def continue_alone(strategy: Any) -> None:
@@ -107,103 +106,21 @@ def _unless_broken(
     return kwargs.get("obj", kwargs.get("decision"))
 
 
-def _restore(connector: Any, load: Method, *args: Any, **kwargs: Any) -> None:
-    """Complete the averaged copies of the model, before a checkpoint is loaded into them."""
-    trainer = connector.trainer
-    if find_parts(trainer.lightning_module) is not None:
-        _complete_averages(trainer)
-    load(*args, **kwargs)
-
-
-def _complete_averages(trainer: Any) -> None:
-    """Let the callbacks copy the model again, if a copy lacks the parts that ``setup`` has built.
-
-    Lightning sets up the callbacks before the module. They would then average and save only the
-    tensors of their copy, and pair them with the module's by position.
-    """
-    module = trainer.lightning_module
-    averages = _find_averages(trainer)
-    is_incomplete = any(_shapes(average.model) != _shapes(module) for average in averages)
-    # The ranks decide together, because a callback's setup may communicate.
-    if not trainer.strategy.reduce_boolean_decision(is_incomplete, all=False):
-        return
-    # The callback calls configure_model(), which may call rank_local. That asks for the hook.
-    with internals.as_setup_hook(module):
-        for average in averages:
-            average.callback.setup(trainer, module, stage=trainer.state.fn)
-
-
-def _setup(strategy: Any, setup: Method, trainer: Any) -> None:
-    """Keep an average equal to the module, while the rank gets its part and DDP's weights.
-
-    The callbacks have copied the module before that, and validate with the copy until their first
-    update. A dense tensor that differs from the module's keeps its value, as in plain Lightning.
-    """
-    copies = _find_copies(trainer)
-    setup(trainer)
-    if not copies:
-        return
-    if strategy.root_device.type == "cuda":
-        torch.cuda.synchronize(strategy.root_device)  # DDP has broadcast on a side stream.
-    originals = _tensors(trainer.lightning_module)
-    with torch.no_grad():
-        for name, copy in copies:
-            # configure_optimizers() may have renamed or replaced the tensor.
-            original = originals.get(name)
-            if original is not None and original.shape == copy.shape:
-                copy.copy_(original)
-
-
-def _find_copies(trainer: Any) -> list[tuple[str, Tensor]]:
-    """Return the names and tensors of the averages that equal those of a marked module."""
-    module = trainer.lightning_module
-    if find_parts(module) is None:
-        return []
-    originals = _tensors(module)
-    copies = []
-    for average in _find_averages(trainer):
-        if not is_instance(average.callback, "WeightAveraging"):
-            continue  # SWA does not validate with its copy, and its first update overwrites it.
-        for name, tensor in _tensors(average.model).items():
-            if name in originals and _is_copy(tensor, originals[name]):
-                copies.append((name, tensor))
-    return copies
-
-
-def _is_copy(tensor: Tensor, original: Tensor) -> bool:
-    if is_lazy(tensor) or is_lazy(original) or tensor.shape != original.shape:
-        return False
-    if tensor.layout != torch.strided:
-        return True  # torch cannot compare sparse tensors, so they always follow the module.
-    return torch.allclose(tensor, original.to(tensor), rtol=0, atol=0, equal_nan=True)
-
-
-class _Average(NamedTuple):
-    """A callback for weight averaging, and its copy of the module."""
-
-    callback: Any
-    model: nn.Module
-
-
-def _find_averages(trainer: Any) -> list[_Average]:
-    averages = []
+def _check_averages(trainer: Any, parts: LocalParts) -> None:
+    """Raise if a callback has copied the module before it was complete, to average its weights."""
     for callback in trainer.callbacks:
-        if not is_instance(callback, "WeightAveraging", "StochasticWeightAveraging"):
-            continue
-        model = internals.averaged_model(callback)
-        if isinstance(model, AveragedModel):
-            model = model.module
-        if model is not None:
-            averages.append(_Average(callback, model))
-    return averages
-
-
-def _tensors(module: nn.Module) -> dict[str, Tensor]:
-    return dict([*module.named_parameters(), *module.named_buffers()])
+        average = internals.averaged_model(callback)
+        if isinstance(average, AveragedModel):
+            average = average.module
+        if average is not None and _shapes(average) != _shapes(parts.module):
+            raise ContextError(
+                f"{parts.operation}: {type(callback).__name__} has copied the model before all its"
+                " parts were built; build them in __init__ or, except for SWA, in configure_model"
+            )
 
 
 def _shapes(module: nn.Module) -> list[tuple[str, torch.Size]]:
-    return [(name, x.size()) for name, x in _tensors(module).items()]
+    return [(name, x.size()) for name, x in (*module.named_parameters(), *module.named_buffers())]
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:
@@ -214,6 +131,8 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
         # Lightning 2.1 converts them only afterward, when the parts could no longer refuse that.
         internals.convert_batch_norms(strategy)
         parts.prepare()
+        if parts.module.trainer.state.fn == "fit":
+            _check_averages(parts.module.trainer, parts)
     scaler = getattr(strategy.precision_plugin, "scaler", None)
     if scaler is None:
         return
@@ -242,30 +161,36 @@ def _save_checkpoint(
 ) -> None:
     module = strategy.lightning_module
     parts = find_parts(module)
-    if parts is None or strategy.world_size == 1:
+    if parts is None:
         save(checkpoint, filepath, storage_options=storage_options)
         return
-    if "state_dict" in checkpoint:
-        checkpoint = {**checkpoint, "state_dict": parts.label(checkpoint["state_dict"])}
     trainer = module.trainer
-    common_keys = []
-    if trainer.interrupted:
-        common_keys = [key for key in _PROGRESS_KEYS if key in checkpoint]
-    parts.write_checkpoint(
-        filepath,
-        checkpoint,
-        strategy.optimizers,
-        _writer(strategy, storage_options),
-        common_keys=common_keys,
-        step=trainer.global_step,
-    )
+    if trainer.interrupted and not trainer.is_global_zero:
+        checkpoint = {key: x for key, x in checkpoint.items() if key not in _PROGRESS_KEYS}
+    write = _writer(strategy, storage_options)
+    state = {
+        "state_dict": module,
+        "optimizer_states": strategy.optimizers,
+        "hyper_parameters": None,
+    }
+    parts.write_checkpoint(filepath, checkpoint, state, write, step=trainer.global_step)
 
 
 def _load_checkpoint(strategy: Any, load: Method, checkpoint_path: str, **options: Any) -> Any:
     parts = find_parts(strategy.lightning_module)
     if parts is None:
         return load(checkpoint_path, **options)
-    return parts.read_own_checkpoint(checkpoint_path, partial(load, **options))
+    state = {"state_dict": parts.module, "hyper_parameters": None}
+    read = partial(load, **options)
+    weights_only = options.get("weights_only")
+    return parts.read_own_checkpoint(checkpoint_path, state, read, weights_only=weights_only)
+
+
+def _load_optimizer_state_dict(strategy: Any, load: Method, checkpoint: dict[str, Any]) -> None:
+    parts = find_parts(strategy.lightning_module)
+    if parts is not None:
+        checkpoint = parts.match_optimizers(checkpoint, {"optimizer_states": strategy.optimizers})
+    load(checkpoint)
 
 
 def _teardown(strategy: Any, teardown: Method) -> None:
@@ -370,23 +295,23 @@ def _save_state(
     storage_options: object = None,
     filter: object = None,  # noqa: A002 - Fabric passes it by this name.
 ) -> None:
-    if strategy.world_size == 1 or not internals.supports(strategy, internals.FABRIC_CHECKPOINTS):
+    if not internals.supports(strategy, internals.FABRIC_CHECKPOINTS):
         save(path, state, storage_options, filter)
         return
     checkpoint = internals.convert_state(strategy, state, filter or {})
-    optimizers = [x for x in state.values() if isinstance(x, torch.optim.Optimizer)]
     parts = _parts_in(state) or latest
-    parts.write_checkpoint(path, checkpoint, optimizers, _writer(strategy, storage_options))
+    parts.write_checkpoint(path, checkpoint, state, _writer(strategy, storage_options))
 
 
 def _load_state(
-    latest: LocalParts, strategy: Any, load: Method, path: str, state: object = None, **options: Any
+    latest: LocalParts, strategy: Any, load: Method, path: str, state: Any = None, **options: Any
 ) -> Any:
-    parts = _parts_in(state)
+    parts = _parts_in(state) or latest
 
     def read_part(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
         read = partial(read_file, **file_options)
-        return (parts or latest).read_own_checkpoint(path, read, for_model=parts is not None)
+        weights_only = file_options.get("weights_only")
+        return parts.read_own_checkpoint(path, state or {}, read, weights_only=weights_only)
 
     if state is not None and not isinstance(state, dict):
         return load(path, state, **options)  # This is fabric.load_raw, for a file of weights.

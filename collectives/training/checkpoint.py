@@ -1,70 +1,60 @@
-"""Checkpoints of a model whose ranks differ: a directory in which each rank writes one file.
+"""Saves a model whose ranks differ in one ordinary file, that of the model in one process.
 
-No weight travels between ranks. Whatever a rank saves comes back to it, so this module knows no
-format of a framework, an optimizer or a callback. ``rank0.ckpt`` is an ordinary checkpoint with a
-header. In the other files, shared parameters and their optimizer state refer to that one.
-
-A save never destroys the previous one before it is complete. Each has a random stamp::
-
-    1. Every rank writes rank<r>.ckpt.<stamp>.
-    2. Rank 0 renames its file to rank0.ckpt, which commits the save.
-    3. The other ranks rename theirs.
-
-A new directory appears only between steps 1 and 2, so that a resume never picks an unfinished one.
-Until then, the files are in a hidden directory beside it.
-
-A reader takes the stamp from ``rank0.ckpt``, and finds each other file under either name.
+Rank 0 collects the entries of the parts (see ``entries.py``), and adds them to its own checkpoint.
+Whatever else another rank saves, such as the state of its data loader, goes under ``"by_rank"`` if
+it differs from rank 0's. It stays serialized until it returns to that rank in a resumed run.
 """
 
 from __future__ import annotations
 
-import copy
-import re
-import secrets
+import hashlib
+import io
 import warnings
 import zlib
-from collections import OrderedDict
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
+from functools import partial, reduce
+from operator import getitem
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from fsspec.core import url_to_fs
 from torch import Tensor
 
-from ..engine.description import format_ranks
+from ..autograd.communicate import communicate
+from ..engine.messages import spec_of
+from ..engine.plan import Plan, Transfer
 from ..errors import CheckpointError
 from ..utils.records import PathText
+from ..utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from .agreement import gather_json, run_on_all_ranks
-from .origin import split_state_dict
+from .entries import ABSENT, PARAMS, is_by_part
+from .origin import without_origin
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from torch.optim import Optimizer
+    from collections.abc import Iterator, Mapping
 
     from ..exchange import Exchange
+    from .entries import Catalog, Location
 
     Checkpoint = dict[str, Any]
     Path = str | os.PathLike[str]
-    Reader = Callable[[str], Checkpoint]
-    Writer = Callable[[Checkpoint, str], None]
+    # For a key of a checkpoint, the prefix of the submodule that it holds, or None if it holds
+    # something other than the model. Keys that are not listed are searched for the model's names.
+    Scopes = Mapping[str, str | None]
 
-_FILE_NAME = re.compile(r"/rank(?P<rank>\d+)\.ckpt(?P<stamp>\.[0-9a-f]{16})?$")
-# This is where a single file ends up if Lightning saves it under the name of a directory.
-_STRAY_NAME = re.compile(r"/tmp[a-z0-9_]{8}$")
 _SAVE = "save_checkpoint"
-_HEADER = "rank_local"
-_REFERENCE = "in rank0.ckpt: "
+_BY_RANK = "by_rank"
+_CHUNK_BYTES = 8 << 20
 
 
 def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
-    """Return the checkpoint of every rank of a model with rank-local parts, in one process.
+    """Return a checkpoint once for each part, with that part's version of what is stored by part.
 
-    Use this to merge the parts for inference, or to redistribute them to another number of ranks.
-    It needs no process group. The tensors are on the CPU, and those of local files are mapped into
-    memory instead of read. Shared parameters are the same objects in all checkpoints.
+    A checkpoint is an ordinary file, so you need this function only for independent replicas, and
+    for local tensors that have equal names and no ``dims``. It needs no process group. The tensors
+    are on the CPU, and all other entries are the same objects in all results.
 
     Args:
         path: What ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
@@ -72,457 +62,294 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
 
     Returns:
-        For each rank, the dictionary that it has saved. Lightning's has the weights under
-        ``"state_dict"``.
-
-    Raises:
-        CheckpointError: A part is missing, or belongs to another save.
+        A list of dictionaries, which has only one if nothing is stored by part. Lightning's have
+        the weights under ``"state_dict"``.
 
     Example:
         >>> def program(adapter, path):
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     torch.nn.init.constant_(model.bias, exchange.rank)
-        ...     rank_local(model, exchange, "weight", "bias").save(path, {"model": model})
+        ...     independent_replicas(model, exchange, init_sync=False).save(path, {"model": model})
         >>> import tempfile
-        >>> with tempfile.TemporaryDirectory() as path:
-        ...     _ = simulate(2, program, path)
-        ...     [checkpoint["model"]["bias"].item() for checkpoint in read_checkpoint(path)]
+        >>> with tempfile.NamedTemporaryFile() as file:
+        ...     _ = simulate(2, program, file.name)
+        ...     [replica["model"]["bias"].item() for replica in read_checkpoint(file.name)]
         [0.0, 1.0]
-
-    Source: the file per rank of DeepSpeed's and Megatron's checkpoints.
     """
-    read = partial(read_file, weights_only=weights_only, mmap=True)
-    if not is_directory(path):
-        checkpoint = read(str(path))
-        check_is_whole(path, checkpoint)
-        return split_file(checkpoint)
-    first, header = _read_first(path, read)
-    checkpoints = [first]
-    for rank in range(1, header["ranks"]):
-        checkpoint = _read_other(path, rank, first, header, read)
-        checkpoints.append(checkpoint)
-    return checkpoints
+    whole = read_file(path, weights_only=weights_only)
+    whole.pop(_BY_RANK, None)
+    counts = [x["parts"] for x in pytree.tree_leaves(whole, is_by_part) if is_by_part(x)]
+    return [_version_of_part(whole, part) for part in range(max(counts, default=1))]
 
 
-def read_file(path: str, *, weights_only: bool = True, mmap: bool = False) -> Checkpoint:
-    """Read one file with ``torch.load``."""
-    filesystem, plain_path = url_to_fs(path)
-    load = partial(torch.load, map_location="cpu", weights_only=weights_only)
-    checkpoint: Checkpoint
-    if mmap and "file" in filesystem.protocol:
-        checkpoint = load(plain_path, mmap=True)
-        return checkpoint
+def _version_of_part(tree: Any, part: int) -> Any:
+    if is_by_part(tree):
+        return tree["by_part"].get(part, ABSENT)
+    if type(tree) is list:
+        return [_version_of_part(x, part) for x in tree]
+    if not isinstance(tree, dict):
+        return tree
+    version = tree.copy()
+    for key, value in tree.items():
+        version[key] = _version_of_part(value, part)
+        if version[key] is ABSENT:
+            del version[key]
+    return version
+
+
+def read_file(path: Path, *, weights_only: bool = True) -> Checkpoint:
+    """Read a file with ``torch.load``."""
+    filesystem, plain_path = url_to_fs(str(path))
     with filesystem.open(plain_path, "rb") as file:
-        checkpoint = load(file)
+        checkpoint: Checkpoint = torch.load(file, map_location="cpu", weights_only=weights_only)
     return checkpoint
 
 
-def write_file(checkpoint: Checkpoint, path: str) -> None:
-    """Write one file with ``torch.save``."""
-    filesystem, plain_path = url_to_fs(path)
-    with filesystem.open(plain_path, "wb") as file:
-        torch.save(checkpoint, file)
+def write_file(checkpoint: Checkpoint, path: Path) -> None:
+    """Write a file with ``torch.save``, and replace the previous one only when it is complete."""
+    filesystem, target = url_to_fs(str(path))
+    if filesystem.isdir(target):
+        raise CheckpointError(f"{_SAVE}: {path} is a directory; pass the name of a file")
+    directory, _, name = target.rpartition("/")
+    # Lightning would mistake a name that contains that of the checkpoint for a checkpoint.
+    unfinished = f"{directory}/.saving-{zlib.crc32(name.encode()):08x}"
+    filesystem.makedirs(directory, exist_ok=True)
+    try:
+        with filesystem.open(unfinished, "wb") as file:
+            torch.save(checkpoint, file)
+        filesystem.mv(unfinished, target)
+    finally:
+        with suppress(OSError):
+            filesystem.rm(unfinished)
 
 
-def is_directory(path: Path) -> bool:
-    """Return whether a local path or a URL is a directory."""
-    filesystem, plain_path = url_to_fs(str(path))
-    return bool(filesystem.isdir(plain_path))
+def agree_on_path(exchange: Exchange, path: Path) -> str:
+    """Return the path of rank 0 if it exists here, since a name may contain a rank's own metric."""
+    first: str = gather_json(exchange, "load_checkpoint", str(path), PathText)[0]
+    if first == str(path):
+        return first
+    filesystem, plain_path = url_to_fs(first)
+    return first if filesystem.exists(plain_path) else str(path)
 
 
 # ---- saving --------------------------------------------------------------------------------------
 
 
-def with_optimizer_state(
-    parameters: Mapping[str, Tensor], optimizers: Iterable[Optimizer]
-) -> dict[str, Tensor]:
-    """Return parameters and their optimizer state, under names that are the same on all ranks.
+@torch.no_grad()
+def gather_whole(
+    exchange: Exchange, catalog: Catalog, checkpoint: Checkpoint, scopes: Scopes
+) -> Checkpoint:
+    """Return the checkpoint of the whole model on rank 0. All ranks must call this.
 
-    An optimizer's own indices differ by rank. Here, Adam's first moment of ``head.weight`` is named
-    ``head.weight/0/exp_avg``, where 0 counts the optimizers that have state for that parameter.
+    The other ranks first describe what they will send, so that rank 0 can allocate the result.
+    Their tensors then arrive in it one after another.
     """
-    tensors = dict(parameters)
-    optimizers = list(optimizers)
-    for name, parameter in parameters.items():
-        states = [x.state[parameter] for x in optimizers if parameter in x.state]
-        for index, state in enumerate(states):
-            for field, value in state.items():
-                if not isinstance(value, Tensor):
-                    continue
-                # State of another shape may cover several parameters, and so differ between ranks.
-                if value.dim() == 0 or value.shape == parameter.shape:
-                    tensors[f"{name}/{index}/{field}"] = value
-    return tensors
-
-
-class _SaveTarget(NamedTuple):
-    """What rank 0 decides about a save.
-
-    Args:
-        directory: The path or URL of the checkpoint.
-        exists: Whether that directory exists already.
-        stamp: The random stamp of this save.
-        shared_names: The tensors that are in rank 0's file, to which the other files refer.
-    """
-
-    directory: str
-    exists: bool
-    stamp: str
-    shared_names: list[str]
-
-
-def save_parts(
-    exchange: Exchange,
-    path: Path,
-    checkpoint: Checkpoint,
-    *,
-    shared: Mapping[str, Tensor],
-    layout: str,
-    local_names: Sequence[str],
-    write: Writer,
-    common_keys: Sequence[str] = (),
-) -> None:
-    """Write this rank's file, and return once the save is complete. All ranks must call this.
-
-    Args:
-        exchange: An Exchange over all ranks.
-        path: The directory. That of rank 0 counts, since a name may contain a rank's own metric.
-        checkpoint: What this rank saves.
-        shared: The tensors of which only rank 0's are saved.
-        layout: Describes the ranks. Loading requires the same.
-        local_names: The names of this rank's local tensors.
-        write: Writes one file.
-        common_keys: The entries of the checkpoint of which only rank 0's are saved.
-    """
-    rank = exchange.rank
-    if rank == 0:
-        shared = _find_saved(checkpoint, shared)
-    target = _agree_on_target(exchange, path, shared)
-
-    header: dict[str, Any] = {"stamp": target.stamp}
-    if rank == 0:
-        header["ranks"] = exchange.size
-        header["layout"] = layout
-        header["shared"] = shared  # This takes no space, since torch.save writes a storage once.
-    else:
-        header["common_keys"] = list(common_keys)
-        checkpoint = {key: x for key, x in checkpoint.items() if key not in common_keys}
-        in_first_file = {name: shared[name] for name in target.shared_names if name in shared}
-        checkpoint = _refer(checkpoint, in_first_file)
-    header["local_names"] = list(local_names)
-    _write_and_commit(exchange, target, write, {**checkpoint, _HEADER: header})
-
-
-def _agree_on_target(exchange: Exchange, path: Path, shared: Iterable[str]) -> _SaveTarget:
-    """Return the target of rank 0 on all ranks."""
-    proposal = _SaveTarget(directory="", exists=False, stamp="", shared_names=[])
-    if exchange.rank == 0:
-        proposal = _SaveTarget(
-            directory=str(path),
-            exists=is_directory(path),
-            stamp=secrets.token_hex(8),
-            shared_names=list(shared),
-        )
-    kind = tuple[PathText, bool, str, list[str]]
-    proposals = gather_json(exchange, _SAVE, proposal, kind)
-    return _SaveTarget(*proposals[0])
-
-
-def _write_and_commit(
-    exchange: Exchange, target: _SaveTarget, write: Writer, checkpoint: Checkpoint
-) -> None:
-    """Run the steps of a save. If one of them fails on any rank, all ranks raise."""
-    files = _Directory(target.directory, target.stamp, exchange.rank, exists=target.exists)
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
-    try:
-        together(partial(files.write, write, checkpoint))
-    except Exception:
-        files.discard()
-        raise
-    if not target.exists:
-        together(files.move_file_aside)
-        together(files.move_in)
-    together(files.commit)
-    together(files.rename)
-    together(partial(files.clean_up, exchange.size))
+    contribution = _Contribution(catalog, checkpoint, scopes)
+    is_first = exchange.rank == 0
+    summary = together(contribution.summarize if is_first else lambda: ([], []))
+    locations, digests = gather_json(exchange, _SAVE, summary, tuple[list[str], list[str]])[0]
+    own = together(partial(contribution.select, set(locations), set(digests), is_first=is_first))
+
+    outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), own)
+    message = together(partial(_serialize, outline))
+    gathered: Any = exchange.gather((message, len(message)), 0)
+    by_rank = [own]
+
+    def allocate() -> Checkpoint:
+        if not is_first:
+            return {}
+        messages, lengths = gathered
+        for other in messages.split(lengths)[1:]:
+            tree = _deserialize(other, weights_only=True)
+            empty = partial(torch.empty_like, device="cpu")
+            by_rank.append(pytree.tree_map_only(_is_large, empty, tree))
+        return contribution.merge(by_rank)
+
+    whole = together(allocate)
+    if is_first:
+        for rank in range(1, exchange.size):
+            _receive_tensors(exchange, rank, by_rank[rank])
+    else:
+        _send_tensors(exchange, own)
+    return whole
 
 
-class _Directory:
-    """One rank's steps of a save. All ranks finish a step before any of them starts the next."""
+class _Contribution:
+    """Divides a rank's checkpoint into what rank 0 has too, entries of its part, and the rest."""
 
-    def __init__(self, url: str, stamp: str, rank: int, *, exists: bool) -> None:
-        self._url = url
-        parent, separator, name = url.rstrip("/").rpartition("/")
-        # Lightning would mistake a name that contains that of the checkpoint for a checkpoint.
-        checksum = zlib.crc32(name.encode())
-        self._staging_url = f"{parent}{separator}.saving-{checksum:08x}"
-        _, self._staging_path = url_to_fs(self._staging_url)
-        self._exists = exists
-        self._filesystem, self._path = url_to_fs(url)
-        self._stamp = stamp
-        self._rank = rank
-        self._previous_file = f"{self._path}.previous"
-        self._pending_file = _file(self._path, rank, stamp)
-        self._final_file = _file(self._path, rank)
+    def __init__(self, catalog: Catalog, checkpoint: Checkpoint, scopes: Scopes) -> None:
+        self._catalog = catalog
+        self._scopes = scopes
+        self._checkpoint = dict(checkpoint)
+        self._metadata = {}  # The versions of the modules, which a state dict has as an attribute.
+        for key, value in checkpoint.items():
+            if scopes.get(key, "") is not None and state_dict_metadata(value):
+                self._metadata[key] = without_origin(state_dict_metadata(value))
+                self._checkpoint[key] = dict(value)
 
-    def move_file_aside(self) -> None:
-        """Make room for the directory, if an ordinary checkpoint has its name."""
-        if self._rank == 0 and self._filesystem.isfile(self._path):
-            self._filesystem.mv(self._path, self._previous_file)
+    def summarize(self) -> tuple[list[str], list[str]]:
+        """On rank 0, return the locations of the entries and dicts, and digests of the rest."""
+        locations = []
 
-    def write(self, write: Writer, checkpoint: Checkpoint) -> None:
-        """Write this rank's file under a name that no reader takes for a part of a checkpoint."""
-        if self._exists:
-            self._filesystem.makedirs(self._path, exist_ok=True)  # This host may not have it.
-            url = _file(self._url, self._rank, self._stamp)
-        else:
-            self._filesystem.makedirs(self._staging_path, exist_ok=True)
-            url = _file(self._staging_url, self._rank)
-        write(checkpoint, url)
+        def remove(at: Location, *_: object) -> Any:
+            locations.append(at)
+            return ABSENT
 
-    def discard(self) -> None:
-        """Free the space of a save that has failed on some rank."""
-        with suppress(OSError):
-            if self._exists:
-                self._filesystem.rm(self._pending_file)
-            else:
-                self._filesystem.rm(self._staging_path, recursive=True)
+        rest = _map(self._catalog, remove, self._checkpoint, self._scopes)
+        locations += _find_dicts(rest, ())
+        digests = [_digest(key, _serialize(value)) for key, value in rest.items()]
+        return list(map(repr, locations)), digests
 
-    def move_in(self) -> None:
-        """Create the directory, and move this rank's file into it from the hidden one."""
-        self._filesystem.makedirs(self._path, exist_ok=True)
-        staged = _file(self._staging_path, self._rank)
-        self._filesystem.mv(staged, self._pending_file)
+    def select(self, locations: set[str], digests: set[str], *, is_first: bool) -> dict[str, Any]:
+        """Return what this rank adds to the file, given the summary of rank 0."""
+        catalog = self._catalog
+        entries = {}
 
-    def commit(self) -> None:
-        """Give rank 0's file its final name. From then on, readers find the new save."""
-        if self._rank == 0:
-            self._filesystem.mv(self._pending_file, self._final_file)
+        def take(at: Location, name: str, value: Any) -> Any:
+            is_local = name == PARAMS or name in catalog.holders
+            if is_local and repr(at[:-1]) in locations:
+                if catalog.place.copies.position == 0:
+                    entries[at] = (name, value)
+                return ABSENT
+            # An entry stays in the rest if it is in an optimizer that rank 0 does not have.
+            return ABSENT if repr(at) in locations else value
 
-    def rename(self) -> None:
-        """Give the files of the other ranks their final names."""
-        if self._rank > 0:
-            self._filesystem.mv(self._pending_file, self._final_file)
+        rest = _map(catalog, take, self._checkpoint, self._scopes)
+        differing = {}
+        for key, value in {} if is_first else rest.items():
+            serialized = _serialize(value)
+            if _digest(key, serialized) not in digests:
+                differing[key] = serialized
+        part = catalog.place.part
+        return {"part": part, "entries": entries, "rest": differing, "metadata": self._metadata}
 
-    def clean_up(self, size: int) -> None:
-        """Remove what earlier saves have left: interrupted ones, and those of more ranks."""
-        filesystem = self._filesystem
-        filesystem.invalidate_cache()
-        with suppress(OSError):  # There may be none, or another rank of this host was faster.
-            filesystem.rm(self._staging_path, recursive=True)
-        if self._rank > 0:
-            return
-        missing = set(range(size))
-        for file in filesystem.ls(self._path, detail=False):
-            if _STRAY_NAME.search(file):
-                filesystem.rm(file)
-            match = _FILE_NAME.search(file)
-            if match is None:
-                continue
-            rank = int(match["rank"])
-            was_interrupted = match["stamp"] is not None
-            if was_interrupted or rank >= size:
-                filesystem.rm(file)
-            else:
-                missing.discard(rank)
-        if filesystem.isfile(self._previous_file):
-            filesystem.rm(self._previous_file)
-        if missing:
-            warnings.warn(
-                f"save_checkpoint: rank 0 does not see the files of {format_ranks(sorted(missing))}"
-                f" in {self._url}, which are on their own hosts; save to a file system that all"
-                " hosts share, or copy all files to every host before you resume",
-                stacklevel=1,
-            )
+    def merge(self, by_rank: list[dict[str, Any]]) -> Checkpoint:
+        """On rank 0, return the whole checkpoint, given the results of :meth:`select`."""
+        whole = _map(self._catalog, lambda _at, _name, x: x, self._checkpoint, self._scopes)
+        parts: dict[tuple[Location, str], dict[int, Any]] = {}
+        for other in by_rank:
+            for at, (name, value) in other["entries"].items():
+                parts.setdefault((at, name), {})[other["part"]] = value
+        for (at, name), by_part in parts.items():
+            _put(whole, at, self._catalog.merge(name, by_part))
+        for key in self._metadata:
+            merged = {}
+            for other in by_rank:
+                merged.update(other["metadata"].get(key, {}))
+            whole[key] = with_metadata(whole[key], merged)
+        if any(other["rest"] for other in by_rank):
+            whole[_BY_RANK] = [other["rest"] for other in by_rank]
+        return whole
 
 
-def _file(directory: Path, rank: int, stamp: str = "") -> str:
-    file = f"{directory}/rank{rank}.ckpt"
-    if stamp:
-        return f"{file}.{stamp}"
-    return file
+def _find_dicts(tree: object, at: Location) -> Iterator[Location]:
+    if isinstance(tree, dict):
+        yield at
+    if isinstance(tree, dict | list):
+        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from _find_dicts(value, (*at, key))
 
 
-def _find_saved(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors that occur in a checkpoint, which may hold only some of the weights."""
-    names = _names_by_memory(tensors)
-    found: dict[str, Tensor] = {}
-
-    def visit(value: Any) -> object:
-        name = names.get(_memory(value))
-        if name is not None:
-            found[name] = value
-        return value
-
-    _map(visit, checkpoint)
-    return found
+def _is_large(x: object) -> bool:
+    """Return whether a value travels by itself, and not as a part of the description."""
+    is_plain = type(x) in (Tensor, torch.nn.Parameter)
+    return is_plain and x.layout is torch.strided and x.dim() > 0 and not x.is_quantized  # type: ignore[attr-defined]
 
 
-def _refer(checkpoint: Checkpoint, tensors: Mapping[str, Tensor]) -> Checkpoint:
-    """Replace the given tensors by references to rank 0's file."""
-    names = _names_by_memory(tensors)
-
-    def replace(value: object) -> object:
-        name = names.get(_memory(value))
-        if name is None:
-            return value
-        return _REFERENCE + name
-
-    referring: Checkpoint = _map(replace, checkpoint)
-    return referring
+def _chunks(tree: object) -> Iterator[Tensor]:
+    """Yield views that cover the large tensors of a tree, and that rank 0 can afford to copy."""
+    for x in filter(_is_large, pytree.tree_leaves(tree)):
+        if x.numel() > 0:
+            yield from x.split(max(1, _CHUNK_BYTES * len(x) // x.nbytes))
 
 
-def _names_by_memory(tensors: Mapping[str, Tensor]) -> dict[object, str]:
-    names = {}
-    for name, x in tensors.items():
-        memory = _memory(x)
-        if memory is not None:
-            names[memory] = name
-    return names
+def _send_tensors(exchange: Exchange, tree: object) -> None:
+    plan = Plan(_SAVE, sends=(Transfer(0),), receives=())
+    for chunk in _chunks(tree):
+        communicate(exchange.endpoint, plan, [chunk.cpu()], expected=[])
 
 
-def _memory(x: Any) -> object:
-    """Return what a tensor has in common with its entry in a state dict, or ``None``."""
-    if type(x) not in (Tensor, torch.nn.Parameter):
-        return None  # A subclass may have no memory of its own.
-    if x.layout != torch.strided or x.numel() == 0:
-        return None
-    return x.device, x.data_ptr(), x.dtype, x.shape, x.stride()
-
-
-def _map(function: Callable[[object], object], tree: Any) -> Any:
-    """Map the leaves of dicts and lists. Unlike tree_map, this keeps a state dict's metadata."""
-    if type(tree) is list:
-        return [_map(function, value) for value in tree]
-    if type(tree) not in (dict, OrderedDict):
-        return function(tree)
-    mapped = copy.copy(tree)
-    for key, value in tree.items():
-        mapped[key] = _map(function, value)
-    return mapped
+def _receive_tensors(exchange: Exchange, rank: int, tree: object) -> None:
+    plan = Plan(_SAVE, sends=(), receives=(Transfer(rank),))
+    for chunk in _chunks(tree):
+        (received,) = communicate(
+            exchange.endpoint, plan, [], [spec_of(chunk)], device=chunk.device
+        )
+        chunk.copy_(received)
 
 
 # ---- loading -------------------------------------------------------------------------------------
 
 
-def load_part(
-    exchange: Exchange, path: Path, *, layout: str, shared_names: Collection[str], read: Reader
+def select_own(
+    exchange: Exchange,
+    catalog: Catalog,
+    whole: Checkpoint,
+    scopes: Scopes,
+    *,
+    weights_only: bool | None = None,
 ) -> Checkpoint:
-    """Return this rank's checkpoint from a directory. If any rank cannot, all of them raise.
+    """Return this rank's checkpoint from that of the whole model. This does not communicate."""
+    entries = {}
 
-    Args:
-        exchange: An Exchange over all ranks.
-        path: The directory.
-        layout: See :func:`save_parts`.
-        shared_names: The names of the tensors that DDP is going to overwrite with rank 0's.
-        read: Reads one file.
-    """
+    def select(at: Location, name: str, value: Any) -> Any:
+        entries[at] = catalog.select(name, value, is_strict=at[0] in scopes)
+        return entries[at]
 
-    def load() -> Checkpoint:
-        first, header = _read_first(path, read)
-        if header["layout"] != layout:
-            raise CheckpointError(
-                f"{path} was saved by {header['layout']}, but this run has {layout}; use the same"
-                " ranks, or redistribute the parts that read_checkpoint(path) returns"
-            )
-        lost = [name for name in header["local_names"] if name in shared_names]
-        if lost and exchange.size > 1:
-            raise CheckpointError(
-                f"{path} has a different {lost[0]} for each rank, but this model shares it; pass"
-                " the same names to rank_local, or merge the parts of read_checkpoint(path)"
-            )
+    own = _map(catalog, select, whole, scopes)
+    by_rank = own.pop(_BY_RANK, None)
+    if by_rank is None:
+        return own
+    if len(by_rank) != exchange.size:
         if exchange.rank == 0:
-            return first
-        return _read_other(path, exchange.rank, first, header, read)
-
-    return run_on_all_ranks(exchange, "load_checkpoint", load, CheckpointError)
-
-
-def check_is_whole(path: Path, checkpoint: Mapping[str, Any]) -> None:
-    """Raise if a checkpoint is one of the files of a directory."""
-    if _HEADER in checkpoint:
-        raise CheckpointError(f"{path} holds only one rank's part; pass its directory instead")
-
-
-def check_is_resolved(state_dict: Mapping[str, Any]) -> None:
-    """Raise if a state dict is from one file of a directory, and refers to that of rank 0."""
-    for key, value in state_dict.items():
-        if _is_reference(value):
-            raise CheckpointError(
-                f"load_state_dict: {key} is stored only in rank0.ckpt, but these weights are from"
-                " the file of another rank; pass the directory as ckpt_path=, or take them from"
-                " read_checkpoint(directory)[rank]"
+            keys = sorted({key for rest in by_rank for key in rest})
+            warnings.warn(
+                f"load_checkpoint: {keys} differed between the {len(by_rank)} ranks that saved this"
+                f" checkpoint, but this run has {exchange.size}, so all get those of rank 0",
+                stacklevel=1,
             )
+        return own
+    rest = by_rank[exchange.rank]
+    own.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
+    for at, value in entries.items():
+        if at[0] in rest and value is not ABSENT:
+            with suppress(LookupError):  # This rank may lack an optimizer that rank 0 has.
+                _put(own, at, value)
+    return own
 
 
-def _is_reference(value: object) -> TypeGuard[str]:
-    return isinstance(value, str) and value.startswith(_REFERENCE)
+# ---- helpers -------------------------------------------------------------------------------------
 
 
-def _read_first(path: Path, read: Reader) -> tuple[Checkpoint, dict[str, Any]]:
-    if not _exists(_file(path, 0)):
-        previous = f"{path}.previous"
-        earlier = "an earlier checkpoint"
-        if _exists(previous):
-            earlier = previous
-        raise CheckpointError(
-            f"{path} has no rank0.ckpt, so its save was interrupted, or it is on a file system"
-            f" that the hosts do not share; use {earlier}, or copy the file here"
-        )
-    filesystem, plain_path = url_to_fs(str(path))
-    for file in filesystem.ls(plain_path, detail=False):
-        if _STRAY_NAME.search(file):
-            raise CheckpointError(
-                f"a single process has since saved to {path}, which put its checkpoint inside the"
-                f" directory, as {file}; load that file, or move it away to load the older parts"
-            )
-    first = read(_file(path, 0))
-    header = first.pop(_HEADER)
-    return first, header
-
-
-def _read_other(
-    path: Path, rank: int, first: Checkpoint, first_header: Mapping[str, Any], read: Reader
-) -> Checkpoint:
-    """Read the file of a rank other than 0, and fill in what only rank 0's file holds."""
-    stamp = first_header["stamp"]
-    file = _file(path, rank, stamp)  # The save may have been interrupted after its commit.
-    if not _exists(file):
-        file = _file(path, rank)
-    if not _exists(file):
-        raise CheckpointError(
-            f"{path} has no rank{rank}.ckpt, although {first_header['ranks']} ranks saved it; copy"
-            " the whole directory, or use an earlier checkpoint"
-        )
-    checkpoint = read(file)
-    header = checkpoint.pop(_HEADER)
-    if header["stamp"] != stamp:
-        raise CheckpointError(
-            f"rank{rank}.ckpt and rank0.ckpt in {path} are from different saves; copy the whole"
-            " directory, or use an earlier checkpoint"
-        )
-
-    def resolve(value: object) -> object:
-        if _is_reference(value):
-            name = value.removeprefix(_REFERENCE)
-            return first_header["shared"][name]
-        return value
-
-    common = {key: first[key] for key in header["common_keys"]}
-    resolved: Checkpoint = _map(resolve, checkpoint)
-    return resolved | common
-
-
-def _exists(file: str) -> bool:
-    filesystem, plain_path = url_to_fs(file)
-    return bool(filesystem.exists(plain_path))
-
-
-def split_file(checkpoint: Checkpoint) -> list[Checkpoint]:
-    """Return the parts in a single file, which has several if it was saved after ``ddp_spawn``."""
+def _map(catalog: Catalog, function: Any, checkpoint: Checkpoint, scopes: Scopes) -> Checkpoint:
+    """Apply :meth:`Catalog.map_entries` to those values of a checkpoint that may have entries."""
+    mapped = dict(checkpoint)
     for key, value in checkpoint.items():
-        state_dicts = split_state_dict(value)
-        if state_dicts:
-            return [{**checkpoint, key: state_dict} for state_dict in state_dicts]
-    return [checkpoint]
+        prefix = scopes.get(key, "")
+        if prefix is not None and key != _BY_RANK:
+            mapped[key] = catalog.map_entries(function, value, (key,), prefix)
+    return mapped
+
+
+def _put(checkpoint: Checkpoint, at: Location, value: object) -> None:
+    reduce(getitem, at[:-1], checkpoint)[at[-1]] = value
+
+
+def _serialize(value: object) -> Tensor:
+    """Return the bytes of ``torch.save``, which do not depend on the device of this rank."""
+    file = io.BytesIO()
+    if any(isinstance(x, Tensor) and not x.is_cpu for x in pytree.tree_leaves(value)):
+        value = pytree.tree_map_only(Tensor, lambda x: x if x.is_meta else x.cpu(), value)
+    torch.save(value, file)
+    return torch.from_numpy(np.frombuffer(file.getbuffer(), dtype=np.uint8))
+
+
+def _deserialize(serialized: Tensor, *, weights_only: bool | None) -> Any:
+    file = io.BytesIO(serialized.cpu().numpy().data)
+    return torch.load(file, map_location="cpu", weights_only=weights_only)
+
+
+def _digest(key: str, serialized: Tensor) -> str:
+    return f"{key}={hashlib.blake2b(serialized.numpy().data).hexdigest()}"

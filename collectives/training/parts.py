@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 import warnings
 import weakref
 from functools import partial
@@ -10,33 +11,30 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from ..errors import ArgumentError, CheckpointError, ContextError
 from ..exchange import Exchange
-from ..utils.records import PathText
 from ..utils.reporting import at_rank, rank_error
-from ..utils.torch_internals import active_ddp, assume_constant_result, with_metadata
+from ..utils.torch_internals import active_ddp, assume_constant_result
 from . import checkpoint as checkpoints
 from . import gradients
 from .agreement import (
     companion,
     gather_integers,
-    gather_json,
     meet_despite_failure,
     run_on_all_ranks,
 )
-from .ddp import check_same_tensors, shared_parameters, shared_tensors
-from .origin import Origin, check_origin, gather_parts
+from .ddp import check_same_tensors, shared_tensors
+from .entries import RENAME, Catalog, describe_parts, first_replica, is_by_part
+from .origin import NOTE, Origin, check_origin
 from .run import Run, start_replicas, total_norm, warn_if_buffers_differ, warn_if_drifted
 from .selection import Selection
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from torch.optim import Optimizer
-
-    from .checkpoint import Checkpoint, Path, Reader, Writer
-    from .selection import Place
+    from .checkpoint import Checkpoint, Path, Scopes
 
 _ATTRIBUTE = "local_parts"
 # Compiled code can pass only constants to a function that runs while it is traced.
@@ -44,7 +42,11 @@ _instances: weakref.WeakValueDictionary[str, LocalParts] = weakref.WeakValueDict
 
 
 def rank_local(
-    module: nn.Module, exchange: Exchange, *names: str, axis: str | None = None
+    module: nn.Module,
+    exchange: Exchange,
+    *names: str,
+    axis: str | None = None,
+    dims: Mapping[str, int] | None = None,
 ) -> LocalParts:
     """Spread one model over the ranks: each rank holds its own version of the named parts.
 
@@ -60,8 +62,10 @@ def rank_local(
       has a dataset of its own, pass ``use_distributed_sampler=False`` to the Trainer.
     - Gradients are clipped by the norm of the whole model. An fp16 overflow skips the step on all
       ranks, so all of them must step their optimizers together.
-    - A checkpoint is a directory with one file per rank. See :func:`read_checkpoint`. It is written
-      synchronously, even with ``AsyncCheckpointIO``, and cannot be written once a host is lost.
+    - A checkpoint is one file, that of the model in one process, which rank 0 collects in host
+      memory. It loads on any number of ranks if each local tensor is in ``dims``, or has a name
+      that only one part has. Other local tensors are stored by part, and load only on as many. No
+      checkpoint can be written once a host is lost.
 
     All ranks must call this. A model has one set of local parts, along one mesh axis. The gradients
     of a part's copies along the other axes are averaged after the backward pass, without overlap.
@@ -74,10 +78,12 @@ def rank_local(
         exchange: An Exchange over all ranks, with the adapter of the runtime.
         names: Submodules, parameters or buffers, such as ``"head"`` or ``"blocks.*.expert"``. They
             may have different shapes, and may exist on only some ranks. Under a Trainer, they may
-            be created later, such as in ``setup``. A tensor that is tied to one of theirs is local
-            under all its names.
+            be created later, in ``configure_model``. A tensor that is tied to one of theirs is
+            local under all its names.
         axis: The mesh axis along which the parts differ. Along the other axes, they are data
             parallel. By default, every rank has a part of its own.
+        dims: The local tensors that are slices of one tensor, in the order of the ranks, each with
+            the dimension along which it is split, as in ``{"head": 0}``. Its keys are patterns too.
 
     Returns:
         The object with which a plain loop clips and saves. It is also ``module.local_parts``.
@@ -108,7 +114,11 @@ def rank_local(
             "rank_local: expected the names of attributes, as in rank_local(self, self.exchange,"
             f' "expert"), got {[type(name).__name__ for name in known]}'
         )
-    return _mark(Selection(module, names, axis, independent=False), exchange, init_sync=False)
+    return _mark(
+        Selection(module, names, axis, independent=False, dims=dict(dims or {})),
+        exchange,
+        init_sync=False,
+    )
 
 
 def independent_replicas(
@@ -122,8 +132,9 @@ def independent_replicas(
 
     With ``strategy="ddp"``, this changes the methods by which that strategy wraps and saves this
     module. Each replica keeps its weights, the gradient of its own loss and its own clipping norm.
-    An fp16 overflow skips the step on all ranks. A checkpoint is a directory with one file per
-    rank; see :func:`read_checkpoint`. All ranks must call this.
+    An fp16 overflow skips the step on all ranks. A checkpoint is one file with all replicas,
+    which resumes on as many. One process loads the first and warns; :func:`read_checkpoint` returns
+    each. All ranks must call this.
 
     After an exception, a replica may be one step ahead of the rank that failed. The checkpoint then
     keeps each replica's own weights and the step count of rank 0, and warns.
@@ -177,10 +188,10 @@ def find_parts(module: object) -> LocalParts | None:
     ``start_backward()`` and ``finish_backward(is_accumulating=...)``
         Optionally surround a backward pass, to decide when ranks that hold the same part average
         their gradients. ``has_copies`` tells whether there are such ranks.
-    ``write_checkpoint(path, checkpoint, optimizers, write)``
-        Saves a directory with the framework's function ``write(checkpoint, file)``. If the
-        framework may have rebuilt the state dict, pass it through ``label(state_dict)`` first.
-        ``read_own_checkpoint(path, read)`` returns this rank's checkpoint again.
+    ``write_checkpoint(path, checkpoint, state, write)``
+        Saves one file. ``state`` has the modules and optimizers under their keys in the checkpoint.
+        ``read_own_checkpoint(path, state, read)`` returns this rank's checkpoint again, and
+        ``match_optimizers(checkpoint, state)`` fits it to optimizers that are created later.
     ``warn_if_drifted()``
         Warns if the shared parameters differ between ranks.
     ``carry_all_parts()``
@@ -254,6 +265,8 @@ class LocalParts:
         self._init_sync = init_sync
         self._companion = companion(exchange)
         self._origin: Origin | None = None  # Which part the weights are, once that is known.
+        self._carried = _Carried()
+        self._lineage = uuid.uuid4().hex  # Copies of the module keep it, also in other processes.
         self._run: Run | None = None
         self._is_new = True  # Whether the weights have been neither used in a run nor resumed.
         self._has_lost_hooks = False
@@ -318,24 +331,23 @@ class LocalParts:
         gradients.share_overflows(scaler, self.exchange)
 
     def save(self, path: Path, state: Mapping[str, Any]) -> None:
-        """Save every rank's ``state`` in a directory. All ranks must call this.
+        """Save the ``state`` of the whole model in one file. All ranks must call this.
 
-        Shared parameters and their optimizer state are stored once. If the save is interrupted,
+        Rank 0 collects the parts in host memory, and writes the file. If the save is interrupted,
         the previous checkpoint under ``path`` remains usable. It may be called while an exception
         is handled, including the one that an exchange raises because another rank has failed.
 
         Args:
-            path: A directory that all hosts can reach. It may be an fsspec URL.
+            path: The file. It may be an fsspec URL.
             state: Modules, optimizers and other objects with a ``state_dict`` method, or values.
 
         Raises:
-            CheckpointError: Another rank could not write its file.
+            CheckpointError: Another rank could not send its state, or rank 0 could not write it.
         """
         checkpoint = {}
         for key, value in state.items():
             checkpoint[key] = value.state_dict() if hasattr(value, "state_dict") else value
-        optimizers = [x for x in state.values() if isinstance(x, torch.optim.Optimizer)]
-        self.write_checkpoint(path, checkpoint, optimizers, checkpoints.write_file)
+        self.write_checkpoint(path, checkpoint, state)
 
     def load(
         self, path: Path, state: Mapping[str, Any], *, weights_only: bool = True
@@ -343,7 +355,7 @@ class LocalParts:
         """Restore this rank's part of what :meth:`save` has written. All ranks must call this.
 
         Args:
-            path: The directory.
+            path: The file, which all hosts must be able to read.
             state: The objects whose ``load_state_dict`` method is called, under the saved keys.
             weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
 
@@ -351,10 +363,10 @@ class LocalParts:
             The remaining entries, such as a step number.
 
         Raises:
-            CheckpointError: A part is missing, or the checkpoint is of another number of ranks.
+            CheckpointError: The checkpoint cannot be divided among these ranks.
         """
         read = partial(checkpoints.read_file, weights_only=weights_only)
-        checkpoint = self.read_own_checkpoint(path, read)
+        checkpoint = self.read_own_checkpoint(path, state, read, weights_only=weights_only)
         for key, value in state.items():
             if hasattr(value, "load_state_dict"):
                 value.load_state_dict(checkpoint.pop(key))
@@ -393,7 +405,9 @@ class LocalParts:
         place = selection.find_place(world)
         check_modules = partial(selection.check_modules, world)
         run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
-        take_part = partial(self._take_part, place)
+        carried = dict(self._carried)
+        self._carried.clear()
+        take_part = partial(self._take_part, Catalog(selection, world), carried)
         run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
@@ -461,8 +475,10 @@ class LocalParts:
 
         :meta private:
         """
-        if self._origin is not None:
-            self._origin = gather_parts(self._selection, self._current_run().place, self._companion)
+        catalog = Catalog(self._selection, self._companion)
+        own = {"": self.module.state_dict()}
+        whole = checkpoints.gather_whole(self._companion, catalog, own, {}).get("", {})
+        self._carried = _Carried({key: x for key, x in whole.items() if key in catalog.holders})
 
     def end_run(self) -> None:
         """Remove the hooks of the parameters, which may go on to serve another model.
@@ -482,6 +498,8 @@ class LocalParts:
                 f" axis={previous.axis!r}; pass all names in one call"
             )
         self._origin = earlier._origin
+        self._carried = earlier._carried
+        self._lineage = earlier._lineage
         self._is_new = earlier._is_new
         earlier.end_run()
 
@@ -496,14 +514,13 @@ class LocalParts:
             f" was set up; to train it in your own loop, call {self.operation} on it again"
         )
 
-    def _take_part(self, place: Place) -> None:
+    def _take_part(self, catalog: Catalog, carried: dict[str, Any]) -> None:
         """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
-        origin = self._origin
-        if origin is not None and origin.carried and origin.parts == place.parts:
-            self.module.load_state_dict(origin.local_state(place.part), strict=False)
-            self._origin = Origin(place.part, place.parts)
+        if carried:
+            own = checkpoints.select_own(self._companion, catalog, {"": carried}, {"": ""})
+            self.module.load_state_dict(own[""], strict=False)
         else:
-            check_origin(origin, place, self._selection, self._companion)
+            check_origin(self._origin, catalog.place, self._selection, self._companion)
 
     def _check_forward(self) -> None:
         """Raise if the running forward pass would give the parts wrong gradients."""
@@ -528,42 +545,37 @@ class LocalParts:
         self,
         path: Path,
         checkpoint: Checkpoint,
-        optimizers: Iterable[Optimizer],
-        write: Writer,
+        state: Mapping[str, Any],
+        write: Callable[[Checkpoint, Path], object] | None = None,
         *,
-        common_keys: Sequence[str] = (),
         step: int = 0,
     ) -> None:
-        """Save this rank's checkpoint.
+        """Save the checkpoints of all ranks in one file.
 
         Args:
-            path: The directory.
+            path: The file. That of rank 0 counts.
             checkpoint: What this rank saves.
-            optimizers: The optimizers whose state is in the checkpoint.
-            write: Writes one file.
-            common_keys: The entries of which only rank 0's are kept.
+            state: For the keys of the checkpoint, the module, the optimizer or the list of
+                optimizers whose state each holds, or ``None`` if it is known to hold no weights.
+            write: Writes the file, if ``torch.save`` should not.
             step: The number of optimizer steps that this rank has taken, if it is known.
 
         :meta private:
         """
-        optimizers = list(optimizers)
-        self.check_optimizers(optimizers)
-        meet_despite_failure(self._companion, "save_checkpoint")
-        checkpoints.save_parts(
-            self._companion,
-            path,
-            checkpoint,
-            shared=checkpoints.with_optimizer_state(shared_parameters(self.module), optimizers),
-            layout=self._selection.find_place(self._companion).layout,
-            local_names=list(self._selection.tensors()),
-            write=write,
-            common_keys=common_keys,
+        world = self._companion
+        meet_despite_failure(world, "save_checkpoint")
+        catalog = Catalog(self._selection, world)
+        check_origin(self._origin, catalog.place, self._selection, world)
+        named = self._name_parameters(catalog, checkpoint, state)
+        whole = checkpoints.gather_whole(world, catalog, named, self._find_scopes(state))
+        finish = partial(write or checkpoints.write_file, whole, path)
+        run_on_all_ranks(
+            world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError
         )
-        rows = gather_integers(self._companion, "save_checkpoint", step)
-        steps = [other for (other,) in rows]
+        steps = [other for (other,) in gather_integers(world, "save_checkpoint", step)]
         if len(set(steps)) == 1:
             self.warn_if_drifted()
-        elif self._companion.rank == 0:
+        elif world.rank == 0:
             warnings.warn(
                 f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
                 f" optimizer steps, so the parts in {path} are not all from the same step",
@@ -571,100 +583,136 @@ class LocalParts:
             )
 
     def read_own_checkpoint(
-        self, path: Path, read: Reader, *, for_model: bool = True
+        self,
+        path: Path,
+        state: Mapping[str, Any],
+        read: Callable[[str], Checkpoint],
+        *,
+        weights_only: bool | None = None,
     ) -> Checkpoint:
-        """Return this rank's checkpoint. As in a save, the directory of rank 0 counts.
+        """Return this rank's checkpoint from a file. If any rank cannot, all of them raise.
 
         Args:
-            path: A directory of parts, or a single file.
-            read: Reads one file.
-            for_model: Whether the checkpoint is going to be loaded into this model.
+            path: The file.
+            state: See :meth:`write_checkpoint`.
+            read: Reads the file.
+            weights_only: See ``torch.load``. It applies to the other state of this rank.
 
         :meta private:
         """
         world = self._companion
-        place = self._selection.find_place(world)
-        own = (str(path), checkpoints.is_directory(path))
-        by_rank = gather_json(world, "load_checkpoint", own, tuple[PathText, bool])
-        first_path, is_directory = by_rank[0]
-        if is_directory:
+        scopes = self._find_scopes(state)
+        if any(prefix is not None for prefix in scopes.values()):
             self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
-            shared = set(shared_tensors(self.module)) - set(self._selection.tensors())
-            return checkpoints.load_part(
-                world,
-                first_path,
-                layout=place.layout,
-                shared_names=shared if for_model else (),
-                read=read,
-            )
-        checkpoint = read(str(path))
-        if not for_model:
-            return checkpoint
-        by_part = checkpoints.split_file(checkpoint)
-        has_single_part = len(by_part) == 1 or place.parts == 1
-        if self.independent and has_single_part:
-            return by_part[0]  # Any replica is a whole model.
-        checkpoints.check_is_whole(path, checkpoint)
-        if len(by_part) != place.parts:
-            raise rank_error(
-                world,
-                "load_checkpoint",
-                f"the model has {place.parts} parts, but {path} has {len(by_part)}, so it was"
-                " saved by another number of ranks, or without rank_local",
-                "use a checkpoint of as many ranks, or load its weights with load_state_dict",
-                kind=CheckpointError,
-            )
-        return by_part[place.part]
+            self._carried.clear()
+        path = checkpoints.agree_on_path(world, path)
+        catalog = Catalog(self._selection, world)
 
-    def label(self, state_dict: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return a state dict that says which part it is, even if a callback has rebuilt it.
+        def load() -> Checkpoint:
+            whole = read(path)
+            own = checkpoints.select_own(world, catalog, whole, scopes, weights_only=weights_only)
+            return self._name_parameters(catalog, own, state)
+
+        return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)
+
+    def match_optimizers(self, checkpoint: Checkpoint, state: Mapping[str, Any]) -> Checkpoint:
+        """Fit this rank's checkpoint to optimizers that did not yet exist when it was read.
 
         :meta private:
         """
-        return with_metadata(state_dict, self._metadata())
+        return self._name_parameters(Catalog(self._selection, self._companion), checkpoint, state)
 
-    def _metadata(self) -> dict[str, Any]:
-        if self._origin is None:
-            return {}
-        return self._origin.as_metadata()
+    def _name_parameters(
+        self, catalog: Catalog, checkpoint: Checkpoint, state: Mapping[str, Any]
+    ) -> Checkpoint:
+        named = dict(checkpoint)
+        for key in state.keys() & checkpoint.keys():
+            owner = state[key]
+            if isinstance(owner, Optimizer):
+                self.check_optimizers([owner])
+                named[key] = catalog.name_parameters(named[key], owner)
+            elif isinstance(owner, list) and any(isinstance(x, Optimizer) for x in owner):
+                named[key] = list(map(catalog.name_parameters, named[key], owner))
+        return named
 
-    def _before_load(self, state_dict: dict[str, Any], prefix: str, origin: Origin | None) -> None:
+    def _find_scopes(self, state: Mapping[str, Any]) -> Scopes:
+        """Tell this model, its submodules and its copies from other modules."""
+        prefixes = {inner: f"{name}." for name, inner in self.module.named_modules() if name}
+        scopes: dict[str, str | None] = {}
+        for key, owner in state.items():
+            if owner is None or isinstance(owner, nn.Module):
+                scopes[key] = None
+            for inner in owner.modules() if isinstance(owner, nn.Module) else ():
+                parts = find_parts(inner)
+                if inner in prefixes or (parts is not None and parts._lineage == self._lineage):
+                    scopes[key] = prefixes.get(inner, "")
+                    break
+        return scopes
+
+    def _after_state_dict(
+        self, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
+    ) -> None:
+        """Note which part a state dict is, or make it whole after ``ddp_spawn``."""
+        if self._carried:
+            state_dict.update({prefix + key: value for key, value in self._carried.items()})
+            metadata[NOTE] = self._lineage
+        elif self._origin is not None:
+            metadata[NOTE] = tuple(self._origin)
+
+    def _before_load(self, state_dict: dict[str, Any], prefix: str, note: object) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
-        checkpoints.check_is_resolved(state_dict)
-        if origin is not None:
-            self._is_new = False
-        place = None
         if self._run is not None:
             self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
-            place = self._run.place
-        if origin is not None and origin.carried:
-            may_fit = place is None or place.parts == origin.parts
-            if may_fit:
-                self._load_carried_part(state_dict, prefix, origin, place)
-                return
+        if note is not None:
+            self._is_new = False
+        if note == self._lineage:
+            self._carry(state_dict, prefix)
+            return
+        for key, value in list(state_dict.items()):
+            if not is_by_part(value):
+                continue
+            if not self.independent:
+                raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
+            state_dict[key] = first_replica(value)
+
+        origin = Origin(*note) if isinstance(note, tuple) else None
         local_keys = [key for key in self.module.state_dict() if self._selection.includes(key)]
         is_loaded = [prefix + key in state_dict for key in local_keys]
         if not any(is_loaded):
             return
-        if place is not None:
-            check_origin(origin, place, self._selection, self._companion)
+        self._carried = _Carried()
+        if self._run is not None:
+            check_origin(origin, self._run.place, self._selection, self._companion)
         elif origin is not None or all(is_loaded):
             self._origin = origin
 
-    def _load_carried_part(
-        self, state_dict: dict[str, Any], prefix: str, origin: Origin, place: Place | None
-    ) -> None:
-        """Put this rank's part into a state dict that carries all parts.
+    def _carry(self, state_dict: dict[str, Any], prefix: str) -> None:
+        """In the main process of ``ddp_spawn``, keep the entries that the module cannot hold.
 
-        Outside a run, the rank is unknown. The module then takes part 0, and keeps the others.
+        In their place, the module gets those of part 0, if it has their names.
         """
-        own_keys = self.module.state_dict()
-        part = 0 if place is None else place.part
-        for key, value in origin.local_state(part).items():
-            if key in own_keys:
-                state_dict[prefix + key] = value
-        if place is None:
-            self._origin = origin.without(own_keys)
+        self._carried = _Carried()
+        self._origin = None
+        own = self.module.state_dict()
+        dims = self._selection.find_dims()
+        for name in [key.removeprefix(prefix) for key in state_dict]:
+            value = state_dict[prefix + name]
+            if name in own and is_by_part(value):
+                state_dict[prefix + name] = value["by_part"].get(0, own[name])
+            elif name in dims and value.shape != own[name].shape:
+                state_dict[prefix + name] = value.narrow(dims[name], 0, own[name].size(dims[name]))
+            elif name in own or not self._selection.includes(name):
+                continue
+            else:
+                del state_dict[prefix + name]
+            self._carried[name] = value
+
+
+class _Carried(dict[str, Any]):
+    """The entries of all parts after ``ddp_spawn``. The copies of a module share them."""
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _Carried:
+        return self
 
 
 # ---- hooks ---------------------------------------------------------------------------------------
@@ -697,10 +745,10 @@ def _before_ddp_forward(ddp: DistributedDataParallel, _args: object) -> None:
 
 
 def _after_state_dict(
-    module: nn.Module, _state_dict: object, _prefix: str, metadata: dict[str, Any]
+    module: nn.Module, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
 ) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
-    metadata.update(parts._metadata())
+    parts._after_state_dict(state_dict, prefix, metadata)
 
 
 def _before_load_state_dict(
@@ -711,4 +759,4 @@ def _before_load_state_dict(
     *_: object,
 ) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
-    parts._before_load(state_dict, prefix, Origin.from_metadata(metadata))
+    parts._before_load(state_dict, prefix, metadata.get(NOTE))

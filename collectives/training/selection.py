@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -17,7 +17,7 @@ from .agreement import gather_json
 from .ddp import abbreviate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from torch.nn.parallel import DistributedDataParallel
 
@@ -35,13 +35,11 @@ class Place(NamedTuple):
         part: The index of the part that this rank holds.
         parts: The number of different parts.
         copies: The ranks that hold the same part.
-        layout: A description of all ranks, which a checkpoint and a resumed run must share.
     """
 
     part: int
     parts: int
     copies: Group
-    layout: str
 
 
 @dataclass(frozen=True)
@@ -53,12 +51,14 @@ class Selection:
         names: Patterns for the local tensors, or for the submodules that hold them.
         axis: The mesh axis along which the parts differ, or ``None`` if all ranks differ.
         independent: Whether each part is a whole model with a loss of its own.
+        dims: Patterns for the local tensors that are slices, with the dimension of each.
     """
 
     module: nn.Module
     names: tuple[str, ...]
     axis: str | None
     independent: bool
+    dims: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def operation(self) -> str:
@@ -83,15 +83,23 @@ class Selection:
                 chosen.add(id(x))
         return {key: x for key, x in tensors.items() if id(x) in chosen}
 
+    def find_dims(self) -> dict[str, int]:
+        """Return the dimension of each local tensor that is a slice, under each of its names."""
+        tensors = self.tensors()
+        by_tensor = {}
+        for pattern, dim in self.dims.items():  # A later pattern takes precedence.
+            for key, x in tensors.items():
+                if _matches(key, pattern):
+                    by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
+        return {key: by_tensor[id(x)] for key, x in tensors.items() if id(x) in by_tensor}
+
     def find_place(self, exchange: Exchange) -> Place:
         """Return the place of this rank."""
         rank = exchange.rank
         topology = exchange.topology
-        size = exchange.size
-        layout = "1 rank" if size == 1 else f"{size} ranks"
         if self.axis is None:
             only_this_rank = group_along(topology, rank, [])
-            return Place(part=rank, parts=size, copies=only_this_rank, layout=layout)
+            return Place(part=rank, parts=exchange.size, copies=only_this_rank)
 
         index = topology.axis_index(self.axis, self.operation)
         along_axis = group_along(topology, rank, [index])
@@ -101,7 +109,6 @@ class Selection:
             part=along_axis.position,
             parts=len(along_axis.ranks),
             copies=group_along(topology, rank, other_axes),
-            layout=f"{layout} as a mesh of shape {shape} with parts along axis {index}",
         )
 
     def hide_from_ddp(self) -> None:
@@ -129,7 +136,7 @@ class Selection:
         own_report = [self._names_with_tensors(), repr(self.axis)]
         kind = tuple[list[str], str]
         axes = []
-        missing = set(self.names)
+        missing = {*self.names, *self.dims}
         for found, axis in gather_json(exchange, self.operation, own_report, kind):
             axes.append(axis)
             missing.difference_update(found)
@@ -141,7 +148,7 @@ class Selection:
             raise rank_error(
                 exchange,
                 self.operation,
-                f"no rank has a parameter or buffer under {sorted(missing)}",
+                f"no rank has a local parameter or buffer under {sorted(missing)}",
                 f"use the names of named_parameters(); the submodules here are {children}",
             )
 
@@ -160,7 +167,7 @@ class Selection:
         """Return the names under which this rank has a parameter or buffer."""
         keys = list(self.tensors())
         found = []
-        for name in self.names:
+        for name in (*self.names, *self.dims):
             has_tensor = any(_matches(key, name) for key in keys)
             if has_tensor:
                 found.append(name)

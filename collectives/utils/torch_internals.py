@@ -754,18 +754,15 @@ def is_sharded_by_others(module: torch.nn.Module) -> bool:
     return any(hasattr(x, marker) for x in parameters for marker in markers)
 
 
-def state_dict_metadata(state_dict: Any) -> dict[str, Any]:
-    """Return what the root module has noted in a state dict, or an empty dict."""
-    metadata: dict[str, Any] = getattr(state_dict, "_metadata", {}).get("", {})
-    return metadata
+def state_dict_metadata(state_dict: object) -> dict[str, Any]:
+    """Return what each module has noted in a state dict, or an empty dict."""
+    return getattr(state_dict, "_metadata", {})
 
 
-def with_metadata(state_dict: Mapping[str, Any], entries: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a shallow copy of a state dict with further notes of the root module."""
-    metadata = OrderedDict(getattr(state_dict, "_metadata", {}))
-    metadata[""] = {**metadata.get("", {}), **entries}
+def with_metadata(state_dict: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a shallow copy of a state dict with these notes of the modules."""
     result = OrderedDict(state_dict)
-    vars(result)["_metadata"] = metadata
+    vars(result)["_metadata"] = OrderedDict(metadata)
     return result
 
 
