@@ -1,43 +1,308 @@
-"""Tests for the checkpoints of models whose ranks differ."""
+"""The checkpoint of a model whose ranks differ is that of the model in one process."""
 
 from __future__ import annotations
 
-import shutil
+import os
+import resource
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from fsspec.implementations.local import LocalFileSystem
-from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
-from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from lightning.pytorch import callbacks
+from lightning.pytorch.loggers.utilities import _scan_checkpoints  # W&B and MLflow upload these.
+from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
-from collectives.errors import CheckpointError, PeerLost
+from collectives import (
+    Adapter,
+    Exchange,
+    LocalParts,
+    Mesh,
+    Ring,
+    independent_replicas,
+    rank_local,
+    read_checkpoint,
+)
+from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
 from collectives.training import checkpoint as checkpoints
 from tests.support import accelerator
+from tests.support.lightnings import make_runtime
 from tests.support.parts import (
     CLIP,
     EXPERTS,
     JOBS,
     Module,
     Reference,
+    adam,
     assert_same,
+    linear,
     loader,
     make_trainer,
     own_warnings,
+    random,
 )
-from tests.support.releases import needs_save_on_exception
+from tests.support.releases import (
+    HAS_WEIGHT_AVERAGING,
+    LOADS_BEFORE_CONFIGURE_MODEL,
+    if_accepted,
+    needs_save_on_exception,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+
+ROWS = random(0, 24, 3)
+WEIGHTS = random(1, 5, 3, 3)  # Five experts do not divide evenly among two or three ranks.
+LAYOUTS = [(1, 2), (1, 3), (2, 2)]  # The numbers of copies and of parts.
 
 
 def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
+
+
+# ---- from 2 to 3 to 2 x 2 ranks, and then to one process -----------------------------------------
+
+
+def build_experts(kind: str, part: int, parts: int) -> Any:
+    own = torch.arange(5).tensor_split(parts)[part].tolist()
+    if kind == "slices":
+        return nn.Parameter(WEIGHTS[own])
+    return nn.ParameterDict({str(index): WEIGHTS[index].clone() for index in own})
+
+
+def stacked(experts: Any) -> Tensor:
+    return experts if isinstance(experts, Tensor) else torch.stack(list(experts.values()))
+
+
+def mixture_loss(model: Any, x: Tensor) -> Tensor:
+    rows = model.exchange.all_gather(model.trunk(x), axis="expert")
+    outputs = (rows @ stacked(model.experts)).tanh().sum(0)
+    output: Tensor = model.head(model.exchange.reduce_scatter(outputs, axis="expert"))
+    return (output - x).square().mean()
+
+
+def mark(model: Any, kind: str) -> LocalParts:
+    dims = {"experts": 0} if kind == "slices" else None
+    return rank_local(model, model.exchange, "experts", samples="split", axis="expert", dims=dims)
+
+
+class Mixture(pl.LightningModule):
+    """Five experts between two shared layers, as "slices" of a tensor or under global "names"."""
+
+    def __init__(self, kind: str, layout: tuple[int, int] = (1, 1), experts: int = 5) -> None:
+        super().__init__()
+        self.save_hyperparameters("kind", "experts")  # The second is also the name of a tensor.
+        self.kind = kind
+        self.trunk = linear(0)
+        self.exchange = Exchange(Mesh(layout, axes=("data", "expert")), LightningAdapter(self))
+        mark(self, kind)
+
+    def configure_model(self) -> None:
+        if not hasattr(self, "experts"):
+            parts = self.exchange.topology.shape[1]
+            self.experts = build_experts(self.kind, self.exchange.rank % parts, parts)
+            self.head = linear(1)
+
+    def on_load_checkpoint(self, _checkpoint: object) -> None:
+        if LOADS_BEFORE_CONFIGURE_MODEL:
+            self.configure_model()
+
+    def training_step(self, x: Tensor) -> Tensor:
+        return mixture_loss(self, x)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return adam(self.parameters())
+
+
+class PlainMixture(nn.Module):
+    """The same model under Fabric, in a plain loop, or without this library."""
+
+    def __init__(self, kind: str, part: int = 0, parts: int = 1) -> None:
+        super().__init__()
+        self.trunk = linear(0)
+        self.experts = build_experts(kind, part, parts)
+        self.head = linear(1)
+        self.exchange: Any = None
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.exchange is not None:
+            loss: Tensor = self.exchange.join(mixture_loss(self, x))
+            return loss
+        output: Tensor = self.head((self.trunk(x) @ stacked(self.experts)).tanh().sum(0))
+        return (output - x).square().mean()
+
+
+def own_batches(rank: int, size: int) -> list[Tensor]:
+    return [x[rank::size] for x in ROWS.split(12)]
+
+
+def in_one_process(kind: str, epochs: int) -> tuple[PlainMixture, Any, dict[str, Tensor]]:
+    """Return the model, its optimizer and the moving average of its weights."""
+    model = PlainMixture(kind)
+    optimizer = adam(model.parameters())
+    average: dict[str, Tensor] = {}
+    for x in own_batches(0, 1) * epochs:
+        optimizer.zero_grad()
+        model(x).backward()
+        assert nn.utils.clip_grad_norm_(model.parameters(), CLIP) > CLIP
+        optimizer.step()
+        average = {key: (average.get(key, x) + x) / 2 for key, x in model.state_dict().items()}
+    return model, optimizer, average
+
+
+def on_each_layout(rank: int, folder: Path, train: Callable[..., None]) -> None:
+    """Run ``train(layout, epoch)`` in a new job for each layout. Ranks that it lacks sit it out."""
+    for epoch, layout in enumerate(LAYOUTS):
+        size = layout[0] * layout[1]
+        if rank < size:
+            os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
+            url = f"file://{folder}/store{epoch}"
+            dist.init_process_group("gloo", url, rank=rank, world_size=size)
+            train(layout, epoch)
+            dist.barrier()
+            dist.destroy_process_group()
+
+
+@pytest.mark.slow_except("ranks=4-slices")
+@pytest.mark.ranks(4, backend=None, timeout=200)
+@pytest.mark.parametrize("kind", ["slices", "names"])
+def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> None:
+    def train(layout: tuple[int, int], epoch: int) -> None:
+        saver = callbacks.ModelCheckpoint(tmp_path / "run", "{epoch}", save_top_k=-1)
+        hooks = [callbacks.EMAWeightAveraging(decay=0.5)] if HAS_WEIGHT_AVERAGING else []
+        trainer = make_trainer(
+            callbacks=[*hooks, saver],
+            enable_checkpointing=True,
+            gradient_clip_val=CLIP,
+            max_epochs=epoch + 1,
+        )
+        previous = tmp_path / f"run/epoch={epoch - 1}.ckpt" if epoch else None
+        batches: Any = own_batches(rank, dist.get_world_size())
+        with own_warnings() as messages:
+            trainer.fit(Mixture(kind, layout), DataLoader(batches, None), ckpt_path=previous)
+        assert messages == []
+        assert [path for _, path, *_ in _scan_checkpoints(saver, {})] == [saver.best_model_path]
+
+    on_each_layout(rank, tmp_path, train)
+    path = tmp_path / "run/epoch=2.ckpt"
+    options = if_accepted(Mixture.load_from_checkpoint, weights_only=True)
+    loaded = Mixture.load_from_checkpoint(path, **options)
+    model, _, average = in_one_process(kind, 3)
+    assert_same(loaded.state_dict(), average if HAS_WEIGHT_AVERAGING else model.state_dict())
+    assert loaded.hparams["experts"] == 5
+
+
+def train_in_a_loop(kind: str, runtime: str, path: Path, layout: Any, epoch: int) -> None:
+    rank = dist.get_rank()
+    fabric = make_runtime("Fabric") if runtime == "Fabric" else None
+    model = PlainMixture(kind, rank % layout[1], layout[1])
+    adapter: Any = RawDDPAdapter()
+    if fabric is not None:
+        fabric.launch()
+        adapter = FabricAdapter(fabric)
+    model.exchange = Exchange(Mesh(layout, axes=("data", "expert")), adapter)
+    parts = mark(model, kind)
+    optimizer = adam(model.parameters())
+    owner: Any = fabric or parts
+    wrapped = nn.parallel.DistributedDataParallel(model) if fabric is None else fabric.setup(model)
+    state = {"model": model, "optimizer": optimizer}
+    if epoch:
+        owner.load(path, state)
+    for x in own_batches(rank, dist.get_world_size()):
+        optimizer.zero_grad()
+        wrapped(x).backward()
+        parts.clip_grad_norm_(model.parameters(), CLIP)
+        optimizer.step()
+    owner.save(path, state)
+
+
+@pytest.mark.slow_except("ranks=4-plain-names")
+@pytest.mark.ranks(4, backend=None, timeout=200)
+@pytest.mark.parametrize("kind", ["slices", "names"])
+@pytest.mark.parametrize("runtime", ["Fabric", "plain"])
+def test_loops_move_between_layouts(runtime: str, kind: str, rank: int, tmp_path: Path) -> None:
+    """Without this library, the file then serves a model and an optimizer in one process."""
+    path = tmp_path / "last.ckpt"
+    on_each_layout(rank, tmp_path, partial(train_in_a_loop, kind, runtime, path))
+    checkpoint = torch.load(path, weights_only=True)
+    assert list(checkpoint) == ["model", "optimizer"]
+    model = PlainMixture(kind)
+    optimizer = adam(model.parameters())
+    model.load_state_dict(checkpoint["model"])
+    optimizer.load_state_dict(checkpoint["optimizer"])
+    expected, expected_optimizer, _ = in_one_process(kind, 3)
+    assert_same(model.state_dict(), expected.state_dict())
+    assert_same(optimizer.state_dict()["state"], expected_optimizer.state_dict()["state"])
+
+
+def test_file_of_one_process_is_divided_among_the_ranks(tmp_path: Path) -> None:
+    whole, optimizer, _ = in_one_process("slices", 1)
+    torch.save({"model": whole.state_dict(), "optimizer": optimizer.state_dict()}, tmp_path / "a")
+
+    def program(adapter: Any) -> Any:
+        model = PlainMixture("slices", adapter.rank, 3)
+        model.exchange = Exchange(Mesh((1, 3), axes=("data", "expert")), adapter)
+        own = adam(model.parameters())
+        mark(model, "slices").load(tmp_path / "a", {"model": model, "optimizer": own})
+        return model.experts, own.state[model.experts]["exp_avg"]
+
+    experts, moments = zip(*simulate(3, program), strict=True)
+    assert_same(torch.cat(experts), whole.experts)
+    assert_same(torch.cat(moments), optimizer.state[whole.experts]["exp_avg"])
+
+
+OPTIMIZERS: dict[str, Any] = {
+    "SparseAdam": torch.optim.SparseAdam,
+    "Adagrad": torch.optim.Adagrad,
+    "SGD": partial(torch.optim.SGD, lr=0.1),
+}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("dim", [0, -1])
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+def test_embedding_table_resumes_on_other_ranks(
+    name: str, dim: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """pytorch/torchrec#2534. On 5 ranks, some slices of the 4 columns are empty."""
+    monkeypatch.setattr(checkpoints, "_CHUNK_BYTES", 16)
+    table = random(0, 7, 4)
+
+    def step(layer: nn.Embedding, optimizer: Any) -> None:
+        layer.weight.grad = layer.weight.detach().sin()
+        if name == "SparseAdam":
+            layer.weight.grad = layer.weight.grad.to_sparse(1)
+        optimizer.step()
+
+    def program(adapter: Any) -> None:
+        own = table.tensor_split(adapter.size, dim)[adapter.rank].clone()
+        layer = nn.Embedding.from_pretrained(own, freeze=False)  # type: ignore[no-untyped-call]
+        exchange = Exchange(Ring, adapter)
+        parts = rank_local(layer, exchange, "weight", samples="split", dims={"weight": dim})
+        state = {"table": layer, "optimizer": OPTIMIZERS[name](layer.parameters())}
+        if adapter.size > 2:
+            parts.load(tmp_path / "last.ckpt", state)
+        step(*state.values())
+        parts.save(tmp_path / "last.ckpt", state)
+
+    expected = nn.Embedding.from_pretrained(table.clone(), freeze=False)  # type: ignore[no-untyped-call]
+    optimizer = OPTIMIZERS[name](expected.parameters())
+    for size in (2, 3, 5, 4):
+        simulate(size, program)
+        step(expected, optimizer)
+    assert_same(torch.load(tmp_path / "last.ckpt")["table"], expected.state_dict())
+
+
+# ---- what is stored by part, or by rank ----------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -46,14 +311,13 @@ def names(directory: Path) -> list[str]:
 def test_model_checkpoint_whose_name_has_a_ranks_own_metric(
     weights_only: bool, rank: int, world_size: int, tmp_path: Path
 ) -> None:
-    saver = ModelCheckpoint(
+    saver = callbacks.ModelCheckpoint(
         tmp_path, "{epoch}-{own}", monitor="own", save_last="link", save_weights_only=weights_only
     )
     trainer = make_trainer(max_epochs=2, callbacks=saver, enable_checkpointing=True)
     trainer.fit(Module(EXPERTS), loader(rank), loader(rank))
     dist.barrier()
     assert names(tmp_path) == ["epoch=1-own=-1.0.ckpt", "last.ckpt"]
-    assert names(tmp_path / "last.ckpt") == [f"rank{other}.ckpt" for other in range(world_size)]
     expected = Reference(EXPERTS, world_size).fit(2).state(rank)
     for path in ("best", "last"):
         module = Module(EXPERTS)
@@ -63,17 +327,20 @@ def test_model_checkpoint_whose_name_has_a_ranks_own_metric(
 
 @pytest.mark.ranks(3, timeout=100)
 def test_one_process_reads_all_parts(rank: int, tmp_path: Path) -> None:
-    for name, job in JOBS.items():
+    for name in ("experts", "gossip"):
         trainer = make_trainer(precision_plugin=AsyncCheckpointIO())
-        trainer.fit(Module(job), loader(rank))
+        trainer.fit(Module(JOBS[name]), loader(rank))
         trainer.save_checkpoint(tmp_path / name)
-        expected = Reference(job, 3).fit()
-        for other, checkpoint in enumerate(read_checkpoint(tmp_path / name)):
+        trainer.strategy.checkpoint_io.teardown()  # This waits for the file.
+        dist.barrier()
+        expected = Reference(JOBS[name], 3).fit()
+        saved = read_checkpoint(tmp_path / name)
+        assert len(saved) == 3
+        for other, checkpoint in enumerate(saved):
             assert_same(checkpoint["state_dict"], expected.state(other))
-            states = list(checkpoint["optimizer_states"][0]["state"].values())
-            parameters = expected.models[other].parameters()
-            assert_same(states, [expected.optimizer.state[x] for x in parameters])
-            torch.load(tmp_path / name / f"rank{other}.ckpt", weights_only=True)
+            parameters = expected.models[other].named_parameters()
+            states = {key: expected.optimizer.state[x] for key, x in parameters}
+            assert_same(checkpoint["optimizer_states"][0]["state"], states)
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -82,73 +349,177 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
     module.trunk = nn.Sequential(nn.Linear(3, 20000), nn.Linear(20000, 3)).double()
     trainer = make_trainer()
     trainer.fit(module, loader(rank))
-    trainer.save_checkpoint(tmp_path)
-    first, second = (path.stat().st_size for path in sorted(tmp_path.iterdir()))
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
     with_moments = 3 * sum(x.nbytes for x in module.trunk.parameters())
-    assert with_moments < first < 1.01 * with_moments
-    assert second < first / 100
-
-
-@pytest.mark.slow
-@pytest.mark.ranks(3, timeout=100)
-def test_bad_checkpoints_raise_on_all_ranks(rank: int, tmp_path: Path) -> None:
-    def save_on_two(adapter: Adapter) -> None:
-        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
-        parts.save(tmp_path / "two", {"model": model})
-
-    trainer = make_trainer()
-    trainer.fit(Module(EXPERTS), loader(rank))
-    for name in ("good", "missing", "mixed", "interrupted"):
-        trainer.save_checkpoint(tmp_path / name)
-    if rank == 0:
-        (tmp_path / "missing/rank1.ckpt").unlink()
-        (tmp_path / "interrupted/rank0.ckpt").unlink()
-        shutil.copy(tmp_path / "good/rank2.ckpt", tmp_path / "mixed")
-        torch.save({"state_dict": dict(Reference(EXPERTS, 1).state(0))}, tmp_path / "one")
-        simulate(2, save_on_two)
-    dist.barrier()
-    messages = {
-        "missing": r"has no rank1\.ckpt, although 3 ranks saved it",
-        "interrupted": r"has no rank0\.ckpt, so its save was interrupted",
-        "mixed": r"rank2\.ckpt and rank0\.ckpt in .* are from different saves",
-        "two": "saved by 2 ranks, but this run has 3 ranks",
-        "one": "has 3 parts, but .* has 1, so it was saved by another number of ranks",
-        "good/rank0.ckpt": "holds only one rank's part; pass its directory",
-    }
-    for name, message in messages.items():
-        with pytest.raises(CheckpointError, match=message):
-            make_trainer().fit(Module(EXPERTS), loader(rank), ckpt_path=tmp_path / name)
-    for name in ("missing", "interrupted", "mixed", "good/rank0.ckpt"):
-        with pytest.raises(CheckpointError, match=messages[name]):
-            read_checkpoint(tmp_path / name)
+    assert with_moments < (tmp_path / "last.ckpt").stat().st_size < 1.01 * with_moments
 
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_load_from_checkpoint_gives_a_replica_but_not_a_spread_model(
-    rank: int, tmp_path: Path
-) -> None:
-    def load_first(job: Any) -> Module:
+def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: Path) -> None:
+    def load(job: Any) -> Module:
         trainer = make_trainer()
         trainer.fit(Module(job), loader(rank))
-        trainer.save_checkpoint(tmp_path)
-        return Module.load_from_checkpoint(tmp_path / "rank0.ckpt", job=job, part=(0, 2))
+        trainer.save_checkpoint(path)
+        return Module.load_from_checkpoint(path, job=job, part=(0, 2), strict=False)
 
-    replica = load_first(JOBS["gossip"])
-    make_trainer().test(replica, loader(rank))
+    path = tmp_path / "last.ckpt"
+    with pytest.warns(UserWarning, match="2 independent replicas, of which the first is loaded"):
+        replica = load(JOBS["gossip"])
     assert_same(replica.state_dict(), Reference(JOBS["gossip"], 2).fit().state(0))
-    first = load_first(EXPERTS)
-    with pytest.raises(CheckpointError, match="part 0 of 2 of a model, but this rank needs part 1"):
-        make_trainer().test(first, loader(rank))
-    deliberate = Module(EXPERTS, part=(0, 2))
-    deliberate.load_state_dict(dict(first.state_dict()))
-    make_trainer().test(deliberate, loader(rank))
-
-    with pytest.raises(CheckpointError, match=r"trunk.weight is stored only in rank0.ckpt"):
-        Module.load_from_checkpoint(tmp_path / "rank1.ckpt", job=EXPERTS, part=(1, 2))
+    dist.barrier()
+    with pytest.raises(CheckpointError, match=r"a different expert\.0\.weight for each of 2 parts"):
+        load(EXPERTS)
+    unmarked = Module(EXPERTS, marked=False, part=(1, 2))
+    with pytest.raises(RuntimeError, match="expected torch.Tensor"):
+        unmarked.load_state_dict(torch.load(path)["state_dict"], strict=False)
     second = Module(EXPERTS, part=(1, 2))
-    second.load_state_dict(read_checkpoint(tmp_path)[1]["state_dict"])
+    second.load_state_dict(read_checkpoint(path)[1]["state_dict"])
     assert_same(second.state_dict(), Reference(EXPERTS, 2).fit().state(1))
+
+
+def marked_layer(
+    adapter: Adapter, value: float = 1.0, rows: int = 1, name: str = "bias", **options: Any
+) -> tuple[nn.Linear, LocalParts]:
+    exchange = Exchange(Ring, adapter)
+    model = nn.Linear(1, 1)
+    nn.init.constant_(model.weight, value)
+    model.bias = nn.Parameter(torch.full((rows,), value + exchange.rank))
+    return model, rank_local(model, exchange, name, samples="own", **options)
+
+
+def save_layer(adapter: Adapter, path: Path | str, value: float = 1.0, **options: Any) -> None:
+    model, parts = marked_layer(adapter, value, **options)
+    parts.save(path, {"model": model})
+
+
+def saved_biases(path: Path | str) -> list[float]:
+    return [checkpoint["model"]["bias"].item() for checkpoint in read_checkpoint(path)]
+
+
+SLICED = {"dims": {"bias": 0}}
+
+
+@pytest.mark.parametrize(
+    ("saved", "size", "loading", "message"),
+    [
+        ({}, 3, {}, "a different bias for each of 2 parts, but this run has 3"),
+        ({}, 1, {}, "a different bias for each of 2 parts, but this run has 1"),
+        ({}, 2, {"name": "weight"}, "a different bias for each of 2 parts, but this model shares"),
+        (SLICED, 3, SLICED, r"bias has the shape \(2,\) in the checkpoint, .* add up to 3"),
+        (SLICED, 2, {"rows": 2}, "the checkpoint has one bias, but 2 parts of this model do"),
+    ],
+)
+def test_checkpoints_that_do_not_fit_raise_on_all_ranks(
+    saved: Any, size: int, loading: Any, message: str, tmp_path: Path
+) -> None:
+    def load(adapter: Adapter) -> None:
+        model, parts = marked_layer(adapter, **loading)
+        with pytest.raises(CheckpointError, match=message):
+            parts.load(tmp_path / "last.ckpt", {"model": model})
+
+    simulate(2, partial(save_layer, **saved), tmp_path / "last.ckpt")
+    simulate(size, load)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_a_missing_expert_is_named(rank: int, tmp_path: Path) -> None:
+    path = tmp_path / "last.ckpt"
+    batches: Any = own_batches(rank, 2)
+    trainer = make_trainer()
+    trainer.fit(Mixture("names", (1, 2)), DataLoader(batches, None))
+    trainer.save_checkpoint(path)
+    if rank == 0:
+        checkpoint = torch.load(path)
+        del checkpoint["state_dict"]["experts.4"]
+        torch.save(checkpoint, path)
+    dist.barrier()
+    with pytest.raises(RuntimeError, match=r"(?s)Missing key.*experts\.4"):
+        make_trainer().fit(Mixture("names", (1, 2)), DataLoader(batches, None), ckpt_path=path)
+
+
+@pytest.mark.parametrize(
+    ("dims", "message"),
+    [({"bias": 1}, "is not a slice along dim 1"), ({"weight": 0}, r"local .* under \['weight'\]")],
+)
+def test_wrong_dims_are_refused_before_training(dims: dict[str, int], message: str) -> None:
+    with pytest.raises(ArgumentError, match=message):
+        simulate(2, partial(marked_layer, dims=dims))
+
+
+def test_other_state_returns_to_its_rank(tmp_path: Path) -> None:
+    """The ranks differ in their optimizers, their learning rates and their positions in the data."""
+    path = tmp_path / "last.ckpt"
+
+    def build(adapter: Any) -> tuple[LocalParts, dict[str, Any]]:
+        model, parts = marked_layer(adapter)
+        state = {"model": model, "first": adam([model.weight, model.bias])}
+        if adapter.rank == 1:
+            state |= {"first": adam([model.bias]), "second": adam([model.weight])}
+        return parts, state
+
+    def program(adapter: Any) -> None:
+        parts, state = build(adapter)
+        for x in state["model"].parameters():
+            x.grad = x.detach().clone()
+        for optimizer in list(state.values())[1:]:
+            optimizer.step()
+        state["first"].param_groups[0]["lr"] = 1 + adapter.rank
+        parts.save(path, {**state, "position": adapter.rank, "epoch": 3})
+        parts, resumed = build(adapter)
+        assert parts.load(path, resumed) == {"position": adapter.rank, "epoch": 3}
+        for key, value in state.items():
+            assert repr(resumed[key].state_dict()) == repr(value.state_dict())
+
+    simulate(2, program)
+
+
+def test_other_state_of_other_ranks_warns(tmp_path: Path) -> None:
+    def program(adapter: Any, rows: int) -> Any:
+        model, parts = marked_layer(adapter, rows=rows, **SLICED)
+        if adapter.size == 3:
+            return parts.load(tmp_path / "last.ckpt", {"model": model})
+        return parts.save(tmp_path / "last.ckpt", {"model": model, "seed": adapter.rank, "step": 1})
+
+    simulate(2, program, 3)
+    with pytest.warns(UserWarning, match=r"\['seed'\] differed between the 2 ranks"):
+        assert simulate(3, program, 2) == [{"seed": 0, "step": 1}] * 3
+
+
+def test_submodules_and_averages_are_whole_but_a_teacher_is_left_alone(tmp_path: Path) -> None:
+    def program(adapter: Any) -> None:
+        model = nn.Sequential(linear(adapter.rank))
+        parts = rank_local(model, Exchange(Ring, adapter), "0", samples="own", dims={"0": 0})
+        state = {
+            "layer": model[0],
+            "average": torch.optim.swa_utils.AveragedModel(model),
+            "teacher": nn.Sequential(linear(7)),
+        }
+        parts.save(tmp_path / "last.ckpt", state)
+        parts.load(tmp_path / "last.ckpt", state)
+        assert_same(model[0].bias, linear(adapter.rank).bias)
+
+    simulate(2, program)
+    saved = torch.load(tmp_path / "last.ckpt")
+    whole = torch.cat([linear(0).bias, linear(1).bias])
+    assert_same([saved["layer"]["bias"], saved["average"]["module.0.bias"]], [whole, whole])
+    assert_same(saved["teacher"]["0.bias"], linear(7).bias)
+    assert "by_rank" not in saved
+
+
+def test_replicas_resume_only_on_as_many_ranks(tmp_path: Path) -> None:
+    def program(adapter: Any) -> None:
+        model = linear(adapter.rank)
+        parts = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        action = parts.save if adapter.size == 2 else parts.load
+        action(tmp_path / "last.ckpt", {"model": model})
+
+    simulate(2, program)
+    with pytest.raises(CheckpointError, match="each of 2 parts, but this run has 3"):
+        simulate(3, program)
+
+
+# ---- failures ------------------------------------------------------------------------------------
 
 
 class Failing(Module):
@@ -165,8 +536,10 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
     for name in ("experts", "gossip"):
         job = JOBS[name]
         savers = [
-            ModelCheckpoint(folder / name, "{own}", save_on_exception=True, every_n_epochs=5),
-            OnExceptionCheckpoint(folder / name),
+            callbacks.ModelCheckpoint(
+                folder / name, "{own}", save_on_exception=True, every_n_epochs=5
+            ),
+            callbacks.OnExceptionCheckpoint(folder / name),
         ]
         trainer = make_trainer(callbacks=savers, **options)
         module = Failing(job)
@@ -181,8 +554,8 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
         expected = Reference(job, size, clip=CLIP).fit()
         for file in ("own=0.0.ckpt", "on_exception.ckpt"):
             saved = read_checkpoint(folder / name / file)[rank]
-            assert saved["optimizer_states"][0]["state"][0]["step"] == 4 + is_ahead
             for key, parameter in expected.models[rank].named_parameters():
+                assert saved["optimizer_states"][0]["state"][key]["step"] == 4 + is_ahead
                 assert_same(saved["state_dict"][key], module.get_parameter(key))
                 if not is_ahead:
                     assert_same(saved["state_dict"][key], parameter)
@@ -208,148 +581,79 @@ def test_all_parts_are_saved_when_one_accelerator_rank_raises(rank: int, tmp_pat
     check_exception(rank, 2, tmp_path, accelerator="gpu")
 
 
-def marked_layer(exchange: Exchange, value: float) -> tuple[nn.Linear, Any]:
-    model = nn.Linear(1, 1)
-    nn.init.constant_(model.weight, value)
-    nn.init.constant_(model.bias, value + exchange.rank)
-    return model, rank_local(model, exchange, "bias")
-
-
-def saved_biases(path: Path | str) -> list[float]:
-    return [checkpoint["model"]["bias"].item() for checkpoint in read_checkpoint(path)]
-
-
-class Killed(BaseException):
-    """Ends a save without any cleanup."""
-
-
-@pytest.mark.parametrize("step", ["write", "commit", "rename", "clean_up"])
-@pytest.mark.parametrize("victim", [0, 2])
-def test_interrupted_saves_leave_a_usable_checkpoint(
-    step: str, victim: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.ranks(2, timeout=100)
+def test_a_kill_in_the_middle_of_a_save_leaves_the_previous_file(
+    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def save(adapter: Adapter, value: float) -> None:
-        model, parts = marked_layer(Exchange(Ring, adapter), value)
-        parts.save(tmp_path, {"model": model})
-
-    def interrupt(step: str, value: float) -> None:
-        original = getattr(checkpoints._Directory, step)
-
-        def die(self: Any, *args: Any) -> None:
-            if self._rank == victim:
-                if step == "write":
-                    (tmp_path / f"rank{victim}.ckpt.{self._stamp}").write_bytes(b"trunc")
-                raise Killed
-            original(self, *args)
-
-        with monkeypatch.context() as patch:
-            patch.setattr(checkpoints._Directory, step, die)
-            with pytest.raises(Killed):
-                simulate(3, save, value)
-
-    simulate(3, save, 10.0)
-    interrupt(step, 20.0)
-    survivor = saved_biases(tmp_path)
-    assert survivor in ([10, 11, 12], [20, 21, 22])
-    assert survivor[0] == 10 or step != "write"
-    interrupt("write", 30.0)  # This must not overwrite a file that still has its temporary name.
-    assert saved_biases(tmp_path) == survivor
-    simulate(2, save, 40.0)
-    assert saved_biases(tmp_path) == [40, 41]
-    assert names(tmp_path) == ["rank0.ckpt", "rank1.ckpt"]
-
-
-@pytest.mark.parametrize("previous", [None, b"an ordinary checkpoint"])
-def test_interrupted_first_save_does_not_take_the_name(
-    previous: bytes | None, tmp_path: Path
-) -> None:
-    def save(adapter: Adapter, extra: object) -> None:
-        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
-        parts.save(path, {"model": model, "extra": extra})
+    def write_half(value: Any, file: Any) -> None:
+        if not hasattr(file, "name"):  # This is a message in memory.
+            return save(value, file)
+        file.write(b"half of a checkpoint")
+        file.flush()
+        os._exit(0)
 
     path = tmp_path / "last.ckpt"
-    if previous is not None:
-        path.write_bytes(previous)
-    with pytest.raises(Exception, match="pickle"):
-        simulate(2, save, (x for x in range(1)))
-    assert (path.read_bytes() if path.exists() else None) == previous
-    assert len(names(tmp_path)) == (previous is not None)
-    simulate(2, save, None)
+    trainer = make_trainer()
+    trainer.fit(Module(EXPERTS), loader(rank))
+    trainer.save_checkpoint(path)
+    previous = path.read_bytes()
+    save = torch.save
+    monkeypatch.setattr(torch, "save", write_half)
+    with pytest.raises(PeerLost):
+        trainer.save_checkpoint(path)
+    assert path.read_bytes() == previous
+    (unfinished,) = set(tmp_path.iterdir()) - {path}
+    assert "ckpt" not in unfinished.name  # Lightning would otherwise resume from it.
+    monkeypatch.undo()
+    simulate(2, save_layer, path)
     assert names(tmp_path) == ["last.ckpt"]
 
 
-def test_single_file_that_was_saved_onto_a_directory_is_not_overlooked(tmp_path: Path) -> None:
-    def save(adapter: Adapter) -> None:
-        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
-        parts.save(tmp_path, {"model": model})
+@pytest.mark.parametrize("victim", [0, 1])
+def test_state_that_one_rank_cannot_save_raises_on_all(victim: int, tmp_path: Path) -> None:
+    def program(adapter: Any) -> None:
+        model, parts = marked_layer(adapter, 5.0)
+        extra = (x for x in range(1)) if adapter.rank == victim else None
+        with pytest.raises((TypeError, CheckpointError), match="cannot pickle"):
+            parts.save(path, {"model": model, "extra": extra})
+        with pytest.raises(CheckpointError, match="is a directory"):
+            parts.save(tmp_path, {"model": model})
 
-    simulate(2, save)
-    try:
-        TorchCheckpointIO().save_checkpoint({}, tmp_path)
-    except IsADirectoryError:  # This release of fsspec raises, so leave what the others do.
-        (tmp_path / "tmpab12cd34").touch()
-    with pytest.raises(CheckpointError, match="a single process has since saved"):
-        read_checkpoint(tmp_path)
-    simulate(2, save)
-    assert saved_biases(tmp_path) == [1, 2]
-
-
-def test_part_that_is_now_shared_is_refused(tmp_path: Path) -> None:
-    def program(adapter: Adapter) -> None:
-        exchange = Exchange(Ring, adapter)
-        model, parts = marked_layer(exchange, 1.0)
-        parts.save(tmp_path, {"model": model})
-        other = nn.Linear(1, 1)
-        rank_local(other, exchange, "weight").load(tmp_path, {"model": other})
-
-    with pytest.raises(CheckpointError, match="has a different bias for each rank"):
-        simulate(2, program)
-
-
-@pytest.mark.ranks(2)
-def test_full_disk_on_one_rank_raises_on_all_and_keeps_the_previous_save(
-    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(*_: object) -> None:
-        raise OSError("no space left")
-
-    model, parts = marked_layer(Exchange(Ring, RawDDPAdapter()), 1.0)
-    parts.save(tmp_path, {"model": model})
-    nn.init.zeros_(model.bias)
-    if rank == 1:
-        monkeypatch.setattr(torch, "save", fail)
-    with pytest.raises(OSError if rank else CheckpointError, match="no space left"):
-        parts.save(tmp_path, {"model": model})
-    parts.load(tmp_path, {"model": model})
-    assert model.bias.item() == 1 + rank
-
-
-def test_directory_replaces_a_file_and_may_be_a_url(tmp_path: Path) -> None:
-    def save(adapter: Adapter, path: str) -> None:
-        model, parts = marked_layer(Exchange(Ring, adapter), 1.0)
-        parts.save(path, {"model": model, "step": 3})
-        assert parts.load(path, {"model": model}) == {"step": 3}
-
-    (tmp_path / "last.ckpt").write_bytes(b"an ordinary checkpoint")
-    for path in (str(tmp_path / "last.ckpt"), f"memory://{tmp_path.name}/last.ckpt"):
-        simulate(2, save, path)
-        assert saved_biases(path) == [1, 2]
+    path = tmp_path / "last.ckpt"
+    simulate(2, save_layer, path)
+    simulate(2, program)
+    assert saved_biases(path) == [1, 2]
     assert names(tmp_path) == ["last.ckpt"]
 
 
+def test_path_may_be_a_url(tmp_path: Path) -> None:
+    def load(adapter: Adapter) -> float:
+        model, parts = marked_layer(adapter, 7.0)
+        parts.load(url, {"model": model})
+        return model.bias.item()
+
+    url = f"memory://{tmp_path.name}/last.ckpt"
+    for value in (5.0, 1.0):
+        simulate(2, save_layer, url, value)
+    assert simulate(2, load) == [1, 2]
+
+
 @pytest.mark.ranks(2)
-def test_hosts_without_a_shared_file_system_warn(
-    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / str(rank)).mkdir()
-    monkeypatch.chdir(tmp_path / str(rank))
-    model, parts = marked_layer(Exchange(Ring, RawDDPAdapter()), 1.0)
-    with own_warnings() as messages:
-        parts.save("last.ckpt", {"model": model})
-    assert len(messages) == (rank == 0)
-    assert all("does not see the files of rank 1" in message for message in messages)
-    with pytest.raises(CheckpointError, match=r"has no rank0\.ckpt"):
-        parts.load("last.ckpt", {"model": model})
-    LocalFileSystem().copy(f"../{1 - rank}/last.ckpt/rank{1 - rank}.ckpt", "last.ckpt/")
+def test_a_part_is_not_saved_as_the_whole_after_the_job(tmp_path: Path) -> None:
+    model, parts = marked_layer(RawDDPAdapter())
     dist.barrier()
-    parts.load("last.ckpt", {"model": model})
+    dist.destroy_process_group()
+    with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
+        parts.save(tmp_path / "last.ckpt", {"model": model})
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(4, timeout=100)
+def test_rank_0_needs_little_more_memory_than_the_file(rank: int, tmp_path: Path) -> None:
+    model, parts = marked_layer(RawDDPAdapter(), rows=2**24, **SLICED)  # Each slice has 64 MiB.
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    parts.save(tmp_path / "last.ckpt", {"model": model})
+    extra = 1024 * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
+    size = (tmp_path / "last.ckpt").stat().st_size
+    print(extra / size)
+    assert extra < (1.5 if rank == 0 else 0.25) * size
