@@ -349,11 +349,12 @@ class ExchangeHooks:
             self._started_batches = started
             self.tracker.end_step()
 
-    def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(self, trainer: Any, _module: Any, batch: Any, batch_idx: int) -> None:
         """Free the graphs of a skipped batch, and check that the other ranks have one too."""
         self.end_previous_batch(trainer)
         if self.safeguards.batches is not None:
             self.safeguards.batches.start_batch(batch_idx, exchanges=self._has_joined)
+        self.safeguards.check_samples(batch)
         self._figures.start_batch()
 
     def on_train_batch_end(

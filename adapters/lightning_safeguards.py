@@ -125,6 +125,12 @@ class Safeguards:
 
     # ---- a batch ---------------------------------------------------------------------------------
 
+    def check_samples(self, batch: object) -> None:
+        """Compare the first batch. Call this once it is known that all ranks have one."""
+        parts = find_parts(self._trainer.lightning_module)
+        if parts is not None:
+            parts.check_samples(batch)
+
     def finish_backward(self, *, on_all_ranks: bool) -> None:
         """Call this after each backward pass. See :meth:`DDPGuard.finish_backward`."""
         self._has_run_backward = True
@@ -150,6 +156,7 @@ class Safeguards:
         self.check_gradients()
         if self.batches is not None:
             self.batches.end_batch(index)
+        self.check_samples(None)  # Lightning does not start a batch that is None.
         if not self.is_aligned:
             return
         self._batch_count += 1

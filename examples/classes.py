@@ -40,7 +40,7 @@ class Classifier(L.LightningModule):
         self.encoder = make_encoder()
         self.exchange = Exchange(Ring, LightningAdapter(self))
         # DDP averages the encoder as usual, and leaves each rank its own classes and their rows.
-        rank_local(self, self.exchange, "classes", "head")
+        rank_local(self, self.exchange, "classes", "head", samples="split")
 
     def configure_model(self) -> None:
         if not hasattr(self, "head"):  # Lightning calls this hook again before testing.

@@ -48,7 +48,7 @@ class MixtureOfExperts(L.LightningModule):
         self.shared = make_shared()
         self.exchange = Exchange(MESH, LightningAdapter(self))
         # The expert differs along this axis, and is averaged like any weight along the other one.
-        rank_local(self, self.exchange, "expert", axis="expert")
+        rank_local(self, self.exchange, "expert", samples="split", axis="expert")
 
     def setup(self, stage: str) -> None:  # noqa: ARG002
         if not hasattr(self, "expert"):  # Lightning calls this hook again before testing.

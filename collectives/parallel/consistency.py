@@ -5,12 +5,10 @@ Sharded tensors are exact only if the plain tensors that meet them are equal on 
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import numbers
 import random
 import zlib
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -23,11 +21,11 @@ from ..operations.metadata import Subject, gather_sizes
 from ..topology.group import group_along
 from ..utils.capture import captured_generator
 from ..utils.reporting import rank_error
-from ..utils.values import format_arguments
+from ..utils.values import checksum, format_arguments, leaves
 from .data import SUBGROUP_REMEDY, spans_subgroup
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from torch import Tensor, nn
 
@@ -68,18 +66,6 @@ def is_replicated(
         )
         raise
     return all(other == [own] for other in checksums)
-
-
-def checksum(tensors: Sequence[Tensor]) -> int:
-    """Return the CRC-32 of the shapes, dtypes and values of some tensors."""
-    description = repr([(x.shape, x.dtype) for x in tensors])
-    result = zlib.crc32(description.encode())
-    for tensor in tensors:
-        flat = tensor.detach().cpu().flatten()
-        # Unlike contiguous(), this also normalizes the stride of a single element.
-        dense = flat.clone(memory_format=torch.contiguous_format)
-        result = zlib.crc32(dense.view(torch.uint8).numpy().data, result)
-    return result
 
 
 def check_same_sample(
@@ -124,7 +110,7 @@ def comparable_inputs(arguments: object, device: torch.device) -> list[Tensor]:
     """
     tensors = []
     numbers_checksum = 0
-    for leaf in _leaves(arguments):
+    for leaf in leaves(arguments):
         if isinstance(leaf, torch.Tensor) and leaf.layout is torch.strided:
             tensors.append(leaf)
         elif isinstance(leaf, numbers.Real | np.ndarray | np.bool_):
@@ -132,20 +118,6 @@ def comparable_inputs(arguments: object, device: torch.device) -> list[Tensor]:
             if array.dtype != object:  # The bytes of an object are its address.
                 numbers_checksum = zlib.crc32(array.tobytes(), numbers_checksum)
     return [*tensors, torch.full((1,), numbers_checksum, dtype=torch.int64, device=device)]
-
-
-def _leaves(value: object) -> Iterator[object]:
-    """Flatten containers. Unlike a pytree, this also enters any mapping and any dataclass."""
-    if isinstance(value, Mapping):
-        yield from _leaves(list(value.values()))
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from _leaves(item)
-    elif dataclasses.is_dataclass(value):
-        for field in dataclasses.fields(value):
-            yield from _leaves(getattr(value, field.name, None))
-    else:
-        yield value
 
 
 def sample_values(x: Tensor, count: int) -> Tensor:

@@ -27,8 +27,8 @@ from torch import Tensor
 from ..training.sampling import preserve_random_state
 from ..utils.reporting import RankAndSize, rank_error
 from ..utils.torch_internals import pytree
+from ..utils.values import checksum
 from .arguments import CallArguments, Parameters
-from .consistency import checksum
 from .data import find_replicas, spans_subgroup
 from .sharded import full_tensor
 

@@ -83,7 +83,8 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     torch.nn.init.constant_(model.bias, exchange.rank)
-        ...     rank_local(model, exchange, "weight", "bias").save(path, {"model": model})
+        ...     parts = rank_local(model, exchange, "weight", "bias", samples="split")
+        ...     parts.save(path, {"model": model})
         >>> import tempfile
         >>> with tempfile.TemporaryDirectory() as path:
         ...     _ = simulate(2, program, path)

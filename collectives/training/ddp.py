@@ -73,7 +73,7 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
             f"only some ranks have {abbreviate(differing)}, which would be copied from rank 0 and"
             " averaged",
             "name every part that differs between ranks, as in"
-            f' rank_local(self, self.exchange, "{owner}")',
+            f' rank_local(self, self.exchange, "{owner}", samples="split")',
             kind=ExchangeMismatch,
         )
 

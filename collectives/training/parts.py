@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 import weakref
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -44,7 +44,11 @@ _instances: weakref.WeakValueDictionary[str, LocalParts] = weakref.WeakValueDict
 
 
 def rank_local(
-    module: nn.Module, exchange: Exchange, *names: str, axis: str | None = None
+    module: nn.Module,
+    exchange: Exchange,
+    *names: str,
+    samples: Literal["split", "same", "own"] | None = None,
+    axis: str | None = None,
 ) -> LocalParts:
     """Spread one model over the ranks: each rank holds its own version of the named parts.
 
@@ -76,6 +80,10 @@ def rank_local(
             may have different shapes, and may exist on only some ranks. Under a Trainer, they may
             be created later, such as in ``setup``. A tensor that is tied to one of theirs is local
             under all its names.
+        samples: Required. With ``"split"``, the parts divide one dataset, so their batches differ.
+            With ``"same"``, the ranks along ``axis`` get the same batches. With ``"own"``, they may
+            get anything. This changes no loader, but the ranks compare their first training batch,
+            or without a Trainer, the first arguments of DDP. A loop without DDP is not checked.
         axis: The mesh axis along which the parts differ. Along the other axes, they are data
             parallel. By default, every rank has a part of its own.
 
@@ -85,15 +93,17 @@ def rank_local(
     Raises:
         ArgumentError: No rank has a tensor under one of the names, ``exchange`` spans only some
             ranks, or a local part has a ``SyncBatchNorm``, or is lazy or on the meta device.
+            Or ``samples`` is missing.
         ContextError: DDP has already wrapped the module, the strategy is not DDP, or the optimizer
             is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
-        ExchangeMismatch: The ranks differ in a tensor that is not named.
+        ExchangeMismatch: The ranks differ in a tensor that is not named. It is also raised later,
+            if the first batch contradicts ``samples``.
 
     Example:
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1, bias=False)
-        ...     parts = rank_local(model, exchange, "weight")
+        ...     parts = rank_local(model, exchange, "weight", samples="split")
         ...     x = torch.tensor([[6.0], [8.0]])[exchange.rank]
         ...     model(x).sum().backward()  # The gradients of the mean loss are 3 and 4.
         ...     return parts.clip_grad_norm_(model.parameters(), 1.0).item()
@@ -106,9 +116,16 @@ def rank_local(
     if not known or not all(isinstance(name, str) for name in known):
         raise ArgumentError(
             "rank_local: expected the names of attributes, as in rank_local(self, self.exchange,"
-            f' "expert"), got {[type(name).__name__ for name in known]}'
+            f' "expert", samples="split"), got {[type(name).__name__ for name in known]}'
         )
-    return _mark(Selection(module, names, axis, independent=False), exchange, init_sync=False)
+    if samples not in ("split", "same", "own"):
+        raise ArgumentError(
+            f"rank_local: expected samples= to say which samples the ranks need, got {samples!r};"
+            ' pass "split" if they divide one dataset, as for experts, "same" if they need the same'
+            ' batches, as in tensor parallelism, or "own" for anything else, which is not checked'
+        )
+    selection = Selection(module, names, axis, independent=False, samples=samples)
+    return _mark(selection, exchange, init_sync=False)
 
 
 def independent_replicas(
@@ -174,6 +191,8 @@ def find_parts(module: object) -> LocalParts | None:
         Checks the DDP wrapper, if the model needs one.
     ``check_optimizers(optimizers)``
         Raises for an optimizer that needs the same parameters on all ranks.
+    ``check_samples(batch)``
+        Compares the first training batch between the ranks. Later calls do nothing.
     ``start_backward()`` and ``finish_backward(is_accumulating=...)``
         Optionally surround a backward pass, to decide when ranks that hold the same part average
         their gradients. ``has_copies`` tells whether there are such ranks.
@@ -222,7 +241,7 @@ def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> 
     vars(module)[_ATTRIBUTE] = parts
     if earlier is None:
         # These hooks are plain functions, so that those of a copy find the copy's mark.
-        module.register_forward_pre_hook(_before_forward)
+        module.register_forward_pre_hook(_before_forward, with_kwargs=True)
         module.register_state_dict_post_hook(_after_state_dict)
         module.register_load_state_dict_pre_hook(_before_load_state_dict)
     return parts
@@ -234,7 +253,7 @@ class LocalParts:
     A Trainer and Fabric call these methods by themselves. A plain loop uses them in place of
     torch's, and wraps the model in DDP only if some trainable parameter is shared::
 
-        parts = rank_local(model, exchange, "expert")
+        parts = rank_local(model, exchange, "expert", samples="split")
         wrapped = DistributedDataParallel(model)
         ...
         exchange.join(loss).backward()
@@ -435,6 +454,13 @@ class LocalParts:
                     kind=ContextError,
                 )
 
+    def check_samples(self, batch: object) -> None:
+        """Raise if the first batch of a run contradicts ``samples=``. All ranks must call this.
+
+        :meta private:
+        """
+        self._current_run().check_samples(batch)
+
     def start_backward(self) -> None:
         """Announce a backward pass after which the caller invokes :meth:`finish_backward`.
 
@@ -479,7 +505,7 @@ class LocalParts:
         if previous != self._selection:
             raise ArgumentError(
                 f"{self.operation}: the model is already marked, with {previous.names} and"
-                f" axis={previous.axis!r}; pass all names in one call"
+                f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
             )
         self._origin = earlier._origin
         self._is_new = earlier._is_new
@@ -670,7 +696,7 @@ class LocalParts:
 # ---- hooks ---------------------------------------------------------------------------------------
 
 
-def _before_forward(module: nn.Module, _args: object) -> None:
+def _before_forward(module: nn.Module, *arguments: object) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
     if not torch.is_grad_enabled():
         return
@@ -680,6 +706,8 @@ def _before_forward(module: nn.Module, _args: object) -> None:
     parts._check_forward()
     if parts._run is not None:
         parts._run.start_forward()
+        if find_parts(active_ddp()) is parts:
+            parts.check_samples(arguments)  # In a plain loop, DDP's hook misses the first pass.
 
 
 @assume_constant_result
@@ -688,11 +716,12 @@ def _check_while_compiling(key: str) -> None:
     _instances[key]._check_forward()
 
 
-def _before_ddp_forward(ddp: DistributedDataParallel, _args: object) -> None:
+def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
     if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
         return
     parts = find_parts(ddp)
     if parts is not None and parts._run is not None:
+        parts.check_samples(arguments)
         parts._run.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 

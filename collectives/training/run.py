@@ -18,6 +18,7 @@ from ..utils.torch_internals import after_backward, backward_pass_id, running_no
 from . import gradients
 from .agreement import gather_integers, is_equal_everywhere, missing_somewhere
 from .ddp import abbreviate, needs_ddp, replace_ddp, shared_parameters, shared_tensors
+from .first_batch import compare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -129,6 +130,7 @@ class Run:
 
         # What has been checked already.
         self._has_checked_model = False
+        self._has_checked_samples = False
         self._checked_ddp: weakref.ref[DistributedDataParallel] | None = None
 
         # The progress of training.
@@ -207,7 +209,13 @@ class Run:
         wraps_compiled_model = list(ddp.module.children()) == [module]
         if ddp.module is module or wraps_compiled_model:
             self._selection.hide_later_buffers(ddp)
-            self._handles.append(ddp.register_forward_pre_hook(hook))
+            self._handles.append(ddp.register_forward_pre_hook(hook, with_kwargs=True))
+
+    def check_samples(self, batch: object) -> None:
+        """Compare the ranks' batches, if this is the first one."""
+        if not self._has_checked_samples:
+            self._has_checked_samples = True
+            compare_batches(batch, self._selection, self.place, self._companion)
 
     def start_forward(self) -> None:
         """Note a forward pass of the model in grad mode."""

@@ -53,12 +53,14 @@ class Selection:
         names: Patterns for the local tensors, or for the submodules that hold them.
         axis: The mesh axis along which the parts differ, or ``None`` if all ranks differ.
         independent: Whether each part is a whole model with a loss of its own.
+        samples: Which samples the parts need: ``"split"``, ``"same"`` or ``"own"``.
     """
 
     module: nn.Module
     names: tuple[str, ...]
     axis: str | None
     independent: bool
+    samples: str = "own"
 
     @property
     def operation(self) -> str:
@@ -126,15 +128,15 @@ class Selection:
     def check_ranks(self, exchange: Exchange) -> None:
         """Raise unless all ranks of the job agree, and some rank has each name."""
         self._check_spans_job(exchange)
-        own_report = [self._names_with_tensors(), repr(self.axis)]
+        own_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]
-        axes = []
+        options = []
         missing = set(self.names)
-        for found, axis in gather_json(exchange, self.operation, own_report, kind):
-            axes.append(axis)
+        for found, option in gather_json(exchange, self.operation, own_report, kind):
+            options.append(option)
             missing.difference_update(found)
-        if len(set(axes)) > 1:
-            problem = f"the ranks differ in axis=: [{', '.join(axes)}]"
+        if len(set(options)) > 1:
+            problem = f"the ranks differ in axis= or samples=: [{', '.join(options)}]"
             raise rank_error(exchange, self.operation, problem, "pass the same on all of them")
         if missing and not self.independent:
             children = [name for name, _ in self.module.named_children()]

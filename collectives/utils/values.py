@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
+import zlib
+from collections.abc import Mapping
 from enum import IntEnum
+from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from .compiler import specialize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
 
 
 def format_arguments(**arguments: object) -> str:
@@ -42,3 +50,29 @@ def to_builtin(value: object) -> object:
     if isinstance(value, tuple):
         return tuple([to_builtin(item) for item in value])
     return value
+
+
+def checksum(tensors: Sequence[Tensor]) -> int:
+    """Return the CRC-32 of the shapes, dtypes and values of some tensors."""
+    description = repr([(x.shape, x.dtype) for x in tensors])
+    result = zlib.crc32(description.encode())
+    for tensor in tensors:
+        flat = tensor.detach().cpu().flatten()
+        # Unlike contiguous(), this also normalizes the stride of a single element.
+        dense = flat.clone(memory_format=torch.contiguous_format)
+        result = zlib.crc32(dense.view(torch.uint8).numpy().data, result)
+    return result
+
+
+def leaves(value: object) -> Iterator[object]:
+    """Flatten containers. Unlike a pytree, this also enters any mapping and any dataclass."""
+    if isinstance(value, Mapping):
+        yield from leaves(list(value.values()))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from leaves(item)
+    elif dataclasses.is_dataclass(value):
+        for field in dataclasses.fields(value):
+            yield from leaves(getattr(value, field.name, None))
+    else:
+        yield value

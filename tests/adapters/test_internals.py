@@ -107,7 +107,7 @@ def test_fabric_saves_without_its_private_name(tmp_path: Path) -> None:
     fabric = make_runtime("Fabric")
     fabric.launch()
     model = nn.Linear(1, 1)
-    rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias")
+    rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples="own")
     (name,) = internals.FABRIC_CHECKPOINTS.names
     with hidden(fabric.strategy, name), own_warnings() as messages:
         fabric.save(tmp_path / "last.ckpt", {"model": model})

@@ -253,7 +253,7 @@ def expert_per_column() -> Preemptible:
     mesh = Mesh((2, 2), axes=("data", "expert"), periodic=True)
     model.exchange = Exchange(mesh, LightningAdapter(model))  # type: ignore[arg-type]
     model.shift = partial(model.exchange.shift, axis="expert")
-    rank_local(model, model.exchange, "expert", axis="expert")
+    rank_local(model, model.exchange, "expert", samples="own", axis="expert")
     return model
 
 

@@ -87,7 +87,7 @@ class Experts:
         model.trunk = linear(0)
 
     def mark(self, model: nn.Module, exchange: Exchange) -> LocalParts:
-        return rank_local(model, exchange, *self.names, axis=self.axis)
+        return rank_local(model, exchange, *self.names, samples="split", axis=self.axis)
 
     def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
         rows = exchange.all_gather(model.trunk(x), axis=self.axis)

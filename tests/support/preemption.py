@@ -62,7 +62,7 @@ class PreemptibleHooks(nn.Module):
             self.exchange = Exchange(Ring, LightningAdapter(self))  # type: ignore[arg-type]
             self.shift = self.exchange.shift
         if has_parts:
-            rank_local(self, self.exchange, "expert")
+            rank_local(self, self.exchange, "expert", samples="own")
 
     def compute_loss(self, seed: int) -> Tensor:
         generator = torch.Generator().manual_seed(10 * seed + self.trainer.global_rank)

@@ -197,8 +197,8 @@ def test_refusals_under_fabric(rank: int) -> None:
     fabric, model = launch(EXPERTS)
     wrapped = fabric.setup(model)
     with pytest.raises(ContextError, match=r"call rank_local before fabric\.setup"):
-        rank_local(wrapped, model.exchange, "expert")
-    rank_local(model, model.exchange, "expert")
+        rank_local(wrapped, model.exchange, "expert", samples="own")
+    rank_local(model, model.exchange, "expert", samples="own")
     with pytest.raises(ContextError, match=r"DDP has overwritten expert\.0\.weight"):
         wrapped(x)
     fabric, _ = launch(EXPERTS)
@@ -214,7 +214,7 @@ def test_refusals_under_fabric(rank: int) -> None:
 def test_model_parallel_strategy_is_refused_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
     with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
-        rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias")
+        rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
 
 
 @pytest.mark.slow
@@ -222,13 +222,13 @@ def test_model_parallel_strategy_is_refused_under_fabric() -> None:
 def test_refusals_with_plain_ddp(rank: int) -> None:
     def marked() -> Net:
         model = Net(EXPERTS, exchange)
-        rank_local(model, exchange, "expert")
+        rank_local(model, exchange, "expert", samples="own")
         return model
 
     exchange = Exchange(Ring, RawDDPAdapter())
     x = batches(rank)[0]
     wrapped = DistributedDataParallel(Net(EXPERTS, exchange))
-    rank_local(wrapped.module, exchange, "expert")
+    rank_local(wrapped.module, exchange, "expert", samples="own")
     for late in (wrapped, torch.compile(wrapped, backend="eager")):
         with pytest.raises(Exception, match="DDP has overwritten"):
             late(x)
@@ -238,16 +238,16 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
         copy.deepcopy(marked())(x)
     for unready in (nn.LazyLinear(1), nn.Linear(1, 1, device="meta")):
         with pytest.raises(ArgumentError, match="bias is lazy or on the meta device"):
-            rank_local(unready, exchange, "bias")
+            rank_local(unready, exchange, "bias", samples="own")
     sharded = marked()
     fully_shard(sharded)
     with pytest.raises(ContextError, match="FSDP or DeepSpeed manages the model"):
         sharded(x)
     group, _ = dist.new_subgroups(1)
     with pytest.raises(ArgumentError, match="over all 2 ranks, got one over 1"):
-        rank_local(linear(0), Exchange(Ring, RawDDPAdapter(group)), "bias")
+        rank_local(linear(0), Exchange(Ring, RawDDPAdapter(group)), "bias", samples="own")
     with pytest.raises(ArgumentError, match="expected the names of attributes"):
-        rank_local(linear(0), exchange, linear(0))  # type: ignore[arg-type]
+        rank_local(linear(0), exchange, linear(0), samples="own")  # type: ignore[arg-type]
 
 
 @pytest.mark.slow_except("ranks=2-copy")
@@ -255,7 +255,7 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
 @pytest.mark.parametrize("order", ["compile first", "DDP first", "copy"])
 def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> None:
     model = Net(JOBS["classes"], Exchange(Ring, RawDDPAdapter()))
-    rank_local(model, model.exchange, "weight")
+    rank_local(model, model.exchange, "weight", samples="own")
     wrapped: Any
     if order == "compile first":
         wrapped = DistributedDataParallel(torch.compile(model, backend="eager"))
@@ -263,7 +263,7 @@ def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> N
         wrapped = torch.compile(DistributedDataParallel(model), backend="eager")
     else:
         model = copy.deepcopy(model)
-        rank_local(model, model.exchange, "weight")
+        rank_local(model, model.exchange, "weight", samples="own")
         wrapped = DistributedDataParallel(model)
     wrapped(batches(rank)[0]).backward()
     expected = Reference(JOBS["classes"], 2)
@@ -275,7 +275,7 @@ def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> N
 @pytest.mark.ranks(2)
 def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Path) -> None:
     model = Net(EXPERTS, Exchange(Ring, RawDDPAdapter()))
-    rank_local(model, model.exchange, "expert")
+    rank_local(model, model.exchange, "expert", samples="own")
     if rank == 0:
         torch.save(model.state_dict(), tmp_path / "model.pt")
     dist.barrier()
@@ -287,7 +287,7 @@ def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Pat
 def test_only_accumulated_gradients_are_divided() -> None:
     def program(adapter: Adapter) -> Any:
         model = nn.Linear(1, 1, bias=False)
-        rank_local(model, Exchange(Ring, adapter), "weight")
+        rank_local(model, Exchange(Ring, adapter), "weight", samples="own")
         model.double()  # This replaces the accumulator of the weight.
         loss = 6 * model.weight.sum()
         (returned,) = torch.autograd.grad(loss, model.weight, retain_graph=True)
@@ -304,7 +304,7 @@ def test_norm_counts_each_part_once(norm_type: float) -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Mesh((2, 3), axes=("data", "part")), adapter)
         model = linear(0)
-        parts = rank_local(model, exchange, "bias", axis="part")
+        parts = rank_local(model, exchange, "bias", samples="own", axis="part")
         model.weight.grad = random(9, 3, 3)
         model.bias.grad = random(exchange.rank % 3, 3)
         return parts.clip_grad_norm_(model.parameters(), 1.0, norm_type).item()
@@ -328,7 +328,7 @@ def test_copy_of_a_part_that_gets_no_rows_still_takes_part_in_the_average(reentr
     def program(adapter: Adapter) -> Any:
         model = Skipping(1, 1)
         model.exchange = Exchange(Mesh((2, 2), axes=("data", "part"), periodic=True), adapter)
-        rank_local(model, model.exchange, "weight", "bias", axis="part")
+        rank_local(model, model.exchange, "weight", "bias", samples="own", axis="part")
         model(torch.ones(1, requires_grad=True)).backward()
         return model.bias.grad
 
@@ -344,12 +344,12 @@ def test_other_ways_to_set_up_a_model(variant: str, runtime: str, rank: int) -> 
     fabric, model = launch(job)
     exchange = model.exchange if runtime == "fabric" else Exchange(Ring, RawDDPAdapter())
     if variant != "container":
-        rank_local(model, exchange, "weight")
+        rank_local(model, exchange, "weight", samples="own")
     if variant == "assign":
         model.load_state_dict(copy.deepcopy(model.state_dict()), assign=True)
     else:
         container = nn.ModuleDict({"generator": model})
-        rank_local(container, exchange, "generator.weight")
+        rank_local(container, exchange, "generator.weight", samples="own")
     wrapped = fabric.setup(model) if runtime == "fabric" else DistributedDataParallel(model)
     wrapped(batches(rank)[0]).backward()
     expected = Reference(job, 2)
@@ -363,7 +363,7 @@ def test_one_optimizer_for_two_marked_models_has_one_norm(rank: int) -> None:
     fabric, net = launch(EXPERTS)
     models = [linear(0), linear(0)]
     for model in models:
-        rank_local(model, net.exchange, "bias")
+        rank_local(model, net.exchange, "bias", samples="own")
         model.bias.grad = torch.full_like(model.bias, rank + 1)
     optimizer = fabric.setup_optimizers(adam([model.bias for model in models]))
     norm = fabric.clip_gradients(fabric.setup(models[0]), optimizer, max_norm=1.0)
@@ -375,7 +375,7 @@ def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
         exchange = Exchange(Mesh((2, 1), axes=("data", "part")), adapter)
         models = [nn.Linear(1, 1, bias=False) for _ in range(2)]
         for model in models:
-            rank_local(model, exchange, "weight", axis="part")
+            rank_local(model, exchange, "weight", samples="own", axis="part")
         order = [0, 1] if exchange.rank else [1, 0]
         torch.cat([models[i](torch.tensor([100.0**i])) for i in order]).sum().backward()
         return [model.weight.grad for model in models]
@@ -387,7 +387,7 @@ def test_sparse_gradients_are_averaged_over_the_copies() -> None:
     def program(adapter: Adapter) -> Any:
         exchange = Exchange(Mesh((3, 1), axes=("data", "part")), adapter)
         model = nn.Embedding(4, 1, sparse=True)
-        parts = rank_local(model, exchange, "weight", axis="part")
+        parts = rank_local(model, exchange, "weight", samples="own", axis="part")
         if exchange.rank > 0:
             model(torch.tensor([0, exchange.rank])).sum().backward()
         else:
@@ -435,6 +435,6 @@ def _gradient_after_launch(fabric: Any, model: nn.Linear) -> Any:
 def test_model_may_be_marked_before_fabric_is_launched() -> None:
     fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp_fork")
     model = nn.Linear(1, 1)
-    rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias")
+    rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples="own")
     gradient: Any = fabric.launch(_gradient_after_launch, model)  # type: ignore[arg-type]
     assert gradient == 0.5

@@ -492,7 +492,7 @@ class WeightAveraging(pl.Callback):
 @needs_weight_averaging
 def test_all_ranks_repeat_the_setup_of_an_average(rank: int) -> None:
     module = GrowsOnOneRank(JOBS["classes"], part=(rank, 2), marked=False)
-    rank_local(module, module.exchange, *module.job.names, "extra")
+    rank_local(module, module.exchange, *module.job.names, "extra", samples="split")
     averager = CountsSetups()
     make_trainer(callbacks=[averager, WeightAveraging()]).fit(module, loader(rank))
     assert averager.setups == 2
@@ -598,7 +598,7 @@ def test_exchange_and_mark_may_be_created_in_each_stage(hook: str, rank: int) ->
     def create(self: Any, **_: object) -> None:
         Module.configure_model(self)
         self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
-        rank_local(self, self.exchange, "expert")
+        rank_local(self, self.exchange, "expert", samples="split")
 
     def initialize(self: Any) -> None:
         pl.LightningModule.__init__(self)
@@ -820,16 +820,16 @@ def test_refusals(rank: int) -> None:
 
     class Late(Module):
         def on_fit_start(self) -> None:
-            rank_local(self, self.exchange, "expert")
+            rank_local(self, self.exchange, "expert", samples="split")
 
     with pytest.raises(ContextError, match="call rank_local in __init__ or setup"):
         fit(Late(EXPERTS, marked=False))
     module = Module(EXPERTS, marked=False)
-    rank_local(module, module.exchange, "exprt")
+    rank_local(module, module.exchange, "exprt", samples="split")
     with pytest.raises(ArgumentError, match=r"under \['exprt'\].*\['expert', 'trunk'\]"):
         fit(module)
     with pytest.raises(ArgumentError, match="pass all names in one call"):
-        rank_local(module, module.exchange, "expert")
+        rank_local(module, module.exchange, "expert", samples="split")
     module = Module(EXPERTS, part=(rank, 2))
     module.add_module(f"forgotten{rank}", linear(0))
     with pytest.raises(
@@ -837,9 +837,9 @@ def test_refusals(rank: int) -> None:
     ):
         fit(module)
     with pytest.raises(ArgumentError, match=r'by its path, such as "model\.expert"'):
-        rank_local(module.get_submodule("trunk"), module.exchange, "bias")
+        rank_local(module.get_submodule("trunk"), module.exchange, "bias", samples="split")
     with pytest.raises(ContextError, match=r"use LightningAdapter\(self\)"):
-        rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert")
+        rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert", samples="split")
     with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
         fit(Module(EXPERTS), sync_batchnorm=True)
     module = Module(EXPERTS)
@@ -907,7 +907,7 @@ def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: P
 def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
     class Late(Spawned):
         def setup(self, stage: str) -> None:  # noqa: ARG002
-            rank_local(self, self.exchange, "expert")
+            rank_local(self, self.exchange, "expert", samples="split")
 
     trainer = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp_fork", barebones=True)
     with pytest.raises(Exception, match="call rank_local in __init__, even if setup creates"):
