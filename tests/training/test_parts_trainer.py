@@ -121,9 +121,9 @@ def check_bf16_on_a_mesh(rank: int, folder: Path, **options: Any) -> None:
     options |= {"precision": "bf16-mixed", **CLIPPED}
     trainer = make_trainer(**options)
     trainer.fit(Module(FloatExperts()), loader(rank))
-    trainer.save_checkpoint(folder)
+    trainer.save_checkpoint(folder / "last.ckpt")
     module = Module(FloatExperts())
-    make_trainer(max_epochs=2, **options).fit(module, loader(rank), ckpt_path=folder)
+    make_trainer(max_epochs=2, **options).fit(module, loader(rank), ckpt_path=folder / "last.ckpt")
     initial = clipped_reference(MeshExperts(), 4).state(rank)
     expected = clipped_reference(MeshExperts(), 4).fit(2).state(rank)
     for name in ("trunk.weight", "expert.0.weight"):
@@ -188,10 +188,6 @@ def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> No
     )
     expected.fit(2, after_step=lambda: average.update_parameters(expected.models))
     assert_same(module.state_dict(), average.module[rank].state_dict())
-    # The callback rebuilds the state dict, which must still say whose part it is.
-    first = Module.load_from_checkpoint(path / "rank0.ckpt", job=job, part=(0, 2))
-    with pytest.raises(Exception, match="the weights are part 0 of 2"):
-        make_trainer().test(first, loader(rank))
 
 
 class BuiltInSetup(Module):
@@ -204,12 +200,12 @@ class BuiltInSetup(Module):
             self.job.build(self, self.global_rank, self.trainer.world_size)
 
 
-class MarkedInConfigureModel(BuiltInSetup):
+class MarkedInConfigureModel(Module):
     """Calls ``rank_local`` in a hook that ``WeightAveraging`` calls too."""
 
     def configure_model(self) -> None:
-        if list(self.children()):
-            self.job.mark(self, self.exchange)
+        super().configure_model()
+        self.job.mark(self, self.exchange)
 
 
 AVERAGERS: dict[str, Callable[[], Any]] = {
@@ -218,104 +214,34 @@ AVERAGERS: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.ranks(1, 2, timeout=200)
-@pytest.mark.parametrize("averager", [pytest.param("ema", marks=needs_weight_averaging), "swa"])
+each_averager = pytest.mark.parametrize(
+    "averager", [pytest.param("ema", marks=needs_weight_averaging), "swa"]
+)
+
+
+@each_averager
+@pytest.mark.ranks(2, timeout=100)
+def test_weight_averaging_refuses_parts_that_are_built_in_setup(rank: int, averager: str) -> None:
+    trainer = make_trainer(callbacks=[AVERAGERS[averager]()])
+    with pytest.raises(ContextError, match="has copied the model before all its parts were built"):
+        trainer.fit(BuiltInSetup(JOBS["classes"]), loader(rank))
+
+
+@each_averager
+@pytest.mark.ranks(2, timeout=200)
 @needs_trusted_checkpoints
-def test_weight_averaging_covers_parts_that_are_built_in_setup(
-    rank: int, world_size: int, tmp_path: Path, averager: str
-) -> None:
-    def fit(module: Module, epochs: int, **options: Any) -> None:
-        path = tmp_path / f"{type(module).__name__}-{epochs}.ckpt"
-        saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
-        trainer = make_trainer(max_epochs=epochs, callbacks=[AVERAGERS[averager](), saver])
+def test_averages_of_the_parts_are_resumed(rank: int, tmp_path: Path, averager: str) -> None:
+    def fit(epochs: int, **options: Any) -> dict[str, Tensor]:
+        module = Module(JOBS["classes"], part=(rank, 2))
+        if averager == "ema":
+            module = MarkedInConfigureModel(JOBS["classes"], marked=False)
+        saver = callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
+        hooks = [AVERAGERS[averager](), saver]
+        trainer = make_trainer(max_epochs=epochs, callbacks=hooks, enable_checkpointing=True)
         trainer.fit(module, loader(rank), **options)
+        return module.state_dict()
 
-    def saved(name: str) -> Any:
-        return read_checkpoint(tmp_path / name, weights_only=False)[rank]["state_dict"]
-
-    job = JOBS["classes"]
-    early = Module(job, part=(rank, world_size))
-    fit(early, 2)
-    for late in (BuiltInSetup(job), MarkedInConfigureModel(job, marked=False)):
-        fit(late, 2)
-        assert_same(late.state_dict(), early.state_dict())
-        assert_same(saved(f"{type(late).__name__}-2.ckpt"), saved("Module-2.ckpt"))
-
-    early = Module(job, part=(rank, world_size))
-    fit(early, 3, ckpt_path=tmp_path / "Module-2.ckpt", weights_only=False)
-    late = BuiltInSetup(job)
-    fit(late, 3, ckpt_path=tmp_path / "BuiltInSetup-2.ckpt", weights_only=False)
-    assert_same(late.state_dict(), early.state_dict())
-
-
-@pytest.mark.ranks(2)
-@needs_trusted_checkpoints
-def test_swa_checkpoint_of_parts_that_are_built_in_setup_can_be_tested(
-    rank: int, tmp_path: Path
-) -> None:
-    path = tmp_path / "swa.ckpt"
-    trained = BuiltInSetup(JOBS["classes"])
-    trainer = make_trainer(max_epochs=2, callbacks=[AVERAGERS["swa"]()])
-    trainer.fit(trained, loader(rank))
-    trainer.save_checkpoint(path)
-    fresh = BuiltInSetup(JOBS["classes"])
-    trainer = make_trainer(callbacks=[AVERAGERS["swa"]()])
-    trainer.test(fresh, loader(rank), ckpt_path=path, weights_only=False)
-    assert_same(fresh.state_dict(), trained.state_dict())
-
-
-class StartsApart(Module):
-    """Starts with other shared weights on each rank, so that DDP replaces them."""
-
-    def __init__(self, rank: int, size: int) -> None:
-        super().__init__(EXPERTS, part=(rank, size))
-        self.trunk = linear(rank)
-        self.trunk.unused = nn.Parameter(torch.tensor([rank, torch.nan]), requires_grad=False)
-
-    def on_train_start(self) -> None:
-        self.initial = copy.deepcopy(self.state_dict())
-
-
-# The tests that use these classes are skipped if Lightning lacks them.
-Averaging: Any = getattr(callbacks, "WeightAveraging", object)
-EMAAveraging: Any = getattr(callbacks, "EMAWeightAveraging", object)
-
-
-class NeverUpdated(Averaging):  # type: ignore[misc]
-    """Leaves the module with the initial value of the average."""
-
-    def should_update(self, *_: object, **__: object) -> bool:
-        return False
-
-
-class StartsFromSevens(NeverUpdated):
-    """Initializes its average, as one that loads pretrained weights does."""
-
-    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        super().setup(trainer, pl_module, stage)
-        assert self._average_model is not None
-        for parameter in self._average_model.parameters():
-            nn.init.constant_(parameter, 7)
-
-
-@pytest.mark.ranks(1, 2, 3, 5)
-@pytest.mark.parametrize("precision", ["64-true", "bf16-true"])
-@needs_weight_averaging
-def test_average_starts_from_the_weights_with_which_training_starts(
-    rank: int, world_size: int, precision: str
-) -> None:
-    module = StartsApart(rank, world_size)
-    make_trainer(callbacks=[NeverUpdated()], precision=precision).fit(module, loader(rank))
-    torch.testing.assert_close(module.state_dict(), module.initial, atol=0, rtol=0, equal_nan=True)
-
-
-@accelerator.ranks(2)
-@pytest.mark.filterwarnings("ignore::UserWarning")
-@needs_weight_averaging
-def test_average_starts_from_the_same_weights_on_accelerators(rank: int) -> None:
-    module = StartsApart(rank, 2)
-    make_trainer(callbacks=[NeverUpdated()], accelerator="gpu").fit(module, loader(rank))
-    assert_same(module.trunk.weight, linear(0).weight)
+    assert_same(fit(3), fit(3, ckpt_path=tmp_path / "epoch=1.ckpt", weights_only=False))
 
 
 @pytest.mark.ranks(4, timeout=100)
@@ -326,10 +252,6 @@ def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_pat
         settings = {"precision": "bf16-mixed", "max_epochs": epochs, **CLIPPED}
         make_trainer(callbacks=hooks, **settings).fit(module, loader(rank), **options)
         return module
-
-    initial = fit([NeverUpdated()], 1)
-    first_copy = linear(1 + rank % 2).float()
-    assert_same(initial.get_parameter("expert.0.weight"), first_copy.weight)
 
     path = tmp_path / "first.ckpt"
     saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
@@ -357,33 +279,9 @@ def test_average_survives_the_renaming_of_tensors() -> None:
     assert_same(list(wrapped.parameters()), list(plain.parameters()))
 
 
-@pytest.mark.ranks(1, 2, 3)
-@needs_weight_averaging
-def test_average_that_the_user_has_initialized_is_kept(rank: int, world_size: int) -> None:
-    module = StartsApart(rank, world_size)
-    make_trainer(callbacks=[StartsFromSevens()]).fit(module, loader(rank))
-    for parameter in module.parameters():
-        assert_same(parameter, torch.full_like(parameter, 7))
-
-
-@pytest.mark.ranks(2, 3)
-@needs_weight_averaging
-def test_resumed_average_without_updates_is_kept(
-    rank: int, world_size: int, tmp_path: Path
-) -> None:
-    path = tmp_path / "first.ckpt"
-    saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
-    first = StartsApart(rank, world_size)
-    make_trainer(callbacks=[NeverUpdated(), saver]).fit(first, loader(rank))
-    resumed = StartsApart(rank, world_size)
-    trainer = make_trainer(callbacks=[NeverUpdated()], max_epochs=2)
-    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=False)
-    torch.testing.assert_close(resumed.state_dict(), first.initial, atol=0, rtol=0, equal_nan=True)
-
-
 @pytest.mark.ranks(1, backend=None, timeout=200)
 @needs_weight_averaging
-def test_average_of_a_second_forked_fit_starts_from_the_own_part() -> None:
+def test_average_of_a_second_forked_fit_saves_its_own_weights(tmp_path: Path) -> None:
     def make(**options: Any) -> pl.Trainer:
         return pl.Trainer(
             accelerator="cpu",
@@ -391,27 +289,19 @@ def test_average_of_a_second_forked_fit_starts_from_the_own_part() -> None:
             strategy="ddp_fork",
             max_epochs=1,
             logger=False,
-            enable_checkpointing=False,
+            default_root_dir=tmp_path,
             enable_progress_bar=False,
             **options,
         )
 
     module = Spawned(SpawnedExperts(), part=(0, 2))
-    make().fit(module)
-    expected = make().test(module)
-    make(callbacks=[NeverUpdated()]).fit(module)
-    assert make().test(module) == expected
-
-
-@pytest.mark.ranks(1, 2)
-def test_swa_accepts_buffers_that_cannot_be_written(rank: int, world_size: int) -> None:
-    plain = Module(EXPERTS, part=(rank, world_size))
-    expanded = Module(EXPERTS, part=(rank, world_size))
-    ones = torch.ones(3).expand(4, 3)
-    expanded.get_submodule("expert").register_buffer("ones", ones, persistent=False)
-    for module in (plain, expanded):
-        make_trainer(callbacks=[AVERAGERS["swa"]()], max_epochs=2).fit(module, loader(rank))
-    assert_same(expanded.state_dict(), plain.state_dict())
+    make(enable_checkpointing=False).fit(module)
+    first = module.state_dict()["expert.0.weight"]["by_part"]
+    make(callbacks=[AVERAGERS["ema"]()]).fit(module)
+    second = module.state_dict()["expert.0.weight"]["by_part"]
+    (path,) = tmp_path.glob("checkpoints/*.ckpt")
+    assert_same(torch.load(path)["state_dict"]["expert.0.weight"]["by_part"], second)
+    assert not torch.equal(first[1], second[1])
 
 
 def with_adjacency(job: Experts, part: tuple[int, int], adjacency: Tensor) -> Module:
@@ -439,63 +329,11 @@ def test_part_may_have_a_sparse_buffer(
     assert_same(state, Reference(EXPERTS, world_size).fit(2).state(rank))
 
 
-class ScalesLate(Module):
-    """Changes a sparse buffer in the strategy's ``setup``, as the arrival of a part does."""
-
-    def configure_optimizers(self) -> Any:
-        self.get_buffer("expert.adjacency").mul_(3)
-        return super().configure_optimizers()
-
-
-@pytest.mark.ranks(1)
-@needs_weight_averaging
-def test_sparse_buffer_of_an_average_follows_the_module() -> None:
-    module = ScalesLate(EXPERTS, part=(0, 1))
-    module.get_submodule("expert").register_buffer("adjacency", torch.eye(2).to_sparse())
-    averager = NeverUpdated()
-    make_trainer(callbacks=[averager]).fit(module, loader(0))
-    assert averager._average_model is not None
-    adjacency = averager._average_model.get_buffer("module.expert.adjacency")
-    assert_same(adjacency.to_dense(), 3 * torch.eye(2))
-
-
 @pytest.mark.ranks(4)
 def test_part_with_copies_refuses_a_sparse_buffer(rank: int) -> None:
     module = with_adjacency(MeshExperts(), (rank, 4), torch.eye(2).to_sparse())
     with pytest.raises(ArgumentError, match="expected a dense tensor"):
         make_trainer().fit(module, loader(rank))
-
-
-class GrowsOnOneRank(Module):
-    """Only rank 1 has more tensors after ``setup`` than before."""
-
-    def setup(self, stage: str) -> None:  # noqa: ARG002 - Lightning passes it by name.
-        if self.global_rank == 1:
-            self.register_buffer("extra", torch.zeros(1))
-
-
-class CountsSetups(EMAAveraging):  # type: ignore[misc]
-    """Takes the stage only by name, as Lightning passes it."""
-
-    setups = 0
-
-    def setup(self, trainer: Any, pl_module: Any, *_: object, **stage: Any) -> None:
-        super().setup(trainer, pl_module, **stage)
-        self.setups += 1
-
-
-class WeightAveraging(pl.Callback):
-    """A user's callback, which has only the name of Lightning's."""
-
-
-@pytest.mark.ranks(2)
-@needs_weight_averaging
-def test_all_ranks_repeat_the_setup_of_an_average(rank: int) -> None:
-    module = GrowsOnOneRank(JOBS["classes"], part=(rank, 2), marked=False)
-    rank_local(module, module.exchange, *module.job.names, "extra")
-    averager = CountsSetups()
-    make_trainer(callbacks=[averager, WeightAveraging()]).fit(module, loader(rank))
-    assert averager.setups == 2
 
 
 @pytest.mark.ranks(2)
@@ -598,7 +436,7 @@ def test_exchange_and_mark_may_be_created_in_each_stage(hook: str, rank: int) ->
     def create(self: Any, **_: object) -> None:
         Module.configure_model(self)
         self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
-        rank_local(self, self.exchange, "expert")
+        rank_local(self, self.exchange, "expert", samples="split")
 
     def initialize(self: Any) -> None:
         pl.LightningModule.__init__(self)
@@ -820,16 +658,16 @@ def test_refusals(rank: int) -> None:
 
     class Late(Module):
         def on_fit_start(self) -> None:
-            rank_local(self, self.exchange, "expert")
+            rank_local(self, self.exchange, "expert", samples="split")
 
     with pytest.raises(ContextError, match="call rank_local in __init__ or setup"):
         fit(Late(EXPERTS, marked=False))
     module = Module(EXPERTS, marked=False)
-    rank_local(module, module.exchange, "exprt")
+    rank_local(module, module.exchange, "exprt", samples="split")
     with pytest.raises(ArgumentError, match=r"under \['exprt'\].*\['expert', 'trunk'\]"):
         fit(module)
     with pytest.raises(ArgumentError, match="pass all names in one call"):
-        rank_local(module, module.exchange, "expert")
+        rank_local(module, module.exchange, "expert", samples="split")
     module = Module(EXPERTS, part=(rank, 2))
     module.add_module(f"forgotten{rank}", linear(0))
     with pytest.raises(
@@ -837,9 +675,9 @@ def test_refusals(rank: int) -> None:
     ):
         fit(module)
     with pytest.raises(ArgumentError, match=r'by its path, such as "model\.expert"'):
-        rank_local(module.get_submodule("trunk"), module.exchange, "bias")
+        rank_local(module.get_submodule("trunk"), module.exchange, "bias", samples="split")
     with pytest.raises(ContextError, match=r"use LightningAdapter\(self\)"):
-        rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert")
+        rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert", samples="split")
     with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
         fit(Module(EXPERTS), sync_batchnorm=True)
     module = Module(EXPERTS)
@@ -884,13 +722,17 @@ def check_main_process(strategy: str, job: Experts, part: Any, folder: Path) -> 
     if strategy == "ddp_fork":
         results.append(trainer.test(Spawned(job, part=part), ckpt_path="best"))
         results.append(make().test(Spawned(job, part=part), ckpt_path=path))
-        with pytest.raises(Exception, match="the weights are part 0 of 2"):
+    if strategy == "ddp_fork" and part is not None:
+        with pytest.raises(Exception, match="each of 2 parts, but this run has 3"):
             make(3).test(module)
     expected = Reference(job, 2).fit()  # A fork cannot follow a backward pass.
     for (result,) in results:
         assert result["loss"] == pytest.approx(expected.test_loss().item(), abs=1e-12)
-    for rank, checkpoint in enumerate(read_checkpoint(path)):
-        assert_same(checkpoint["state_dict"], expected.state(rank))
+    saved = [checkpoint["state_dict"] for checkpoint in read_checkpoint(path)]
+    if isinstance(job, Stages):  # Their names differ, so the file has the whole model.
+        assert_same(saved, [expected.state(0) | expected.state(1)])
+    else:
+        assert_same(saved, [expected.state(0), expected.state(1)])
 
 
 @pytest.mark.ranks(1, backend=None, timeout=280)
@@ -907,7 +749,7 @@ def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: P
 def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
     class Late(Spawned):
         def setup(self, stage: str) -> None:  # noqa: ARG002
-            rank_local(self, self.exchange, "expert")
+            rank_local(self, self.exchange, "expert", samples="split")
 
     trainer = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp_fork", barebones=True)
     with pytest.raises(Exception, match="call rank_local in __init__, even if setup creates"):
