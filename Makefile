@@ -42,7 +42,7 @@ demo: .venv/demo ## Train in three runtimes, with the copied function and withou
 
 # Three examples need timm, MONAI or diffusers, which .venv does not have.
 EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation video embeddings \
-	sequence forces experts classes diloco gossip
+	sequence forces experts experts_fsdp classes diloco gossip
 examples: export OMP_NUM_THREADS = 1
 examples: .venv-cuda/third-party ## Run the examples, which download three small pretrained models
 	.venv-cuda/bin/torchrun --standalone --nproc-per-node 2 examples/exchange_torchrun.py

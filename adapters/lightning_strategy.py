@@ -53,7 +53,8 @@ def _check_supported(strategy: object, parts: LocalParts) -> None:
     if not is_plain_ddp(strategy) and not is_instance(strategy, "SingleDeviceStrategy"):
         raise ContextError(
             f"{parts.operation}: {type(strategy).__name__} is not supported, because it takes the"
-            ' parts for replicas; pass strategy="ddp"'
+            ' parts for replicas; pass strategy="ddp", or store the parts as DTensors under'
+            " ModelParallelStrategy and read them with collectives.nn.local_shard instead"
         )
 
 

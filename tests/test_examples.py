@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.docs import ROOT, run_command
+from tests.support.releases import needs_model_parallel
 
 NOTEBOOK = ROOT / "examples" / "tour.ipynb"
 
@@ -52,6 +53,7 @@ def test_make_examples_runs_every_script() -> None:
         "forces.py",
         "forces.py --devices 3",
         "experts.py",
+        pytest.param("experts_fsdp.py", marks=needs_model_parallel),
         "classes.py",
         "diloco.py",
         "gossip.py",

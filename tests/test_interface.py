@@ -46,7 +46,9 @@ PUBLIC_NAMES = {
         complete_context find_context find_parts is_all_local is_instance leave_groups needs_ddp
         flatten_loaders override restore start_run unsync_scaler
     """,
-    "collectives.nn": "ClipLoss SigLipLoss gradient_cache ring_attention scan_states zigzag",
+    "collectives.nn": """
+        ClipLoss SigLipLoss gradient_cache local_shard ring_attention scan_states zigzag
+    """,
     "collectives.parallel": """
         ShardedTensor context_parallel distributed_sampler domain_parallel from_local full_tensor
         local_map metric_sync_fn remove_parallelism set_gather_debug_mode shard to_local

@@ -1,14 +1,16 @@
-"""Distributed attention, scans and losses that match their single-process equivalents."""
+"""Distributed attention, scans, losses and shards that match their single-process equivalents."""
 
 from .attention import ring_attention, zigzag
 from .gradient_cache import gradient_cache
 from .losses import ClipLoss, SigLipLoss
 from .scan import scan_states
+from .shards import local_shard
 
 __all__ = [
     "ClipLoss",
     "SigLipLoss",
     "gradient_cache",
+    "local_shard",
     "ring_attention",
     "scan_states",
     "zigzag",

@@ -184,7 +184,8 @@ class Selection:
                 )
             if is_sharded_by_others(inner):
                 problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
-                raise rank_error(exchange, self.operation, problem, "use DDP", kind=ContextError)
+                remedy = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
+                raise rank_error(exchange, self.operation, problem, remedy, kind=ContextError)
 
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
         """Raise if a DDP wrapper treats the local tensors as replicas."""
