@@ -98,7 +98,7 @@ def train_in_one_process(epochs: int) -> MixtureOfExperts:
         sampler.set_epoch(epoch)
         for batch in DataLoader(TRAIN_SET, BATCH_SIZE, sampler=sampler):
             optimizer.zero_grad()
-            model.training_step(batch).backward()  # type: ignore[no-untyped-call]
+            model.training_step(batch).backward()
             clip_grad_norm_(model.parameters(), MAX_NORM)
             optimizer.step()
     return model

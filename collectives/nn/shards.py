@@ -68,5 +68,5 @@ def local_shard(parameter: Tensor) -> Tensor:
     local = sharded.redistribute(mesh, placements).to_local(grad_placements=grad_placements)
     if local.requires_grad and torch.is_grad_enabled():
         size = mesh.size()
-        local.register_hook(lambda grad: None if grad is None else grad / size)  # type: ignore[no-untyped-call]
+        local.register_hook(lambda grad: None if grad is None else grad / size)
     return local

@@ -10,10 +10,12 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from torch import Tensor, nn
 from torch.distributed import tensor as dtensor
+from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_saver import save
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
@@ -29,7 +31,7 @@ from tests.support import accelerator
 from tests.support.parts import adam, assert_same, linear, make_trainer, random
 from tests.support.releases import needs_model_parallel
 
-# torch 2.8 raises this inside dcp.save.
+# torch 2.8 raises this when it saves a distributed checkpoint.
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")
 
 AXES = ("data", "expert")
@@ -87,7 +89,7 @@ def one_process(batches: Iterable[Tensor]) -> dict[str, Tensor]:
     """Return the weights after one clipped step for each batch."""
     trunk = linear(0)
     experts = nn.Parameter(EXPERTS.clone())
-    parameters = {"experts": experts, **dict(trunk.named_parameters("trunk"))}
+    parameters: dict[str, Tensor] = {"experts": experts, **dict(trunk.named_parameters("trunk"))}
     optimizer = adam(parameters.values())
     for batch in batches:
         optimizer.zero_grad()
@@ -257,7 +259,7 @@ def test_missing_shard_file_is_named_on_all_ranks(rank: int, tmp_path: Path) -> 
     if rank == 0:
         (path / "__1_0.distcp").unlink()
     dist.barrier()
-    with pytest.raises(dcp.api.CheckpointException, match=r"No such file.*__1_0\.distcp"):
+    with pytest.raises(CheckpointException, match=r"No such file.*__1_0\.distcp"):
         fit(1, path, max_epochs=2)
 
 
@@ -295,7 +297,7 @@ def test_plain_loop_resumes_on_another_mesh(tmp_path: Path) -> None:
         optimizer = adam(model.parameters())
         if epoch:
             weights, moments = get_state_dict(model, optimizer)
-            dcp.load({"model": weights, "optimizer": moments}, checkpoint_id=tmp_path / "0")
+            load({"model": weights, "optimizer": moments}, checkpoint_id=tmp_path / "0")
             set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
         for batch in own_batches():
             optimizer.zero_grad()
@@ -306,5 +308,5 @@ def test_plain_loop_resumes_on_another_mesh(tmp_path: Path) -> None:
             nn.utils.clip_grads_with_norm_(model.parameters(), CLIP, norm.full_tensor())
             optimizer.step()
         weights, moments = get_state_dict(model, optimizer)
-        dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=tmp_path / str(epoch))
-    assert_same(full_weights(model), one_process([*BATCHES] * 2))
+        save({"model": weights, "optimizer": moments}, checkpoint_id=tmp_path / str(epoch))
+        assert_same(full_weights(model), one_process([*BATCHES] * (epoch + 1)))
