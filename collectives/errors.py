@@ -56,7 +56,7 @@ class ArgumentError(CollectivesError, ValueError):
 
 
 class CheckpointError(CollectivesError, RuntimeError):
-    """A checkpoint with rank-local parts is incomplete, or does not fit the ranks of this run."""
+    """A checkpoint with rank-local parts could not be saved, or does not fit this run."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):

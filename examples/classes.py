@@ -40,12 +40,13 @@ class Classifier(L.LightningModule):
         self.encoder = make_encoder()
         self.exchange = Exchange(Ring, LightningAdapter(self))
         # DDP averages the encoder as usual, and leaves each rank its own classes and their rows.
-        rank_local(self, self.exchange, "classes", "head", samples="split")
+        # With dims=, a checkpoint has the whole head, and loads on any number of ranks.
+        rank_local(self, self.exchange, "classes", "head", samples="split", dims={"head": 0})
 
     def configure_model(self) -> None:
         if not hasattr(self, "head"):  # Lightning calls this hook again before testing.
-            shards = torch.arange(NUM_CLASSES).tensor_split(self.trainer.world_size)
-            self.classes = nn.Buffer(shards[self.global_rank], persistent=False)
+            shards = torch.arange(NUM_CLASSES).tensor_split(self.exchange.size)
+            self.classes = nn.Buffer(shards[self.exchange.rank], persistent=False)
             self.head = nn.Parameter(torch.zeros(len(self.classes), WIDTH))
 
     def forward(self, pixels: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:

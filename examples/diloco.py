@@ -30,7 +30,7 @@ BATCH_SIZE = 30  # Per rank.
 STEPS_PER_ROUND = 10
 INNER_RATE = 0.01
 OUTER_RATE = 0.7
-CHECKPOINT = "diloco.ckpt"  # A directory with one file per rank.
+CHECKPOINT = "diloco.ckpt"
 
 
 def make_model(seed: int) -> nn.Module:

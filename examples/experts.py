@@ -1,8 +1,8 @@
 """Train a mixture of experts on a 2 x 2 mesh, and resume it from a checkpoint.
 
 Each of the two experts lives on two data-parallel ranks. A router picks one expert for each
-handwritten digit, and ``all_to_all`` takes the digit there and back. The script checks the final
-checkpoint against a single process that was never interrupted.
+handwritten digit, and ``all_to_all`` takes the digit there and back. The checkpoint is one ordinary
+file, which the script checks against a single process that was never interrupted.
 
     python examples/experts.py --accelerator cpu
 """
@@ -14,11 +14,11 @@ import torch
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh, rank_local, read_checkpoint
+from collectives import Exchange, Mesh, rank_local
 
 PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
 TRAIN_SET = TensorDataset(PIXELS[:1440] / 16, LABELS[:1440])
@@ -28,7 +28,7 @@ MESH = Mesh((2, NUM_EXPERTS), axes=("data", "expert"))
 BATCH_SIZE = 30  # Per rank.
 LEARNING_RATE = 0.01
 MAX_NORM = 0.5
-CHECKPOINT = "experts.ckpt"  # A directory with one file per rank.
+CHECKPOINT = "experts.ckpt"
 
 
 def make_shared() -> nn.ModuleDict:
@@ -46,14 +46,15 @@ class MixtureOfExperts(L.LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.shared = make_shared()
+        self.experts = nn.ModuleDict()
         self.exchange = Exchange(MESH, LightningAdapter(self))
-        # The expert differs along this axis, and is averaged like any weight along the other one.
-        rank_local(self, self.exchange, "expert", samples="split", axis="expert")
+        # The experts differ along this axis, and are averaged like any weight along the other one.
+        rank_local(self, self.exchange, "experts", samples="split", axis="expert")
 
-    def setup(self, stage: str) -> None:  # noqa: ARG002
-        if not hasattr(self, "expert"):  # Lightning calls this hook again before testing.
+    def configure_model(self) -> None:
+        if not self.experts:  # Lightning calls this hook again before testing.
             _, index = MESH.coords(self.global_rank)
-            self.expert = make_expert(index)
+            self.experts[str(index)] = make_expert(index)  # The checkpoint has both names.
 
     def forward(self, pixels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the logits, the router's probabilities, and each expert's share of all tokens."""
@@ -64,7 +65,8 @@ class MixtureOfExperts(L.LightningModule):
         counts = choices.bincount(minlength=NUM_EXPERTS)
         received_counts = self.exchange.all_to_all(counts, axis="expert")
         received = self.exchange.all_to_all(tokens[order], axis="expert", sizes=counts.tolist())
-        outputs = self.expert(received)
+        (expert,) = self.experts.values()
+        outputs = expert(received)
         returned = self.exchange.all_to_all(outputs, axis="expert", sizes=received_counts.tolist())
         logits = gates[:, None] * returned[order.argsort()]
         shares = self.exchange.all_reduce(counts.to(tokens.dtype) / len(tokens), "mean")
@@ -88,11 +90,11 @@ class MixtureOfExperts(L.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=LEARNING_RATE)
 
 
-def train_in_one_process(epochs: int) -> list[Tensor]:
-    """Return the shared weights followed by an expert's weights, for each expert."""
+def train_in_one_process(epochs: int) -> dict[str, Tensor]:
+    """Return the state dict of a model with all experts."""
     shared = make_shared()
-    experts = [make_expert(index) for index in range(NUM_EXPERTS)]
-    model = nn.ModuleList([shared, *experts])
+    experts = nn.ModuleList(make_expert(index) for index in range(NUM_EXPERTS))
+    model = nn.ModuleDict({"shared": shared, "experts": experts})
     optimizer = torch.optim.Adam(model.parameters(), lr=LEARNING_RATE)
     sampler = DistributedSampler[int](TRAIN_SET, num_replicas=1, rank=0)  # The Trainer's order.
     for epoch in range(epochs):
@@ -109,7 +111,7 @@ def train_in_one_process(epochs: int) -> list[Tensor]:
             loss.backward()
             clip_grad_norm_(model.parameters(), MAX_NORM)
             optimizer.step()
-    return [parameters_to_vector([*shared.parameters(), *one.parameters()]) for one in experts]
+    return model.state_dict()
 
 
 def main() -> None:
@@ -139,12 +141,8 @@ def main() -> None:
         return
 
     expected = train_in_one_process(args.epochs)
-    differences = []
-    for rank, checkpoint in enumerate(read_checkpoint(CHECKPOINT)):
-        _, index = MESH.coords(rank)
-        weights = parameters_to_vector(checkpoint["state_dict"].values()).cpu()
-        differences.append(weights - expected[index])
-    difference = torch.cat(differences).abs().max()
+    saved = torch.load(CHECKPOINT, map_location="cpu")["state_dict"]
+    difference = max((saved[name] - x).abs().max().item() for name, x in expected.items())
     print(f"largest difference from one process: {difference:.1e}")
     assert difference < 1e-9
 

@@ -98,7 +98,7 @@ def mark(model: Any, kind: str) -> LocalParts:
 class Mixture(pl.LightningModule):
     """Five experts between two shared layers, as "slices" of a tensor or under global "names"."""
 
-    def __init__(self, kind: str, layout: tuple[int, int] = (1, 1), experts: int = 5) -> None:
+    def __init__(self, kind: str, layout: tuple[int, int] = (1, 1), experts: int = 5) -> None:  # noqa: ARG002
         super().__init__()
         self.save_hyperparameters("kind", "experts")  # The second is also the name of a tensor.
         self.kind = kind
@@ -357,21 +357,24 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: Path) -> None:
-    def load(job: Any) -> Module:
+    def save(job: Any) -> None:
         trainer = make_trainer()
         trainer.fit(Module(job), loader(rank))
         trainer.save_checkpoint(path)
+
+    def load(job: Any) -> Module:
         return Module.load_from_checkpoint(path, job=job, part=(0, 2), strict=False)
 
     path = tmp_path / "last.ckpt"
+    save(JOBS["gossip"])
     with pytest.warns(UserWarning, match="2 independent replicas, of which the first is loaded"):
         replica = load(JOBS["gossip"])
     assert_same(replica.state_dict(), Reference(JOBS["gossip"], 2).fit().state(0))
-    dist.barrier()
+    save(EXPERTS)
     with pytest.raises(CheckpointError, match=r"a different expert\.0\.weight for each of 2 parts"):
         load(EXPERTS)
     unmarked = Module(EXPERTS, marked=False, part=(1, 2))
-    with pytest.raises(RuntimeError, match="expected torch.Tensor"):
+    with pytest.raises(RuntimeError, match=r"expected torch\.Tensor"):
         unmarked.load_state_dict(torch.load(path)["state_dict"], strict=False)
     second = Module(EXPERTS, part=(1, 2))
     second.load_state_dict(read_checkpoint(path)[1]["state_dict"])
@@ -405,7 +408,13 @@ SLICED = {"dims": {"bias": 0}}
     [
         ({}, 3, {}, "a different bias for each of 2 parts, but this run has 3"),
         ({}, 1, {}, "a different bias for each of 2 parts, but this run has 1"),
-        ({}, 2, {"name": "weight"}, "a different bias for each of 2 parts, but this model shares"),
+        ({}, 2, {"name": "weight", "dims": {"weight": 0}}, "add up to 2 in dim 0"),
+        (
+            {"name": "weight"},
+            2,
+            {},
+            "a different weight for each of 2 parts, but this model shares",
+        ),
         (SLICED, 3, SLICED, r"bias has the shape \(2,\) in the checkpoint, .* add up to 3"),
         (SLICED, 2, {"rows": 2}, "the checkpoint has one bias, but 2 parts of this model do"),
     ],
@@ -448,7 +457,7 @@ def test_wrong_dims_are_refused_before_training(dims: dict[str, int], message: s
 
 
 def test_other_state_returns_to_its_rank(tmp_path: Path) -> None:
-    """The ranks differ in their optimizers, their learning rates and their positions in the data."""
+    """The ranks differ in their optimizers, their learning rates and their place in the data."""
     path = tmp_path / "last.ckpt"
 
     def build(adapter: Any) -> tuple[LocalParts, dict[str, Any]]:
