@@ -226,7 +226,7 @@ def test_requeue_signal_in_an_exchange(
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
     check_while_peers_wait(check_requeue, REQUEUE, tmp_path)
     assert (tmp_path / "0" / "hpc_ckpt_1.ckpt").is_file()
-    assert (tmp_path / "1" / "hpc_ckpt_1.ckpt").is_dir()
+    assert (tmp_path / "1" / "hpc_ckpt_1.ckpt").is_file()
     assert requeues.read_text().splitlines() == [f"requeue {JOB_ID}"] * 4
 
 
@@ -547,7 +547,7 @@ def test_signals_after_the_last_meeting_are_served(tmp_path: Path, requeues: Pat
     fit_under_slurm(model, tmp_path)
     assert model.trainer.received_sigterm
     assert calls == [SIGTERM]
-    assert (tmp_path / "hpc_ckpt_1.ckpt").is_dir()
+    assert (tmp_path / "hpc_ckpt_1.ckpt").is_file()
     assert requeues.exists()
 
 

@@ -378,9 +378,7 @@ def test_overflow_skips_the_step_on_all_ranks(rank: int, world_size: int, tmp_pa
         assert_same(module.state_dict(), expected.fit().state(rank))
         assert scaler.get_scale() == 2.0
         trainer.save_checkpoint(tmp_path / "half.ckpt")
-        assert (
-            read_checkpoint(tmp_path / "half.ckpt")[rank][MixedPrecision.__name__]["scale"] == 2.0
-        )
+        assert torch.load(tmp_path / "half.ckpt")[MixedPrecision.__name__]["scale"] == 2.0
 
 
 class Manual(Module):

@@ -100,11 +100,11 @@ def test_remedies(rank: int) -> None:
 def test_a_resumed_run_is_checked(rank: int, tmp_path: Path) -> None:
     trainer = make_trainer()
     trainer.fit(WithSampler(rank, "same"))
-    trainer.save_checkpoint(tmp_path)
-    make_trainer(max_epochs=2).fit(WithSampler(rank, "same"), ckpt_path=tmp_path)
+    trainer.save_checkpoint(tmp_path / "a")
+    make_trainer(max_epochs=2).fit(WithSampler(rank, "same"), ckpt_path=tmp_path / "a")
     trainer = make_trainer(max_epochs=2, use_distributed_sampler=True)
     with pytest.raises(ExchangeMismatch, match=DIFFERENT):
-        trainer.fit(TensorParallel(rank, "same"), DataLoader(DATA, 2), ckpt_path=tmp_path)
+        trainer.fit(TensorParallel(rank, "same"), DataLoader(DATA, 2), ckpt_path=tmp_path / "a")
 
 
 class EpochStream:
