@@ -109,7 +109,7 @@ def _unless_broken(
 
 def _check_averages(trainer: Any, parts: LocalParts) -> None:
     """Raise if a callback has copied the module before it was complete, to average its weights."""
-    for callback in trainer.callbacks:
+    for callback in trainer.callbacks if trainer.state.fn == "fit" else ():
         average = internals.averaged_model(callback)
         if isinstance(average, AveragedModel):
             average = average.module
@@ -132,8 +132,7 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
         # Lightning 2.1 converts them only afterward, when the parts could no longer refuse that.
         internals.convert_batch_norms(strategy)
         parts.prepare()
-        if parts.module.trainer.state.fn == "fit":
-            _check_averages(parts.module.trainer, parts)
+        _check_averages(strategy.lightning_module.trainer, parts)
     scaler = getattr(strategy.precision_plugin, "scaler", None)
     if scaler is None:
         return

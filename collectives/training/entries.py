@@ -72,7 +72,7 @@ class Catalog:
         tensors = selection.tensors()
         self._own = {*module.state_dict(), *dict(module.named_parameters())}
         dims = selection.find_dims()
-        report = []
+        report: list[tuple[str, int | None, list[int]]] = []
         for name in sorted(self._own):
             if name in dims:
                 report.append((name, dims[name], list(tensors[name].shape)))

@@ -285,7 +285,7 @@ def test_embedding_table_resumes_on_other_ranks(
 
     def program(adapter: Any) -> None:
         own = table.tensor_split(adapter.size, dim)[adapter.rank].clone()
-        layer = nn.Embedding.from_pretrained(own, freeze=False)  # type: ignore[no-untyped-call]
+        layer = nn.Embedding.from_pretrained(own, freeze=False)
         exchange = Exchange(Ring, adapter)
         parts = rank_local(layer, exchange, "weight", samples="split", dims={"weight": dim})
         state = {"table": layer, "optimizer": OPTIMIZERS[name](layer.parameters())}
@@ -294,7 +294,7 @@ def test_embedding_table_resumes_on_other_ranks(
         step(*state.values())
         parts.save(tmp_path / "last.ckpt", state)
 
-    expected = nn.Embedding.from_pretrained(table.clone(), freeze=False)  # type: ignore[no-untyped-call]
+    expected = nn.Embedding.from_pretrained(table.clone(), freeze=False)
     optimizer = OPTIMIZERS[name](expected.parameters())
     for size in (2, 3, 5, 4):
         simulate(size, program)
@@ -400,7 +400,7 @@ def saved_biases(path: Path | str) -> list[float]:
     return [checkpoint["model"]["bias"].item() for checkpoint in read_checkpoint(path)]
 
 
-SLICED = {"dims": {"bias": 0}}
+SLICED: Any = {"dims": {"bias": 0}}
 
 
 @pytest.mark.parametrize(
@@ -410,7 +410,7 @@ SLICED = {"dims": {"bias": 0}}
         ({}, 1, {}, "a different bias for each of 2 parts, but this run has 1"),
         ({}, 2, {"name": "weight", "dims": {"weight": 0}}, "add up to 2 in dim 0"),
         (
-            {"name": "weight"},
+            {"name": "*"},
             2,
             {},
             "a different weight for each of 2 parts, but this model shares",
