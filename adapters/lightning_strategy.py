@@ -170,6 +170,7 @@ def _save_checkpoint(
     write = _writer(strategy, storage_options)
     state = {
         "state_dict": module,
+        "current_model_state": module,  # WeightAveraging adds this.
         "optimizer_states": strategy.optimizers,
         "hyper_parameters": None,
     }

@@ -13,6 +13,7 @@ import warnings
 import zlib
 from contextlib import suppress
 from functools import partial, reduce
+from itertools import repeat
 from operator import getitem
 from typing import TYPE_CHECKING, Any
 
@@ -28,21 +29,21 @@ from ..errors import CheckpointError
 from ..utils.records import PathText
 from ..utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from .agreement import gather_json, run_on_all_ranks
-from .entries import ABSENT, PARAMS, is_by_part
-from .origin import without_origin
+from .entries import ABSENT, PARAMS, WHOLE_MODEL, is_by_part
+from .origin import SLICES, without_origin
 
 if TYPE_CHECKING:
     import os
     from collections.abc import Iterator, Mapping
 
     from ..exchange import Exchange
-    from .entries import Catalog, Location
+    from .entries import Catalog, Location, Scope
 
     Checkpoint = dict[str, Any]
     Path = str | os.PathLike[str]
-    # For a key of a checkpoint, the prefix of the submodule that it holds, or None if it holds
-    # something other than the model. Keys that are not listed are searched for the model's names.
-    Scopes = Mapping[str, str | None]
+    # The keys of a checkpoint that are known to hold the model's weights or its optimizers' state,
+    # or with an empty scope, not to. The others are searched for the names of the model.
+    Scopes = Mapping[str, Scope]
 
 _SAVE = "save_checkpoint"
 _BY_RANK = "by_rank"
@@ -50,11 +51,11 @@ _CHUNK_BYTES = 8 << 20
 
 
 def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
-    """Return a checkpoint once for each part, with that part's version of what is stored by part.
+    """Return a checkpoint once for each part, with that part's weights and other state.
 
     A checkpoint is an ordinary file, so you need this function only for independent replicas, and
     for local tensors that have equal names and no ``dims``. It needs no process group. The tensors
-    are on the CPU, and all other entries are the same objects in all results.
+    are on the CPU, and those that are stored once are the same objects in all results.
 
     Args:
         path: What ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
@@ -78,21 +79,31 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         [0.0, 1.0]
     """
     whole = read_file(path, weights_only=weights_only)
-    whole.pop(_BY_RANK, None)
+    rests = dict(reversed(whole.pop(_BY_RANK, [])))  # Of its copies, the first stands for a part.
     counts = [x["parts"] for x in pytree.tree_leaves(whole, is_by_part) if is_by_part(x)]
-    return [_version_of_part(whole, part) for part in range(max(counts, default=1))]
+    checkpoints = []
+    for part in range(max(counts, default=1)):
+        rest = rests.get(part, {})
+        own = {key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()}
+        checkpoints.append(_version_of_part(whole, part, own))
+    return checkpoints
 
 
-def _version_of_part(tree: Any, part: int) -> Any:
+def _version_of_part(tree: Any, part: int, own: Any = ABSENT) -> Any:
+    """Return a part's version of a tree. What it has saved by itself, ``own``, takes precedence."""
     if is_by_part(tree):
         return tree["by_part"].get(part, ABSENT)
-    if type(tree) is list:
+    if type(tree) is list and type(own) is not list:
         return [_version_of_part(x, part) for x in tree]
+    if type(tree) is list:
+        return list(map(_version_of_part, tree, repeat(part), own)) + own[len(tree) :]
     if not isinstance(tree, dict):
-        return tree
+        return tree if own is ABSENT else own
+    own = own if isinstance(own, dict) else {}
     version = tree.copy()
+    version.update(own)
     for key, value in tree.items():
-        version[key] = _version_of_part(value, part)
+        version[key] = _version_of_part(value, part, own.get(key, ABSENT))
         if version[key] is ABSENT:
             del version[key]
     return version
@@ -127,8 +138,6 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
 def agree_on_path(exchange: Exchange, path: Path) -> str:
     """Return the path of rank 0 if it exists here, since a name may contain a rank's own metric."""
     first: str = gather_json(exchange, "load_checkpoint", str(path), PathText)[0]
-    if first == str(path):
-        return first
     filesystem, plain_path = url_to_fs(first)
     return first if filesystem.exists(plain_path) else str(path)
 
@@ -148,9 +157,9 @@ def gather_whole(
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
     contribution = _Contribution(catalog, checkpoint, scopes)
     is_first = exchange.rank == 0
-    summary = together(contribution.summarize if is_first else lambda: ([], []))
-    locations, digests = gather_json(exchange, _SAVE, summary, tuple[list[str], list[str]])[0]
-    own = together(partial(contribution.select, set(locations), set(digests), is_first=is_first))
+    summary = together(contribution.summarize if is_first else list)
+    of_first = set(gather_json(exchange, _SAVE, summary, list[str])[0])
+    own = together(partial(contribution.select, of_first, is_first=is_first))
 
     outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), own)
     message = together(partial(_serialize, outline))
@@ -185,42 +194,45 @@ class _Contribution:
         self._checkpoint = dict(checkpoint)
         self._metadata = {}  # The versions of the modules, which a state dict has as an attribute.
         for key, value in checkpoint.items():
-            if scopes.get(key, "") is not None and state_dict_metadata(value):
+            if scopes.get(key, WHOLE_MODEL) and state_dict_metadata(value):
                 self._metadata[key] = without_origin(state_dict_metadata(value))
                 self._checkpoint[key] = dict(value)
 
-    def summarize(self) -> tuple[list[str], list[str]]:
-        """On rank 0, return the locations of the entries and dicts, and digests of the rest."""
-        locations = []
+    def summarize(self) -> list[str]:
+        """On rank 0, return a line for each entry, each dict, and each value of the rest."""
+        lines = []
 
-        def remove(at: Location, *_: object) -> Any:
-            locations.append(at)
+        def remove(at: Location, _name: str, value: Any) -> Any:
+            lines.append(self._describe(at, value))
             return ABSENT
 
         rest = _map(self._catalog, remove, self._checkpoint, self._scopes)
-        locations += _find_dicts(rest, ())
-        digests = [_digest(key, _serialize(value)) for key, value in rest.items()]
-        return list(map(repr, locations)), digests
+        lines += map(repr, _find_dicts(rest, ()))
+        return lines + [_digest(key, _serialize(value)) for key, value in rest.items()]
 
-    def select(self, locations: set[str], digests: set[str], *, is_first: bool) -> dict[str, Any]:
+    def _describe(self, at: Location, value: Any) -> str:
+        """Describe an entry. In an unknown place, even a shared tensor's may differ by rank."""
+        return repr(at) if at[0] in self._scopes else _digest(repr(at), _serialize(value))
+
+    def select(self, of_first: set[str], *, is_first: bool) -> dict[str, Any]:
         """Return what this rank adds to the file, given the summary of rank 0."""
         catalog = self._catalog
         entries = {}
 
         def take(at: Location, name: str, value: Any) -> Any:
             is_local = name == PARAMS or name in catalog.holders
-            if is_local and repr(at[:-1]) in locations:
-                if catalog.place.copies.position == 0:
-                    entries[at] = (name, value)
-                return ABSENT
             # An entry stays in the rest if it is in an optimizer that rank 0 does not have.
-            return ABSENT if repr(at) in locations else value
+            if not is_local or repr(at[:-1]) not in of_first:
+                return ABSENT if self._describe(at, value) in of_first else value
+            if catalog.place.copies.position == 0:
+                entries[at] = (name, value)
+            return ABSENT
 
         rest = _map(catalog, take, self._checkpoint, self._scopes)
         differing = {}
         for key, value in {} if is_first else rest.items():
             serialized = _serialize(value)
-            if _digest(key, serialized) not in digests:
+            if _digest(key, serialized) not in of_first:
                 differing[key] = serialized
         part = catalog.place.part
         return {"part": part, "entries": entries, "rest": differing, "metadata": self._metadata}
@@ -233,14 +245,15 @@ class _Contribution:
             for at, (name, value) in other["entries"].items():
                 parts.setdefault((at, name), {})[other["part"]] = value
         for (at, name), by_part in parts.items():
-            _put(whole, at, self._catalog.merge(name, by_part))
-        for key in self._metadata:
+            _container(whole, at)[at[-1]] = self._catalog.merge(name, by_part)
+        for key in {at[0] for at, _ in parts if len(at) == 2} | self._metadata.keys():
             merged = {}
             for other in by_rank:
                 merged.update(other["metadata"].get(key, {}))
+            merged[""] = {**merged.get("", {}), SLICES: self._catalog.slice_sizes()}
             whole[key] = with_metadata(whole[key], merged)
         if any(other["rest"] for other in by_rank):
-            whole[_BY_RANK] = [other["rest"] for other in by_rank]
+            whole[_BY_RANK] = [(other["part"], other["rest"]) for other in by_rank]
         return whole
 
 
@@ -304,19 +317,19 @@ def select_own(
         return own
     if len(by_rank) != exchange.size:
         if exchange.rank == 0:
-            keys = sorted({key for rest in by_rank for key in rest})
+            keys = sorted({key for _, rest in by_rank for key in rest})
             warnings.warn(
                 f"load_checkpoint: {keys} differed between the {len(by_rank)} ranks that saved this"
                 f" checkpoint, but this run has {exchange.size}, so all get those of rank 0",
                 stacklevel=1,
             )
         return own
-    rest = by_rank[exchange.rank]
+    _, rest = by_rank[exchange.rank]
     own.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
     for at, value in entries.items():
         if at[0] in rest and value is not ABSENT:
             with suppress(LookupError):  # This rank may lack an optimizer that rank 0 has.
-                _put(own, at, value)
+                _container(own, at).setdefault(at[-1], value)
     return own
 
 
@@ -327,14 +340,14 @@ def _map(catalog: Catalog, function: Any, checkpoint: Checkpoint, scopes: Scopes
     """Apply :meth:`Catalog.map_entries` to those values of a checkpoint that may have entries."""
     mapped = dict(checkpoint)
     for key, value in checkpoint.items():
-        prefix = scopes.get(key, "")
-        if prefix is not None and key != _BY_RANK:
-            mapped[key] = catalog.map_entries(function, value, (key,), prefix)
+        scope = scopes.get(key, WHOLE_MODEL)
+        if scope and key != _BY_RANK:
+            mapped[key] = catalog.map_entries(function, value, (key,), scope)
     return mapped
 
 
-def _put(checkpoint: Checkpoint, at: Location, value: object) -> None:
-    reduce(getitem, at[:-1], checkpoint)[at[-1]] = value
+def _container(checkpoint: Checkpoint, at: Location) -> Any:
+    return reduce(getitem, at[:-1], checkpoint)
 
 
 def _serialize(value: object) -> Tensor:

@@ -19,16 +19,19 @@ saved under their names, as ``torch.distributed.checkpoint`` does.
 from __future__ import annotations
 
 import copy
+import itertools
 import re
 import warnings
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..errors import CheckpointError
 from ..utils.reporting import rank_error
+from ..utils.torch_internals import state_dict_metadata, with_metadata
 from .agreement import gather_json
+from .origin import without_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -40,6 +43,9 @@ if TYPE_CHECKING:
     from .selection import Selection
 
 Location = tuple[Any, ...]  # The keys that lead from a checkpoint to one of its values.
+# The prefixes that turn keys into names: {"": "head."} for a submodule, {"ema.": ""} for a wrapper.
+Scope = dict[str, str]
+WHOLE_MODEL = {"": ""}
 ABSENT: Any = object()
 PARAMS = (
     ""  # This stands for a name in the entry that lists the parameters of an optimizer's group.
@@ -68,15 +74,15 @@ class Catalog:
         self._exchange = exchange
         self._dims: dict[str, int] = {}
 
-        module = selection.module
-        tensors = selection.tensors()
-        self._own = {*module.state_dict(), *dict(module.named_parameters())}
+        # A wrapper, as for activation checkpointing, may hide itself from the keys.
+        self._own = nn.Module.state_dict(selection.module, keep_vars=True)
+        local = {id(x) for x in selection.tensors().values()}
         dims = selection.find_dims()
         report: list[tuple[str, int | None, list[int]]] = []
-        for name in sorted(self._own):
-            if name in dims:
-                report.append((name, dims[name], list(tensors[name].shape)))
-            elif name in tensors or selection.includes(name):
+        for name, x in self._own.items():
+            if id(x) in dims:
+                report.append((name, dims[id(x)], list(x.shape)))
+            elif id(x) in local or selection.includes(name):
                 report.append((name, None, []))
         kind = tuple[int, list[tuple[str, int | None, list[int]]]]
         reports = gather_json(exchange, selection.operation, (self.place.part, report), kind)
@@ -102,10 +108,15 @@ class Catalog:
             raise rank_error(self._exchange, self._selection.operation, problem, remedy)
         return shape[dim]
 
+    def slice_sizes(self) -> dict[str, list[int]]:
+        """Return the size of each part's slice, for the tensors of which all parts have one."""
+        sizes = {name: list(self.holders[name].values()) for name in self._dims}
+        return {name: x for name, x in sizes.items() if len(x) == self.place.parts > 1}
+
     # ---- finding entries -------------------------------------------------------------------------
 
     def map_entries(
-        self, function: Callable[[Location, str, Any], Any], tree: Any, at: Location, prefix: str
+        self, function: Callable[[Location, str, Any], Any], tree: Any, at: Location, scope: Scope
     ) -> Any:
         """Copy the containers of a tree, and replace each entry by ``function(at, name, value)``.
 
@@ -113,32 +124,36 @@ class Catalog:
             function: It returns ``ABSENT`` to remove the entry.
             tree: A part of a checkpoint.
             at: The location of that part.
-            prefix: What the keys lack of the model's names, if they are those of a submodule.
+            scope: How its keys become the names of the model.
         """
         if type(tree) is list:
-            return [self.map_entries(function, x, (*at, i), prefix) for i, x in enumerate(tree)]
+            return [self.map_entries(function, x, (*at, i), scope) for i, x in enumerate(tree)]
         if not isinstance(tree, dict):
             return tree
-        names = self._find_names(tree, at, prefix)
+        names = self._find_names(tree, at, scope)
         mapped = copy.copy(tree)
+        if state_dict_metadata(tree):
+            mapped = with_metadata(tree, without_origin(state_dict_metadata(tree)))
         for key, value in tree.items():
             if key in names:
                 mapped[key] = function((*at, key), names[key], value)
             else:
-                mapped[key] = self.map_entries(function, value, (*at, key), prefix)
+                mapped[key] = self.map_entries(function, value, (*at, key), scope)
             if mapped[key] is ABSENT:
                 del mapped[key]
         return mapped
 
-    def _find_names(self, tree: dict[Any, Any], at: Location, prefix: str) -> dict[Any, str]:
+    def _find_names(self, tree: dict[Any, Any], at: Location, scope: Scope) -> dict[Any, str]:
         """Return the name of each entry of a dict, if it is a state dict or a part of one."""
         if at[-2:-1] == ("param_groups",):
             is_named = all(isinstance(name, str) for name in tree.get("params", [0]))
             return {"params": PARAMS} if is_named else {}
         names = {}
-        for key in tree:
-            for name in (prefix + _WRAPPERS.sub("", str(key)), f"{prefix}{key}"):
-                if name in self._own or name in self.holders:
+        for key, (old, new) in itertools.product(tree, scope.items()):
+            for text in (_WRAPPERS.sub("", str(key)), str(key)):
+                prefix = _WRAPPERS.sub("", old)
+                name = new + text.removeprefix(prefix)
+                if text.startswith(prefix) and (name in self._own or name in self.holders):
                     names[key] = name
         # An option may happen to have the name of a tensor.
         is_state = any(isinstance(tree[key], Tensor | dict) for key in names)
@@ -154,24 +169,27 @@ class Catalog:
         is_usual = isinstance(saved, dict) and saved.keys() >= {"state", "param_groups"}
         if not is_usual or len(saved["param_groups"]) != len(groups):
             return saved
-        names = {x: name for name, x in self._selection.module.named_parameters()}
-        others = [x for group in groups for x in group["params"] if x not in names]
-        names.update({x: f"#{index}" for index, x in enumerate(others)})
+        names = {id(x): name for name, x in reversed(self._own.items())}
+        others = [x for group in groups for x in group["params"] if id(x) not in names]
+        names.update({id(x): f"#{index}" for index, x in enumerate(others)})
+        known = {*self._own, *names.values()}
 
         state = dict(saved["state"])
         named_groups = []
         for group, saved_group in zip(groups, saved["param_groups"], strict=True):
-            own = [names[x] for x in group["params"]]
-            keys = saved_group["params"]
-            if not all(isinstance(key, str) for key in keys):
-                if len(keys) != len(own):
-                    return saved
-                for key, name in zip(keys, own, strict=True):
-                    if key in state:
-                        state[name] = self._cut(name, state.pop(key))
+            own = [names[id(x)] for x in group["params"]]
+            # Numbers, and names that have changed, are matched by their positions.
+            keys = dict.fromkeys(saved_group["params"])
+            unknown = [key for key in keys if key not in known and not str(key).startswith("#")]
+            missing = [name for name in own if name not in keys]
+            if unknown and len(unknown) != len(missing):
+                return saved
+            for key, name in zip(unknown, missing, strict=False):
+                if key in state:
+                    state[name] = self._cut(name, state.pop(key))
             options = {key: x for key, x in saved_group.items() if key != "param_names"}
             named_groups.append({**options, "params": own})
-        for name in self._own.difference(*[group["params"] for group in named_groups]):
+        for name in known.difference(*[group["params"] for group in named_groups]):
             state.pop(name, None)  # Another rank has this parameter in this optimizer.
         return {**saved, "state": state, "param_groups": named_groups}
 
@@ -179,9 +197,9 @@ class Catalog:
 
     def merge(self, name: str, by_part: Mapping[int, Any]) -> Any:
         """Return the entry of the file. The tensors of parts other than 0 may still be unfilled."""
-        first, *others = by_part.values()
+        first, *_ = by_part.values()
         if name == PARAMS:
-            return _merge_orders(first, *others)
+            return _merge_orders(list(by_part.values()))
         if self.place.parts == 1:
             return first
         if not self._selection.independent:
@@ -259,10 +277,10 @@ class Catalog:
 
     def _cut(self, name: str, value: Any) -> Any:
         """Undo :meth:`_join_slices`, also for other sizes than those that were joined."""
-        if name not in self._dims:
-            return value
         if is_by_part(value):
             return self._take_part(name, value)
+        if name not in self._dims:
+            return value
         if isinstance(value, dict):
             return {key: self._cut(name, x) for key, x in value.items()}
         dim = self._dims[name]
@@ -288,8 +306,8 @@ class Catalog:
 
 
 RENAME = (
-    "resume on as many, or take them from read_checkpoint(path). To save one whole model instead,"
-    " give each part a name of its own, or pass dims= to rank_local if the parts are slices"
+    "resume on as many, or take them from read_checkpoint(path). To get one whole model, give each"
+    " part a name of its own or pass dims= to rank_local, resume on as many ranks, and save again"
 )
 
 
@@ -322,17 +340,28 @@ def _has_rows(x: object, dim: int, size: int) -> bool:
     return is_dense and x.shape[dim : dim + 1] == (size,)  # type: ignore[attr-defined]
 
 
-def _merge_orders(merged: list[str], *others: list[str]) -> list[str]:
-    """Merge lists of names, so that ``a 0 b`` and ``a 1 b`` give ``a 0 1 b``, as in one process."""
-    for names in others:
-        known = set(merged)
-        before: dict[str, list[str]] = {}
-        new: list[str] = []
+def _merge_orders(orders: list[list[str]]) -> list[str]:
+    """Merge lists of names, so that ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
+
+    That is the order of one process, in which a plain optimizer assigns its state.
+    """
+    common = set(orders[0]).intersection(*orders)
+    runs: dict[str | None, list[str]] = {None: []}  # Each common name, and the others after it.
+    for names in orders:
+        previous = None
         for name in names:
-            if name in known:
-                before[name] = new
-                new = []
-            else:
-                new.append(name)
-        merged = [x for name in merged for x in (*before.get(name, ()), name)] + new
-    return merged
+            if name in common:
+                previous = name
+            runs.setdefault(previous, []).append(name)
+    merged = list(dict.fromkeys(itertools.chain(*runs.values())))
+
+    seen: dict[str, int] = {}
+
+    def place_in_tree(name: str) -> list[int]:
+        words = name.split(".")
+        pairs = zip(words, itertools.accumulate(words, "{}.{}".format), strict=True)
+        return [int(word) if word.isdigit() else seen.setdefault(x, len(seen)) for word, x in pairs]
+
+    by_module = sorted(merged, key=place_in_tree)
+    follows_modules = all(names == sorted(names, key=place_in_tree) for names in orders)
+    return by_module if follows_modules else merged

@@ -44,14 +44,14 @@ def compare_batches(batch: object, selection: Selection, place: Place, exchange:
                 "pass sampler=collectives.parallel.distributed_sampler(dataset, exchange,"
                 f" replicate={selection.axis!r}) to every DataLoader, and seed random augmentations"
                 " alike on these ranks. If all ranks of the job need the same batches,"
-                " use_distributed_sampler=False also works"
+                ' use_distributed_sampler=False also works. If they divide a dataset, pass "split"'
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == place.parts:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             remedy = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
         else:
             continue
-        remedy += '. If this is intended, pass samples="own"'
+        remedy += '. For anything else, pass samples="own"'
         raise rank_error(exchange, "rank_local", problem, remedy, kind=ExchangeMismatch)
 
 

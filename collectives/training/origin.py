@@ -5,7 +5,7 @@ The note is in the metadata of the state dict, which ``torch.save`` keeps, and `
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from ..errors import CheckpointError
 from ..utils.reporting import rank_error
@@ -17,13 +17,8 @@ if TYPE_CHECKING:
     from .selection import Place, Selection
 
 NOTE = "rank_local"
-
-
-class Origin(NamedTuple):
-    """Which part some weights are, such as ``Origin(1, 4)`` for the second of four experts."""
-
-    part: int
-    parts: int
+SLICES = "slices"  # In its place, the state dict of a whole model has the sizes of the slices.
+Origin = tuple[int, int]  # For example, (1, 4) stands for the second of four experts.
 
 
 def without_origin(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
@@ -37,13 +32,12 @@ def without_origin(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[
 def check_origin(origin: Origin | None, place: Place, selection: Selection, where: Ranked) -> None:
     """Raise if weights of this origin do not belong on this rank."""
     # Any replica is a whole model.
-    if origin in (None, (place.part, place.parts)) or selection.independent:
+    if origin is None or origin == (place.part, place.parts) or selection.independent:
         return
-    assert origin is not None
     raise rank_error(
         where,
         selection.operation,
-        f"the weights are part {origin.part} of {origin.parts} of a model, but this rank needs"
+        f"the weights are part {origin[0]} of {origin[1]} of a model, but this rank needs"
         f" part {place.part} of {place.parts}",
         "save on all ranks with the Trainer, fabric.save or local_parts.save, and load that file"
         " into a new model. To load these weights anyway, pass dict(state_dict) to load_state_dict",

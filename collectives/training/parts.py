@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
+from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -26,8 +27,8 @@ from .agreement import (
     run_on_all_ranks,
 )
 from .ddp import check_same_tensors, shared_tensors
-from .entries import RENAME, Catalog, describe_parts, first_replica, is_by_part
-from .origin import NOTE, Origin, check_origin
+from .entries import RENAME, WHOLE_MODEL, Catalog, describe_parts, first_replica, is_by_part
+from .origin import NOTE, SLICES, Origin, check_origin
 from .run import Run, start_replicas, total_norm, warn_if_buffers_differ, warn_if_drifted
 from .selection import Selection
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from .checkpoint import Checkpoint, Path, Scopes
+    from .entries import Scope
 
 _ATTRIBUTE = "local_parts"
 # Compiled code can pass only constants to a function that runs while it is traced.
@@ -279,7 +281,10 @@ class LocalParts:
         self._init_sync = init_sync
         self._companion = companion(exchange)
         self._origin: Origin | None = None  # Which part the weights are, once that is known.
-        self._carried = _Carried()
+        self._carried: dict[str, Any] = {}  # After ddp_spawn, the entries of all parts.
+        self._is_returning = (
+            False  # Whether this rank is about to return those to the main process.
+        )
         self._lineage = uuid.uuid4().hex  # Copies of the module keep it, also in other processes.
         self._run: Run | None = None
         self._is_new = True  # Whether the weights have been neither used in a run nor resumed.
@@ -419,9 +424,7 @@ class LocalParts:
         place = selection.find_place(world)
         check_modules = partial(selection.check_modules, world)
         run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
-        carried = dict(self._carried)
-        self._carried.clear()
-        take_part = partial(self._take_part, Catalog(selection, world), carried)
+        take_part = partial(self._take_part, Catalog(selection, world))
         run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
@@ -431,9 +434,7 @@ class LocalParts:
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 start_replicas(selection, world, init_sync=self._init_sync)
-        self._origin = None
-        if place.parts > 1:
-            self._origin = Origin(place.part, place.parts)
+        self._origin = (place.part, place.parts) if place.parts > 1 else None
         self._run = Run(selection, place, self.exchange, world)
         if is_final:
             self._is_new = False
@@ -498,8 +499,11 @@ class LocalParts:
         """
         catalog = Catalog(self._selection, self._companion)
         own = {"": self.module.state_dict()}
-        whole = checkpoints.gather_whole(self._companion, catalog, own, {}).get("", {})
-        self._carried = _Carried({key: x for key, x in whole.items() if key in catalog.holders})
+        whole = checkpoints.gather_whole(self._companion, catalog, own, {"": WHOLE_MODEL}).get(
+            "", {}
+        )
+        self._carried = {key: x for key, x in whole.items() if key in catalog.holders}
+        self._is_returning = True
 
     def end_run(self) -> None:
         """Remove the hooks of the parameters, which may go on to serve another model.
@@ -535,11 +539,17 @@ class LocalParts:
             f" was set up; to train it in your own loop, call {self.operation} on it again"
         )
 
-    def _take_part(self, catalog: Catalog, carried: dict[str, Any]) -> None:
+    def _take_part(self, catalog: Catalog) -> None:
         """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
-        if carried:
-            own = checkpoints.select_own(self._companion, catalog, {"": carried}, {"": ""})
+        if self._carried and catalog.place.parts > 1:
+            whole = {"": self._carried}
+            own = checkpoints.select_own(self._companion, catalog, whole, {"": WHOLE_MODEL})
+            self._carried = {}
             self.module.load_state_dict(own[""], strict=False)
+        elif self._carried and not self.independent:
+            problem = "after ddp_spawn, the main process cannot run the model by itself"
+            remedy = "save a checkpoint, and load it into a new model"
+            raise rank_error(self._companion, self.operation, problem, remedy, kind=CheckpointError)
         else:
             check_origin(self._origin, catalog.place, self._selection, self._companion)
 
@@ -623,9 +633,8 @@ class LocalParts:
         """
         world = self._companion
         scopes = self._find_scopes(state)
-        if any(prefix is not None for prefix in scopes.values()):
+        if any(scopes.values()):
             self._is_new = False  # Even a submodule's checkpoint must survive init_sync.
-            self._carried.clear()
         path = checkpoints.agree_on_path(world, path)
         catalog = Catalog(self._selection, world)
 
@@ -652,88 +661,121 @@ class LocalParts:
             if isinstance(owner, Optimizer):
                 self.check_optimizers([owner])
                 named[key] = catalog.name_parameters(named[key], owner)
-            elif isinstance(owner, list) and any(isinstance(x, Optimizer) for x in owner):
+            elif _optimizers_in(owner):
                 named[key] = list(map(catalog.name_parameters, named[key], owner))
         return named
 
     def _find_scopes(self, state: Mapping[str, Any]) -> Scopes:
         """Tell this model, its submodules and its copies from other modules."""
         prefixes = {inner: f"{name}." for name, inner in self.module.named_modules() if name}
-        scopes: dict[str, str | None] = {}
+        scopes: dict[str, Scope] = {}
         for key, owner in state.items():
-            if owner is None or isinstance(owner, nn.Module):
-                scopes[key] = None
-            for inner in owner.modules() if isinstance(owner, nn.Module) else ():
-                parts = find_parts(inner)
-                if inner in prefixes or (parts is not None and parts._lineage == self._lineage):
-                    scopes[key] = prefixes.get(inner, "")
-                    break
+            if isinstance(owner, nn.Module):
+                scope = scopes[key] = {}
+                for path, inner in owner.named_modules():
+                    parts = find_parts(inner)
+                    is_copy = parts is not None and parts._lineage == self._lineage
+                    if (is_copy or inner in prefixes) and not path.startswith(tuple(scope)):
+                        scope[f"{path}." if path else ""] = prefixes.get(inner, "")
+            elif owner is None:
+                scopes[key] = {}
+            elif _optimizers_in(owner):
+                scopes[key] = WHOLE_MODEL
         return scopes
 
     def _after_state_dict(
         self, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
     ) -> None:
         """Note which part a state dict is, or make it whole after ``ddp_spawn``."""
-        if self._carried:
+        if self._carried and (self._is_returning or not dist.is_initialized()):
             state_dict.update({prefix + key: value for key, value in self._carried.items()})
             metadata[NOTE] = self._lineage
         elif self._origin is not None:
-            metadata[NOTE] = tuple(self._origin)
+            metadata[NOTE] = self._origin
 
-    def _before_load(self, state_dict: dict[str, Any], prefix: str, note: object) -> None:
+    def _before_load(
+        self, state_dict: dict[str, Any], prefix: str, metadata: Mapping[str, Any]
+    ) -> None:
         """Check which part a state dict is, or remember that until the rank is known."""
         if self._run is not None:
             self._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
+        note = metadata.get(NOTE)
         if note is not None:
             self._is_new = False
         if note == self._lineage:
             self._carry(state_dict, prefix)
             return
-        for key, value in list(state_dict.items()):
-            if not is_by_part(value):
-                continue
-            if not self.independent:
-                raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
-            state_dict[key] = first_replica(value)
-
-        origin = Origin(*note) if isinstance(note, tuple) else None
+        self._divide(state_dict, prefix, metadata.get(SLICES))
+        origin = note if isinstance(note, tuple) else None
         local_keys = [key for key in self.module.state_dict() if self._selection.includes(key)]
         is_loaded = [prefix + key in state_dict for key in local_keys]
         if not any(is_loaded):
             return
-        self._carried = _Carried()
+        self._carried = {}
         if self._run is not None:
             check_origin(origin, self._run.place, self._selection, self._companion)
         elif origin is not None or all(is_loaded):
             self._origin = origin
 
+    def _divide(
+        self, state_dict: dict[str, Any], prefix: str, slices: dict[str, list[int]] | None
+    ) -> None:
+        """Reduce the whole model of a checkpoint to this rank's part, as it was saved.
+
+        This is for ``load_from_checkpoint``, which any number of ranks may call.
+        """
+        if slices is None and not any(map(is_by_part, state_dict.values())):
+            return
+        part, parts = 0, 1
+        if dist.is_initialized():  # A launcher may have started ranks that have yet to meet.
+            part, parts, _ = self._selection.find_place(self._companion)
+        own = nn.Module.state_dict(self.module, keep_vars=True)
+        dims = self._selection.find_dims()
+        for key, value in list(state_dict.items()):
+            name = key.removeprefix(prefix)
+            sizes = (slices or {}).get(name, [])
+            if name not in own and parts > 1 and self._selection.includes(name):
+                del state_dict[key]
+            elif is_by_part(value) and value["parts"] == parts:
+                state_dict[key] = value["by_part"][part]
+            elif is_by_part(value) and self.independent:
+                state_dict[key] = first_replica(value)
+            elif is_by_part(value):
+                raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
+            elif len(sizes) == parts and id(own.get(name)) in dims:
+                dim = dims[id(own[name])]
+                if value.shape != own[name].shape and value.size(dim) == sum(sizes):
+                    state_dict[key] = value.split(sizes, dim)[part]
+
     def _carry(self, state_dict: dict[str, Any], prefix: str) -> None:
         """In the main process of ``ddp_spawn``, keep the entries that the module cannot hold.
 
-        In their place, the module gets those of part 0, if it has their names.
+        In their place, the module gets those of part 0, if it has their names. These then share its
+        memory, so that they follow its changes.
         """
-        self._carried = _Carried()
+        self._carried = {}
         self._origin = None
-        own = self.module.state_dict()
+        own = nn.Module.state_dict(self.module, keep_vars=True)
         dims = self._selection.find_dims()
-        for name in [key.removeprefix(prefix) for key in state_dict]:
-            value = state_dict[prefix + name]
-            if name in own and is_by_part(value):
-                state_dict[prefix + name] = value["by_part"].get(0, own[name])
-            elif name in dims and value.shape != own[name].shape:
-                state_dict[prefix + name] = value.narrow(dims[name], 0, own[name].size(dims[name]))
-            elif name in own or not self._selection.includes(name):
-                continue
+        for key, value in list(state_dict.items()):
+            name = key.removeprefix(prefix)
+            x = own.get(name)
+            if name not in own:
+                del state_dict[key]
+            elif is_by_part(value):
+                state_dict[key] = value["by_part"].get(0, x)
+                if isinstance(x, Tensor) and 0 in value["by_part"]:
+                    value["by_part"][0] = x.detach()
+            elif id(x) in dims and value.shape != own[name].shape:
+                dim = dims[id(x)]
+                state_dict[key] = own[name].data = value.narrow(dim, 0, own[name].size(dim))
             else:
-                del state_dict[prefix + name]
+                continue
             self._carried[name] = value
 
 
-class _Carried(dict[str, Any]):
-    """The entries of all parts after ``ddp_spawn``. The copies of a module share them."""
-
-    def __deepcopy__(self, memo: dict[int, object]) -> _Carried:
-        return self
+def _optimizers_in(owner: object) -> list[Optimizer]:
+    return [x for x in (owner if isinstance(owner, list) else [owner]) if isinstance(x, Optimizer)]
 
 
 # ---- hooks ---------------------------------------------------------------------------------------
@@ -783,4 +825,4 @@ def _before_load_state_dict(
     *_: object,
 ) -> None:
     parts: LocalParts = getattr(module, _ATTRIBUTE)
-    parts._before_load(state_dict, prefix, metadata.get(NOTE))
+    parts._before_load(state_dict, prefix, metadata)

@@ -85,15 +85,15 @@ class Selection:
                 chosen.add(id(x))
         return {key: x for key, x in tensors.items() if id(x) in chosen}
 
-    def find_dims(self) -> dict[str, int]:
-        """Return the dimension of each local tensor that is a slice, under each of its names."""
+    def find_dims(self) -> dict[int, int]:
+        """Return the dimension of each local tensor that is a slice, under its ``id``."""
         tensors = self.tensors()
         by_tensor = {}
         for pattern, dim in self.dims.items():  # A later pattern takes precedence.
             for key, x in tensors.items():
                 if _matches(key, pattern):
                     by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
-        return {key: by_tensor[id(x)] for key, x in tensors.items() if id(x) in by_tensor}
+        return by_tensor
 
     def find_place(self, exchange: Exchange) -> Place:
         """Return the place of this rank."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import resource
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.loggers.utilities import _scan_checkpoints  # W&B and MLflow upload these.
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from torch import Tensor, nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.data import DataLoader
 
 from adapters.fabric import FabricAdapter
@@ -190,6 +192,8 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
         with own_warnings() as messages:
             trainer.fit(Mixture(kind, layout), DataLoader(batches, None), ckpt_path=previous)
         assert messages == []
+        again = Mixture.load_from_checkpoint(saver.best_model_path, layout=layout)
+        assert_same(again.state_dict(), trainer.lightning_module.state_dict())
         assert [path for _, path, *_ in _scan_checkpoints(saver, {})] == [saver.best_model_path]
 
     on_each_layout(rank, tmp_path, train)
@@ -357,27 +361,28 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: Path) -> None:
-    def save(job: Any) -> None:
+    def load(name: str, part: int = 0) -> dict[str, Tensor]:
+        options = {"job": JOBS[name], "part": (part, 2), "strict": False}
+        return Module.load_from_checkpoint(tmp_path / name, **options).state_dict()
+
+    for name in ("gossip", "experts"):
         trainer = make_trainer()
-        trainer.fit(Module(job), loader(rank))
-        trainer.save_checkpoint(path)
+        trainer.fit(Module(JOBS[name]), loader(rank))
+        trainer.save_checkpoint(tmp_path / name)
+        assert_same(load(name, rank), Reference(JOBS[name], 2).fit().state(rank))
+    dist.barrier()
+    dist.destroy_process_group()
 
-    def load(job: Any) -> Module:
-        return Module.load_from_checkpoint(path, job=job, part=(0, 2), strict=False)
-
-    path = tmp_path / "last.ckpt"
-    save(JOBS["gossip"])
     with pytest.warns(UserWarning, match="2 independent replicas, of which the first is loaded"):
-        replica = load(JOBS["gossip"])
-    assert_same(replica.state_dict(), Reference(JOBS["gossip"], 2).fit().state(0))
-    save(EXPERTS)
+        replica = load("gossip")
+    assert_same(replica, Reference(JOBS["gossip"], 2).fit().state(0))
     with pytest.raises(CheckpointError, match=r"a different expert\.0\.weight for each of 2 parts"):
-        load(EXPERTS)
+        load("experts")
     unmarked = Module(EXPERTS, marked=False, part=(1, 2))
     with pytest.raises(RuntimeError, match=r"expected torch\.Tensor"):
-        unmarked.load_state_dict(torch.load(path)["state_dict"], strict=False)
+        unmarked.load_state_dict(torch.load(tmp_path / "experts")["state_dict"], strict=False)
     second = Module(EXPERTS, part=(1, 2))
-    second.load_state_dict(read_checkpoint(path)[1]["state_dict"])
+    second.load_state_dict(read_checkpoint(tmp_path / "experts")[1]["state_dict"])
     assert_same(second.state_dict(), Reference(EXPERTS, 2).fit().state(1))
 
 
@@ -514,6 +519,92 @@ def test_submodules_and_averages_are_whole_but_a_teacher_is_left_alone(tmp_path:
     assert_same([saved["layer"]["bias"], saved["average"]["module.0.bias"]], [whole, whole])
     assert_same(saved["teacher"]["0.bias"], linear(7).bias)
     assert "by_rank" not in saved
+
+
+def test_experts_that_take_turns_are_in_the_order_of_one_process(tmp_path: Path) -> None:
+    def build(indices: range) -> tuple[nn.Module, torch.optim.Adam]:
+        layers = [nn.ModuleDict({str(i): linear(i + seed) for i in indices}) for seed in (0, 30)]
+        model = nn.Sequential(linear(20), *layers, linear(21))
+        optimizer = adam(model.parameters())
+        for x in model.parameters():
+            x.grad = x.detach().clone()
+        optimizer.step()
+        return model, optimizer
+
+    def program(adapter: Any) -> None:
+        model, optimizer = build(range(adapter.rank, 12, 3))
+        parts = rank_local(model, Exchange(Ring, adapter), "1", "2", samples="own")
+        parts.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
+
+    simulate(3, program)
+    model, expected = build(range(12))
+    loaded = adam(model.parameters())
+    loaded.load_state_dict(torch.load(tmp_path / "last.ckpt")["optimizer"])
+    assert_same(loaded.state_dict()["state"], expected.state_dict()["state"])
+
+
+@pytest.mark.parametrize("is_wrapped_at_first", [False, True])
+def test_wrappers_that_hide_from_the_state_dict(is_wrapped_at_first: bool, tmp_path: Path) -> None:
+    def program(adapter: Any, is_wrapped: bool) -> Any:
+        layer = nn.Linear(1, 6 // adapter.size)
+        model = nn.Sequential(checkpoint_wrapper(layer) if is_wrapped else layer)
+        name = next(name for name, x in model.named_parameters() if x is layer.bias)
+        parts = rank_local(
+            model, Exchange(Ring, adapter), "0", samples="own", dims={"0.*t": 0, name: 0}
+        )
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.5)
+        state = {"model": model, "optimizer": optimizer}
+        if adapter.size == 3:
+            parts.load(tmp_path / "last.ckpt", state)
+            return optimizer.state[layer.bias]["momentum_buffer"].tolist()
+        layer.bias.grad = torch.arange(3.0) + 3 * adapter.rank
+        optimizer.step()
+        return parts.save(tmp_path / "last.ckpt", state)
+
+    simulate(2, program, is_wrapped_at_first)
+    assert simulate(3, program, True) == [[0, 1], [2, 3], [4, 5]]
+
+
+def test_own_state_under_the_name_of_a_shared_tensor_returns_to_its_rank(tmp_path: Path) -> None:
+    def program(adapter: Any) -> None:
+        model, parts = marked_layer(adapter)
+        errors = {name: torch.tensor([adapter.rank]) for name in ("weight", "bias")}
+        parts.save(tmp_path / "last.ckpt", {"model": model, "errors": errors})
+        assert_same(parts.load(tmp_path / "last.ckpt", {"model": model}), {"errors": errors})
+
+    simulate(3, program)
+
+
+def test_wrapped_and_nested_state_dicts_move_to_other_ranks(tmp_path: Path) -> None:
+    def program(adapter: Any, rows: int) -> Any:
+        model, parts = marked_layer(adapter, rows=rows, **SLICED)
+        wrapper = nn.ModuleDict({"ema_model": copy.deepcopy(model), "other": linear(0)})
+        if adapter.size == 2:
+            state = {"ema": wrapper, "best": {"model": model.state_dict()}}
+            return parts.save(tmp_path / "last.ckpt", state)
+        model.load_state_dict(parts.load(tmp_path / "last.ckpt", {"ema": wrapper})["best"]["model"])
+        return model.bias.tolist(), wrapper.get_parameter("ema_model.bias").tolist()
+
+    simulate(2, program, 3)
+    assert simulate(3, program, 2) == [(x, x) for x in ([1, 1], [1, 2], [2, 2])]
+
+
+def test_one_process_reads_each_replicas_own_state(tmp_path: Path) -> None:
+    def program(adapter: Any) -> None:
+        model = linear(adapter.rank)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 + adapter.rank)
+        parts = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        parts.save(tmp_path / "a", {"model": model, "optimizer": optimizer, "score": adapter.rank})
+
+    simulate(2, program)
+    for rank, saved in enumerate(read_checkpoint(tmp_path / "a")):
+        assert_same(saved["model"], linear(rank).state_dict())
+        (group,) = saved["optimizer"]["param_groups"]
+        assert (saved["score"], group["lr"], group["params"]) == (
+            rank,
+            1 + rank,
+            ["weight", "bias"],
+        )
 
 
 def test_replicas_resume_only_on_as_many_ranks(tmp_path: Path) -> None:

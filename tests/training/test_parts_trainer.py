@@ -698,7 +698,7 @@ def test_strategies_that_need_other_hardware_are_not_taken_for_ddp(kind: str) ->
 
 
 def check_main_process(strategy: str, job: Experts, part: Any, folder: Path) -> None:
-    def make(devices: int = 2) -> pl.Trainer:
+    def make(devices: int = 2, strategy: str = strategy) -> pl.Trainer:
         return pl.Trainer(
             accelerator="cpu",
             devices=devices,
@@ -723,6 +723,12 @@ def check_main_process(strategy: str, job: Experts, part: Any, folder: Path) -> 
     if strategy == "ddp_fork" and part is not None:
         with pytest.raises(Exception, match="each of 2 parts, but this run has 3"):
             make(3).test(module)
+        with pytest.raises(Exception, match="cannot run the model by itself"):
+            make(1, "auto").test(module)
+        results.append(make().test(module))
+        with torch.no_grad():
+            module.get_parameter("expert.0.bias").zero_()
+        assert not module.state_dict()["expert.0.bias"]["by_part"][0].any()
     expected = Reference(job, 2).fit()  # A fork cannot follow a backward pass.
     for (result,) in results:
         assert result["loss"] == pytest.approx(expected.test_loss().item(), abs=1e-12)
