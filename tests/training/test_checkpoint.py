@@ -362,7 +362,7 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
 @pytest.mark.ranks(2, timeout=100)
 def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: Path) -> None:
     def load(name: str, part: int = 0) -> dict[str, Tensor]:
-        options = {"job": JOBS[name], "part": (part, 2), "strict": False}
+        options: dict[str, Any] = {"job": JOBS[name], "part": (part, 2), "strict": False}
         return Module.load_from_checkpoint(tmp_path / name, **options).state_dict()
 
     for name in ("gossip", "experts"):
