@@ -181,7 +181,10 @@ def _load_checkpoint(strategy: Any, load: Method, checkpoint_path: str, **option
     parts = find_parts(strategy.lightning_module)
     if parts is None:
         return load(checkpoint_path, **options)
-    state = {"state_dict": parts.module, "hyper_parameters": None}
+    module = strategy.lightning_module
+    if internals.find_package(module.trainer).__version__.startswith("2.1."):
+        module.configure_model()  # This release would build the parts only after loading them.
+    state = {"state_dict": module, "hyper_parameters": None}
     read = partial(load, **options)
     weights_only = options.get("weights_only")
     return parts.read_own_checkpoint(checkpoint_path, state, read, weights_only=weights_only)

@@ -332,13 +332,13 @@ def test_model_checkpoint_whose_name_has_a_ranks_own_metric(
 @pytest.mark.ranks(3, timeout=100)
 def test_one_process_reads_all_parts(rank: int, tmp_path: Path) -> None:
     for name in ("experts", "gossip"):
-        trainer = make_trainer(precision_plugin=AsyncCheckpointIO())
+        saver = callbacks.ModelCheckpoint(tmp_path / name, "last")
+        options = {"callbacks": saver, "enable_checkpointing": True}
+        trainer = make_trainer(precision_plugin=AsyncCheckpointIO(), **options)
         trainer.fit(Module(JOBS[name]), loader(rank))
-        trainer.save_checkpoint(tmp_path / name)
-        trainer.strategy.checkpoint_io.teardown()  # This waits for the file.
         dist.barrier()
         expected = Reference(JOBS[name], 3).fit()
-        saved = read_checkpoint(tmp_path / name)
+        saved = read_checkpoint(tmp_path / name / "last.ckpt")
         assert len(saved) == 3
         for other, checkpoint in enumerate(saved):
             assert_same(checkpoint["state_dict"], expected.state(other))
