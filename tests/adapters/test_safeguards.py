@@ -68,11 +68,12 @@ pytestmark = [
 
 
 class Stream(IterableDataset[Tensor]):
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, value: float = 1.0) -> None:
         self.count = count
+        self.value = value
 
     def __iter__(self) -> Iterator[Tensor]:
-        return iter(torch.ones(self.count, 3).double())
+        return iter(torch.full((self.count, 3), self.value, dtype=torch.float64))
 
 
 class Model(pl.LightningModule):
@@ -773,7 +774,8 @@ def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
 
         callback = LambdaCallback(on_train_epoch_start=on_train_epoch_start)
         options = {"max_epochs": 6, "gradient_clip_val": 1.0, "callbacks": callback}
-        make_trainer(accelerator="gpu", **options).fit(module, DataLoader(Stream(4)))
+        share = DataLoader(Stream(4, value=1.0 + rank))
+        make_trainer(accelerator="gpu", **options).fit(module, share)
         return len(found[0])
 
     module = Module(JOBS["classes"], part=(rank, 2)) if marked else Model()
