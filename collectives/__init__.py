@@ -51,13 +51,13 @@ if torch.__version__ < "2.8.dev0":  # Prereleases of 2.8, as in NVIDIA's contain
 from . import errors, functional
 from .exchange import Exchange
 from .operations.p2p import Received
-from .operations.pending import Pending
 from .operations.steps import even_steps
 from .runtime.context import Adapter, Context
 from .topology import Graph, Mesh, Ring, Schedule
 from .training.checkpoint import read_checkpoint
 from .training.parts import LocalParts, independent_replicas, rank_local
 from .training.samples import gather_samples
+from .trees.pending import Pending
 
 __all__ = [
     "Adapter",

@@ -21,9 +21,9 @@ import torch
 from torch import Tensor
 from torch import distributed as dist
 
-from .engine.plan import Plan, Transfer
 from .groups import find_exchange
-from .operations.send import send_trees
+from .protocol.plan import Plan, Transfer
+from .trees.send import send_trees
 from .utils.compiler import specialize
 from .utils.reporting import at_rank, rank_error
 

@@ -13,11 +13,11 @@ from typing_extensions import TypeVar  # That of typing has no default before Py
 
 from .autograd.join import check_grad_arguments, grad, join
 from .engine.endpoint import Endpoint, Settings
-from .engine.messages import differentiable
 from .engine.registry import registry
 from .engine.statistics import Statistics
 from .errors import ArgumentError
 from .operations import collective, halo, neighborhood, p2p, ring
+from .protocol.messages import differentiable
 from .runtime.bind import GroupAdapter, group_of_device_mesh
 from .topology import Mesh, Topology
 from .utils.call_site import find_direct_caller

@@ -35,15 +35,15 @@ from torch import Tensor
 
 from .groups import find_exchange
 from .operations import algorithms, conjugate
-from .operations.participants import CollectiveCall
+from .trees.participants import CollectiveCall
 from .utils.reporting import rank_error
 
 if TYPE_CHECKING:
     from .groups import GroupOrMesh
-    from .operations.algorithms import Op
     from .operations.p2p import Pairs, Received
-    from .operations.participants import Sizes
-    from .operations.send import Shapes
+    from .trees.algorithms import Op
+    from .trees.participants import Sizes
+    from .trees.send import Shapes
 
 __all__ = [
     "all_gather",

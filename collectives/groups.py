@@ -10,9 +10,9 @@ from torch import Tensor
 from torch import distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from .engine.diagnosis import FUNCTIONAL
 from .errors import ContextError
 from .exchange import Exchange
+from .protocol.diagnosis import FUNCTIONAL
 from .runtime.bind import GroupAdapter
 from .runtime.context import simulated_rank
 from .topology import Ring

@@ -28,7 +28,7 @@ from ..utils.torch_internals import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.messages import Spec
+    from ..protocol.messages import Spec
 
 _VISITED = "collectives.visited"
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ..engine.call import prepare_call
-from ..engine.messages import Spec, differentiable
+from ..protocol.messages import Spec, differentiable
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import transforms_active
 from .sparse import to_dense
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ..engine.call import Call
     from ..engine.communicator import Communicator
     from ..engine.endpoint import Endpoint
-    from ..engine.plan import Plan
+    from ..protocol.plan import Plan
 
 
 def make_call(

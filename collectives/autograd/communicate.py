@@ -28,8 +28,8 @@ from torch import Tensor
 from ..engine import request
 from ..engine.call import check_copies, prepare_call
 from ..engine.flow import GradientFlow
-from ..engine.messages import local_copies, spec_of
 from ..engine.request import Options
+from ..protocol.messages import local_copies, spec_of
 from ..utils.compiler import is_tracing
 from ..utils.torch_internals import (
     forward_ad_active,
@@ -56,10 +56,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ..engine.call import Call
-    from ..engine.description import Label
     from ..engine.endpoint import Endpoint
-    from ..engine.messages import Spec
-    from ..engine.plan import Plan
+    from ..protocol.description import Label
+    from ..protocol.messages import Spec
+    from ..protocol.plan import Plan
 
 
 def communicate(

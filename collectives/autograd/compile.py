@@ -20,12 +20,12 @@ from torch.fx.node import has_side_effect
 
 from ..engine import request
 from ..engine.call import differentiable_indices, phase_of_gradient, prepare_call
-from ..engine.description import Description, Label
 from ..engine.endpoint import find_endpoint
-from ..engine.envelope import ANY_FORWARD
-from ..engine.messages import Spec, spec_of
-from ..engine.plan import Plan, Transfer
 from ..errors import ArgumentError, ContextError
+from ..protocol.description import Description, Label
+from ..protocol.envelope import ANY_FORWARD
+from ..protocol.messages import Spec, spec_of
+from ..protocol.plan import Plan, Transfer
 from ..utils.compiler import is_jit_tracing, specialize
 from ..utils.torch_internals import (
     after_backward,

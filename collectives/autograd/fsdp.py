@@ -27,7 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ..engine.rendezvous import group_store
+from ..connection.rendezvous import group_store
 from ..errors import ExchangeMismatch, MalformedRecord
 from ..utils import torch_internals as internals
 from ..utils.records import (

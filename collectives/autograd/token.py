@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..engine.messages import differentiable
 from ..errors import ExchangeError
+from ..protocol.messages import differentiable
 from ..utils.reporting import at_rank
 from ..utils.torch_internals import (
     after_backward,
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..engine.communicator import Communicator
-    from ..engine.description import Label
     from ..engine.endpoint import Endpoint
     from ..engine.order import Chain
+    from ..protocol.description import Label
 
 _MAX_VISITED_NODES = 1000
 

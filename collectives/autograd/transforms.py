@@ -14,8 +14,8 @@ from torch import Tensor
 
 from ..engine import request
 from ..engine.call import prepare_call
-from ..engine.messages import Spec, differentiable
 from ..engine.request import Options
+from ..protocol.messages import Spec, differentiable
 from ..utils.reporting import rank_error
 from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
 from .token import configure_outputs

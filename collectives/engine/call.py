@@ -10,12 +10,9 @@ import weakref
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from ..transport import eager_limit
-from ..utils.dissemination import dissemination
-from ..utils.reporting import Ranked, rank_error
-from .description import Description, digest
-from .envelope import MAX_GRADIENTS
-from .messages import (
+from ..protocol.description import Description, digest
+from ..protocol.envelope import MAX_GRADIENTS
+from ..protocol.messages import (
     Bucket,
     Payload,
     Spec,
@@ -25,15 +22,18 @@ from .messages import (
     local_copies,
     payloads_by_peer,
 )
+from ..transport import eager_limit
+from ..utils.dissemination import dissemination
+from ..utils.reporting import Ranked, rank_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     import torch
 
+    from ..protocol.plan import Plan, Transfer
     from .communicator import Communicator
     from .endpoint import Endpoint
-    from .plan import Plan, Transfer
 
 _MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
 _MAX_DERIVED_CALLS = 16  # A call has one for each set of tensors that has required grad.

@@ -16,7 +16,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
 
+from ..connection.heartbeat import Heartbeat
+from ..connection.progress import Cause, Progress, Wait
+from ..connection.rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
+from ..connection.store import default_store_health
+from ..connection.watchdog import Watchdog
 from ..errors import CollectivesError, ExchangeError, ExchangeTimeout, PeerLost, PendingDropped
+from ..protocol.description import Description, Label, describe, format_ranks
+from ..protocol.diagnosis import LONGER_TIMEOUT
 from ..transport import ConnectionLostError, TransportTimeoutError
 from ..transport.device import DeviceTransport, StagedTransport, bind_to_current_stream
 from ..transport.host import HostTransport, backend_name, peer_has_exited
@@ -25,14 +32,7 @@ from ..utils.reporting import at_rank, rank_error
 from ..utils.settings import MAX_TIMEOUT
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
 from ..utils.torch_internals import group_timeout, inside_backward
-from .description import Description, Label, describe, format_ranks
-from .diagnosis import LONGER_TIMEOUT
-from .heartbeat import Heartbeat
 from .order import BackwardOrder
-from .progress import Cause, Progress, Wait
-from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
-from .store import default_store_health
-from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 
 from ..errors import ExchangeClosed, TopologyError
+from ..protocol.description import Description
 from ..topology import Cartesian, Graph, Mesh, Ring, Schedule, Topology
 from ..utils.reporting import at_rank
 from ..utils.settings import check_settings
 from ..utils.torch_internals import assume_constant_result
-from .description import Description
 from .registry import registry
 from .statistics import Statistics
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ..errors import ExchangeMismatch
-from .envelope import NUM_FLAGS
-from .messages import differentiable
+from ..protocol.envelope import NUM_FLAGS
+from ..protocol.messages import differentiable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
+from ..connection.rendezvous import announce_exit
 from ..errors import ContextError
+from ..protocol.description import describe
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
 from ..utils.torch_internals import process_groups, user_and_private_groups
 from .communicator import Communicator, State
-from .description import describe
-from .rendezvous import announce_exit
 from .signals import SignalListener
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
+    from ..connection.progress import Cause
     from ..runtime.context import Context
     from ..transport import Transport
-    from .progress import Cause
 
 # Dynamo imports this module later, and its default arguments capture the default process group,
 # which then outlives destroy_process_group(). An import before there is a group prevents that.

@@ -23,7 +23,10 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 
 import torch
 
+from ..connection.progress import Wait
 from ..errors import ArgumentError, CollectivesError
+from ..protocol.description import Label, at_step, describe, in_step
+from ..protocol.envelope import NO_FORWARD, REPEATED, Envelopes
 from ..transport import ConnectionLostError, Message, TransportTimeoutError, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
@@ -43,10 +46,7 @@ from ..utils.torch_internals import (
 )
 from .capture import check_captured_call
 from .communicator import State
-from .description import Label, at_step, describe, in_step
-from .envelope import NO_FORWARD, REPEATED, Envelopes
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient, select_by_bits
-from .progress import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from ..protocol.messages import Bucket, Payload
     from ..transport import Work
     from .call import Call
     from .flow import GradientFlow
-    from .messages import Bucket, Payload
 
 _LAST_POST_TIMEOUT = 1.0  # Seconds that a failed exchange waits for NCCL to connect.
 _NULL_CONTEXT = nullcontext()

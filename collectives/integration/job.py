@@ -12,8 +12,8 @@ from torch import distributed as dist
 # These names are public, although they are missing from __all__.
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
+from ..connection.rendezvous import Rendezvous
 from ..engine.registry import registry
-from ..engine.rendezvous import Rendezvous
 from ..errors import CollectivesError, ContextError
 from ..runtime.bind import default_group
 from ..runtime.device import pick_device

@@ -24,10 +24,10 @@ from torch.nn.functional import pad, scaled_dot_product_attention
 from ..autograd.absent import propagate_absence
 from ..autograd.communicate import start_gradient_exchange
 from ..autograd.token import BackwardScope, Link, apply_ordered
-from ..engine.messages import Spec, spec_of
-from ..operations.metadata import Subject, gather_sizes
 from ..operations.ring import circulate, find_ring, plan_hop, refuse_create_graph
-from ..operations.send import check_shapes_option
+from ..protocol.messages import Spec, spec_of
+from ..trees.metadata import Subject, gather_sizes
+from ..trees.send import check_shapes_option
 from ..utils.capture import is_capturing
 from ..utils.compiler import disable_compile, is_tracing
 from ..utils.precision import upcast
@@ -40,10 +40,10 @@ from .attention_tiles import Documents, MaskPattern, find_documents, in_global_o
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
-    from ..operations.send import Shapes
+    from ..protocol.plan import Axis
     from ..topology.group import Group
+    from ..trees.send import Shapes
 
 # Half of a shard is a tile in zigzag order, and cuDNN refuses a tile with a single key.
 _MIN_CUDNN_LENGTH = 4

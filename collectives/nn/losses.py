@@ -27,12 +27,12 @@ from torch.utils.checkpoint import checkpoint
 
 from ..autograd.token import keep_in_backward, record_constant
 from ..engine.flow import describe_lost_gradient
-from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError, ExchangeMismatch
 from ..exchange import Exchange
 from ..groups import find_exchange
-from ..operations.metadata import Subject, gather_sizes
+from ..protocol.plan import find_group
 from ..runtime.bind import GroupChoice
+from ..trees.metadata import Subject, gather_sizes
 from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
 from ..utils.reporting import rank_error
@@ -42,8 +42,8 @@ from ..utils.values import format_arguments, join_arguments
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.plan import Axis
     from ..groups import GroupOrMesh
+    from ..protocol.plan import Axis
     from ..topology.group import Group
 
 _LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.

@@ -16,20 +16,20 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsIndex, TypeVar, cast
 
-from ..engine.messages import Spec
 from ..errors import ExchangeMismatch
-from . import algorithms
-from .participants import CollectiveCall
+from ..protocol.messages import Spec
+from ..trees import algorithms
+from ..trees.participants import CollectiveCall
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
-    from .algorithms import Op
-    from .participants import Sizes
-    from .send import Shapes
-    from .trees import Value
+    from ..protocol.plan import Axis
+    from ..trees.algorithms import Op
+    from ..trees.flatten import Value
+    from ..trees.participants import Sizes
+    from ..trees.send import Shapes
 
 T = TypeVar("T")
 

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from ..autograd.compile import call_in_backward_order, find_compiled_endpoint
 from ..autograd.token import BackwardScope
-from ..engine.envelope import ANY_FORWARD
+from ..protocol.envelope import ANY_FORWARD
+from ..trees import algorithms
+from ..trees.participants import CollectiveCall
 from ..utils.torch_internals import inside_backward
-from . import algorithms
-from .participants import CollectiveCall
 
 if TYPE_CHECKING:
     from ..exchange import Exchange

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from ..autograd.communicate import communicate
-from ..engine.plan import Axis, Plan, Transfer, find_group
+from ..protocol.plan import Axis, Plan, Transfer, find_group
 from ..utils.compiler import is_jit_tracing, is_tracing, specialize
 from ..utils.memory import in_format_of, memory_format_of, storage_address
 from ..utils.precision import HALF_DTYPES, cat, upcast

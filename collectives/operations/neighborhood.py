@@ -24,26 +24,26 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ..autograd.arguments import checked
 from ..engine.endpoint import Endpoint, find_endpoint
-from ..engine.messages import differentiable
-from ..engine.plan import Plan, Transfer, plan_edges
 from ..errors import TopologyError
+from ..protocol.messages import differentiable
+from ..protocol.plan import Plan, Transfer, plan_edges
 from ..topology import Schedule
 from ..topology.base import ROUNDING, check_int
 from ..topology.group import whole_group
 from ..topology.mesh import Cartesian
+from ..trees.flatten import flatten, refuse_values, unflatten
+from ..trees.metadata import Subject, gather_sizes
+from ..trees.send import send_trees
 from ..utils.compiler import disable_compile, specialize
 from ..utils.precision import cat, fan_out, upcast, with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import assume_constant_result
 from ..utils.values import format_arguments, join_arguments
-from .metadata import Subject, gather_sizes
-from .send import send_trees
-from .trees import flatten, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
     from ..topology import Topology
-    from .send import Shapes
+    from ..trees.send import Shapes
 
 T = TypeVar("T")
 _Params = Module | Iterable[Tensor]

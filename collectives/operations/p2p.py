@@ -11,15 +11,15 @@ from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import TYPE_CHECKING, Generic, SupportsIndex, TypeVar, cast
 
-from ..engine.plan import Axis, plan_exchange, plan_permute, plan_shift
+from ..protocol.plan import Axis, plan_exchange, plan_permute, plan_shift
+from ..trees.send import send_trees, start_trees
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import pytree
-from .send import send_trees, start_trees
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
-    from .pending import Pending
-    from .send import Shapes
+    from ..trees.pending import Pending
+    from ..trees.send import Shapes
 
 T = TypeVar("T")
 L = TypeVar("L")

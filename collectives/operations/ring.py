@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
-from ..engine.plan import Axis, Plan, Transfer, find_group
+from ..protocol.plan import Axis, Plan, Transfer, find_group
+from ..trees.metadata import Subject
+from ..trees.send import check_shapes_option, flatten_checked, start_trees
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward
 from ..utils.values import format_arguments
-from .metadata import Subject
-from .send import check_shapes_option, flatten_checked, start_trees
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
     from ..exchange import Exchange
     from ..topology.group import Group
-    from .pending import Pending
-    from .send import Shapes
+    from ..trees.pending import Pending
+    from ..trees.send import Shapes
 
 T = TypeVar("T")
 

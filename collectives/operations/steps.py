@@ -16,10 +16,10 @@ from torch.utils.data import DataLoader, IterableDataset
 from ..engine.endpoint import Endpoint
 from ..errors import ArgumentError, ExchangeError
 from ..topology.group import whole_group
+from ..trees.metadata import Subject, all_reduce_max
 from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
-from .metadata import Subject, all_reduce_max
 
 if TYPE_CHECKING:
     from ..exchange import Exchange

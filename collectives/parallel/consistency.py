@@ -15,10 +15,10 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..engine.plan import find_group
 from ..errors import ExchangeError, ExchangeMismatch
-from ..operations.metadata import Subject, gather_sizes
+from ..protocol.plan import find_group
 from ..topology.group import group_along
+from ..trees.metadata import Subject, gather_sizes
 from ..utils.capture import captured_generator
 from ..utils.reporting import rank_error
 from ..utils.values import checksum, format_arguments, leaves
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from ..engine.plan import Axis
     from ..errors import CollectivesError
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
 
 T = TypeVar("T")
 

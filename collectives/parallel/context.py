@@ -24,8 +24,8 @@ from .sequence import SequenceConversion
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
 
 M = TypeVar("M", bound=nn.Module)
 

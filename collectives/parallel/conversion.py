@@ -15,8 +15,8 @@ from ..utils.torch_internals import inline_or_skip
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
     from .overrides import Override
 
 M = TypeVar("M", bound=nn.Module)

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, TypeVar
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
 
-from ..engine.plan import find_axis
+from ..protocol.plan import find_axis
 from ..topology.group import group_along
 from ..training.sampling import ReplicatedSampler
 from ..utils.call_site import find_call_site
 from ..utils.reporting import rank_error
 
 if TYPE_CHECKING:
-    from ..engine.plan import Axis
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
     from ..topology.group import Group
 
 T = TypeVar("T")

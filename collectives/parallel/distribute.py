@@ -17,8 +17,8 @@ from torch.utils.data import (
 
 from ..errors import ArgumentError, ExchangeMismatch
 from ..operations.halo import sharded_axes
-from ..operations.metadata import Subject, gather_sizes
 from ..topology.group import group_along
+from ..trees.metadata import Subject, gather_sizes
 from ..utils.capture import is_capturing
 from ..utils.compiler import disable_compile
 from ..utils.memory import storage_address

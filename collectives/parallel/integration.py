@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from ..engine.plan import Axis
+    from ..protocol.plan import Axis
 
 __all__ = ["replicate_batches"]
 

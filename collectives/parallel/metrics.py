@@ -33,9 +33,9 @@ from .data import find_replicas, spans_subgroup
 from .sharded import full_tensor
 
 if TYPE_CHECKING:
-    from ..engine.plan import Axis
     from ..errors import CollectivesError
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
 
 # Takes one state of this rank and a process group, and returns the state of each rank to count.
 GatherState = Callable[..., list[Tensor]]

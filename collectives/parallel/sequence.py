@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..engine.plan import find_group
+from ..protocol.plan import find_group
 from ..topology.group import Group
 from ..utils.capture import is_capturing
 from ..utils.reporting import RankAndSize, rank_error
@@ -33,8 +33,8 @@ from .sharded.tensor import is_split
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
     from ..topology import Topology
 
 _OPERATION = "context_parallel"

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from ..engine.messages import differentiable
-from ..operations.trees import flatten, unflatten
+from ..protocol.messages import differentiable
+from ..trees.flatten import flatten, unflatten
 from ..utils.reporting import at_rank, rank_error
 
 if TYPE_CHECKING:

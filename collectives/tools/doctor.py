@@ -31,11 +31,11 @@ from torch import distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store  # type: ignore[attr-defined]
 
 from ..adapters import find_name_clash
-from ..engine.description import format_ranks
+from ..connection.rendezvous import Rendezvous
 from ..engine.registry import registry
-from ..engine.rendezvous import Rendezvous
 from ..errors import ArgumentError, CollectivesError, ContextError
 from ..exchange import Exchange
+from ..protocol.description import format_ranks
 from ..runtime.bind import GroupChoice, find_context
 from ..runtime.context import Context
 from ..runtime.device import accelerator_kind, pick_device

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from ..engine.rendezvous import group_store
+from ..connection.rendezvous import group_store
 from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Exchange
-from ..operations.metadata import (
+from ..topology.group import whole_group
+from ..trees.metadata import (
     MAX_MESSAGE_BYTES,
     Subject,
     all_reduce_max,
     gather_bytes,
     gather_sizes,
 )
-from ..topology.group import whole_group
 from ..utils.records import parse
 from ..utils.reporting import at_rank
 

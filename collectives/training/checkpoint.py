@@ -23,9 +23,9 @@ from fsspec.core import url_to_fs
 from torch import Tensor
 
 from ..autograd.communicate import communicate
-from ..engine.messages import spec_of
-from ..engine.plan import Plan, Transfer
 from ..errors import CheckpointError
+from ..protocol.messages import spec_of
+from ..protocol.plan import Plan, Transfer
 from ..utils.records import PathText
 from ..utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from .agreement import gather_json, run_on_all_ranks

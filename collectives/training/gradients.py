@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import unserializable_hook
 
-from ..engine.messages import differentiable
-from ..operations.metadata import Subject, all_reduce_max
+from ..protocol.messages import differentiable
+from ..trees.metadata import Subject, all_reduce_max
 from ..utils.overrides import override, restore
 from ..utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
 

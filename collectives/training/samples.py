@@ -25,7 +25,9 @@ import torch
 from torch import Tensor
 
 from ..autograd.arguments import checked
-from ..operations.discovery import (
+from ..operations.steps import loader_length
+from ..topology.group import whole_group
+from ..trees.discovery import (
     CustomContainerError,
     decode_tree,
     decode_values,
@@ -33,11 +35,9 @@ from ..operations.discovery import (
     encode_tree,
     encode_values,
 )
-from ..operations.metadata import Subject, gather_bytes
-from ..operations.send import flatten_checked
-from ..operations.steps import loader_length
-from ..operations.trees import flatten, is_tensor_or_array, is_value, may_hold_records, unflatten
-from ..topology.group import whole_group
+from ..trees.flatten import flatten, is_tensor_or_array, is_value, may_hold_records, unflatten
+from ..trees.metadata import Subject, gather_bytes
+from ..trees.send import flatten_checked
 from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from ..engine.messages import Spec
     from ..exchange import Exchange
-    from ..operations.discovery import IncomingTree
+    from ..protocol.messages import Spec
+    from ..trees.discovery import IncomingTree
 
 _NAME = "gather_samples"
 _ONE_PER_BATCH = (

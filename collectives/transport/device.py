@@ -127,7 +127,7 @@ class DeviceTransport:
         """Post a native collective on contiguous tensors, without modifying ``source``.
 
         Args:
-            name: One of the collectives in :class:`~collectives.engine.plan.Plan`.
+            name: One of the collectives in :class:`~collectives.protocol.plan.Plan`.
             source: The input of this rank.
             output: The tensor that receives the result.
             root: The group rank of the root of ``broadcast`` and ``reduce``.

@@ -23,7 +23,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.autograd import fsdp
-from collectives.engine.rendezvous import group_store
+from collectives.connection.rendezvous import group_store
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from collectives.utils import torch_internals
 from tests.support import accelerator

@@ -19,8 +19,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.nn import scan_states
-from collectives.operations import algorithms
 from collectives.testing import simulate
+from collectives.trees import algorithms
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation, example
 

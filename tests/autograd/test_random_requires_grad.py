@@ -22,8 +22,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange
 from collectives.nn import ring_attention
-from collectives.operations import algorithms
 from collectives.testing import simulate
+from collectives.trees import algorithms
 from tests.support import accelerator
 from tests.support.pairs import COLLECTIVES, NEIGHBOR_OPERATIONS, Exchanges, PairOperation
 

@@ -25,8 +25,8 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
-from collectives.operations import algorithms
 from collectives.testing import simulate
+from collectives.trees import algorithms
 from tests.support import accelerator
 from tests.support.pairs import COLLECTIVES, Exchanges
 

@@ -12,8 +12,8 @@ from torch.nn.functional import embedding
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import ExchangeMismatch
-from collectives.operations import algorithms
 from collectives.testing import simulate
+from collectives.trees import algorithms
 
 # ---- ZeroTensor ----------------------------------------------------------------------------------
 

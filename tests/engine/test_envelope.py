@@ -17,11 +17,11 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Context, Exchange, Mesh, Ring, even_steps
 from collectives.engine import request
-from collectives.engine.description import Description, Label
-from collectives.engine.envelope import MAX_GRADIENTS, Envelopes
-from collectives.engine.messages import Payload
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import ClipLoss, ring_attention
+from collectives.protocol.description import Description, Label
+from collectives.protocol.envelope import MAX_GRADIENTS, Envelopes
+from collectives.protocol.messages import Payload
 from collectives.testing import SimulatedAdapter, Simulation, simulate
 from collectives.transport import MAX_EAGER_BYTES, MAX_HEADER_BYTES
 from collectives.transport.host import HostTransport

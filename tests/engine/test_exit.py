@@ -18,7 +18,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     TCPStore,
 )
 
-from collectives.engine.store import StoreHealth, read_key
+from collectives.connection.store import StoreHealth, read_key
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """

@@ -14,12 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
-from collectives.engine import heartbeat
-from collectives.engine.description import Description, Label
-from collectives.engine.heartbeat import Heartbeat, Notice, Straggler
-from collectives.engine.progress import Cause, Progress, Status, Wait
-from collectives.engine.watchdog import Watchdog
+from collectives.connection import heartbeat
+from collectives.connection.heartbeat import Heartbeat, Notice, Straggler
+from collectives.connection.progress import Cause, Progress, Status, Wait
+from collectives.connection.watchdog import Watchdog
 from collectives.errors import CollectivesError
+from collectives.protocol.description import Description, Label
 from collectives.transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from collectives.utils.records import encode
 from tests.support.fuzz import GARBAGE, corruptions

@@ -13,8 +13,8 @@ from torch.distributed import HashStore, PrefixStore  # type: ignore[attr-define
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.engine import rendezvous
-from collectives.engine.rendezvous import Rendezvous, RendezvousResult
+from collectives.connection import rendezvous
+from collectives.connection.rendezvous import Rendezvous, RendezvousResult
 from collectives.errors import CollectivesError, ContextError, ExchangeTimeout, PeerLost
 from tests.support.stores import CountingStore
 

@@ -11,10 +11,10 @@ import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.connection.progress import Cause, Progress, Wait
+from collectives.connection.watchdog import Watchdog
 from collectives.engine import communicator
-from collectives.engine.description import Description, Label
-from collectives.engine.progress import Cause, Progress, Wait
-from collectives.engine.watchdog import Watchdog
+from collectives.protocol.description import Description, Label
 from tests.support.stores import CountingStore
 
 POLL_INTERVAL = 0.25

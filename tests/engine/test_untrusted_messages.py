@@ -17,17 +17,17 @@ from hypothesis import strategies as st
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
-from collectives.engine.description import Description, Label
-from collectives.engine.diagnosis import Side, diagnose, diagnose_tensors, remedy_for_absence
-from collectives.engine.envelope import ANY_FORWARD, REPEATED, Envelopes, truncate
-from collectives.engine.messages import Payload
 from collectives.errors import CollectivesError, ExchangeError, ExchangeMismatch, MalformedRecord
-from collectives.operations import discovery, metadata, participants
-from collectives.operations.trees import flatten, unflatten
+from collectives.protocol.description import Description, Label
+from collectives.protocol.diagnosis import Side, diagnose, diagnose_tensors, remedy_for_absence
+from collectives.protocol.envelope import ANY_FORWARD, REPEATED, Envelopes, truncate
+from collectives.protocol.messages import Payload
 from collectives.testing import simulate
 from collectives.transport import memory_of
 from collectives.transport.host import HostTransport
 from collectives.transport.simulator import SimulatedTransport
+from collectives.trees import discovery, metadata, participants
+from collectives.trees.flatten import flatten, unflatten
 from tests.support import accelerator
 from tests.support.fuzz import JSON_VALUES, corruptions, spliced
 

@@ -27,8 +27,8 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, errors
 from collectives.autograd import fsdp
-from collectives.engine import rendezvous
-from collectives.engine.rendezvous import Rendezvous, group_store
+from collectives.connection import rendezvous
+from collectives.connection.rendezvous import Rendezvous, group_store
 from collectives.errors import (
     CollectivesError,
     ContextError,

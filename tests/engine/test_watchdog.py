@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Received, Ring
-from collectives.engine import heartbeat
+from collectives.connection import heartbeat
 from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,

@@ -12,9 +12,9 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
-from collectives.operations import algorithms
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
+from collectives.trees import algorithms
 
 SIZES = (1, 2, 3, 5)
 LAYOUTS: list[tuple[Topology, str | None]] = [

@@ -24,9 +24,9 @@ from torch.utils.data import default_collate
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
-from collectives.operations import discovery, metadata, participants, send
-from collectives.operations.trees import flatten, unflatten
 from collectives.testing import Simulation, simulate
+from collectives.trees import discovery, metadata, participants, send
+from collectives.trees.flatten import flatten, unflatten
 from tests.support import accelerator
 
 on_every_size = pytest.mark.parametrize("size", [1, 2, 3, 5])

@@ -12,9 +12,9 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives.nn import scan_states
-from collectives.operations.algorithms import MAX_DIRECT_BYTES
 from collectives.operations.halo import Mode
 from collectives.testing import simulate
+from collectives.trees.algorithms import MAX_DIRECT_BYTES
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation
 

@@ -14,8 +14,8 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Received, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.operations.trees import flatten
 from collectives.testing import simulate
+from collectives.trees.flatten import flatten
 from collectives.utils.torch_internals import pytree
 
 

@@ -30,9 +30,9 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, even_steps, gather_samples
 from collectives.errors import ArgumentError
-from collectives.operations.metadata import MAX_MESSAGE_BYTES
 from collectives.parallel import distributed_sampler, full_tensor, shard
 from collectives.testing import simulate
+from collectives.trees.metadata import MAX_MESSAGE_BYTES
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment, GroupRanks
 

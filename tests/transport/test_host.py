@@ -18,8 +18,8 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.engine import rendezvous
-from collectives.engine.rendezvous import group_store
+from collectives.connection import rendezvous
+from collectives.connection.rendezvous import group_store
 from collectives.errors import (
     ContextError,
     ExchangeError,

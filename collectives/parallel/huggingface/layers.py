@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...operations.algorithms import all_reduce
-from ...operations.participants import CollectiveCall
 from ...operations.ring import refuse_create_graph
+from ...trees.algorithms import all_reduce
+from ...trees.participants import CollectiveCall
 from ...utils import torch_internals as internals
 from ...utils.compiler import compile_only_callees, disable_compile
 from ...utils.precision import upcast

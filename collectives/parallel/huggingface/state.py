@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from transformers import PreTrainedModel
 
-    from ...engine.plan import Axis
     from ...exchange import Exchange
+    from ...protocol.plan import Axis
     from .layers import LayerForward
 
 Method = Literal["auto", "ring", "ulysses"]

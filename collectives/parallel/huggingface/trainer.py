@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-    from ...engine.plan import Axis
     from ...exchange import Exchange
+    from ...protocol.plan import Axis
     from ..conversion import Conversion
 
 # These packages are optional, so type checkers do not see their classes.

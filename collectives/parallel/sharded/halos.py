@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from ...engine.plan import Plan, Transfer
+from ...protocol.plan import Plan, Transfer
 from ...utils.compiler import disable_compile
 from .saving import call_without_saving
 from .transfer import concatenate_rows, memory_format_of, run_plan, spec_with_rows

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from ...autograd.communicate import communicate
-from ...engine.messages import Spec
-from ...engine.plan import Plan, Transfer
 from ...errors import ExchangeError
+from ...protocol.messages import Spec
+from ...protocol.plan import Plan, Transfer
 from ...utils.capture import upload
 from ...utils.precision import upcast
 from .layout import Integers, Layout, Split, overlay

@@ -34,13 +34,13 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]  # not in __all__
 
 from ..errors import CollectivesError, ContextError, ExchangeTimeout, MalformedRecord, PeerLost
+from ..protocol.description import digest, format_ranks
 from ..runtime.launch import job_id
 from ..transport.same_host import host_identity
 from ..utils import records
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.timeouts import patience
 from ..utils.torch_internals import default_store, process_groups
-from .description import digest, format_ranks
 from .store import StoreHealth, default_store_health
 
 if TYPE_CHECKING:

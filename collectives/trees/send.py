@@ -18,17 +18,17 @@ from torch import Tensor
 
 from ..autograd.arguments import check_fill, checked
 from ..autograd.communicate import communicate, start_communicate
-from ..engine.messages import Spec, spec_of
-from ..engine.plan import Plan, Transfer
+from ..protocol.messages import Spec, spec_of
+from ..protocol.plan import Plan, Transfer
 from ..utils.capture import is_capturing
 from ..utils.compiler import cached_unless_compiling, disable_compile, runs_on_host
 from ..utils.memory import in_format_of
 from ..utils.reporting import rank_error
 from ..utils.values import format_arguments, join_arguments
 from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
+from .flatten import FlatTree, TreeSpec, flatten, unflatten
 from .metadata import send_bytes
 from .pending import Pending
-from .trees import FlatTree, TreeSpec, flatten, unflatten
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -24,11 +24,11 @@ import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from ..errors import CollectivesError, MalformedRecord
+from ..protocol.diagnosis import LONGER_TIMEOUT, remedy_for_absence
 from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from ..utils.records import encode, parse
 from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
-from .diagnosis import LONGER_TIMEOUT, remedy_for_absence
 from .progress import Cause, PublishedStatus, Status
 from .watchdog import poll_interval
 

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from ..autograd.communicate import communicate
-from ..engine.messages import STANDARD_DTYPES, Spec, spec_of
-from ..engine.plan import Plan, Transfer
+from ..protocol.messages import STANDARD_DTYPES, Spec, spec_of
+from ..protocol.plan import Plan, Transfer
 from ..utils.precision import HALF_DTYPES, cat, fan_out, upcast
 from ..utils.torch_internals import transforms_active
 

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from ..autograd.absent import stand_ins
 from ..autograd.sparse import accept_sparse_gradients
-from ..engine.messages import STANDARD_DTYPES, Spec, differentiable, spec_of
-from ..engine.plan import find_group
 from ..errors import ArgumentError, CollectivesError
+from ..protocol.messages import STANDARD_DTYPES, Spec, differentiable, spec_of
+from ..protocol.plan import find_group
 from ..topology.group import whole_group
 from ..utils.compiler import is_tracing, runs_on_host, specialize
 from ..utils.memory import in_format_of
@@ -23,17 +23,17 @@ from ..utils.torch_internals import inside_backward
 from ..utils.values import format_arguments, join_arguments
 from .algorithms import Steps, part_length, resized, transposed
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
+from .flatten import FlatTree, check_rows, refuse_values, unflatten
 from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
-from .trees import FlatTree, check_rows, refuse_values, unflatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ..engine.plan import Axis
     from ..exchange import Exchange
+    from ..protocol.plan import Axis
+    from .flatten import Rows, Value
     from .send import Shapes
-    from .trees import Rows, Value
 
 Sizes = Sequence[SupportsIndex]
 

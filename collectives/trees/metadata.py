@@ -16,9 +16,9 @@ import torch
 
 from ..engine import request
 from ..engine.call import prepare_call
-from ..engine.messages import Spec, spec_of
-from ..engine.plan import Plan, Transfer
 from ..errors import ExchangeError
+from ..protocol.messages import Spec, spec_of
+from ..protocol.plan import Plan, Transfer
 from ..utils.compiler import runs_on_host
 from ..utils.dissemination import dissemination
 from ..utils.memory import total_memory

@@ -34,13 +34,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ..errors import MalformedRecord
+from ..protocol.description import digest, format_ranks
+from ..protocol.diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
+from ..protocol.envelope import truncate
 from ..utils.records import add_to_counter, malformed, parse, write_record, write_record_if_unset
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon
-from .description import digest, format_ranks
-from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
-from .envelope import truncate
 from .progress import Cause, PublishedStatus, Status
 from .store import StoreHealth
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import CollectivesError, ExchangeError
+from ..protocol.description import Description, Label, describe
+from ..protocol.diagnosis import remedy_for_absence
+from ..protocol.envelope import truncate
 from ..utils.records import error_class
-from .description import Description, Label, describe
-from .diagnosis import remedy_for_absence
-from .envelope import truncate
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -23,11 +23,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..engine.messages import Spec
 from ..errors import ArgumentError
+from ..protocol.messages import Spec
 from ..utils.compiler import runs_on_host
+from .flatten import FlatTree, TreeSpec, Value, flatten, is_tensor_or_array, is_value
 from .metadata import check_allocation, reject_metadata
-from .trees import FlatTree, TreeSpec, Value, flatten, is_tensor_or_array, is_value
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
