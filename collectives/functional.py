@@ -34,7 +34,8 @@ import torch
 from torch import Tensor
 
 from .groups import find_exchange
-from .operations import algorithms, conjugate
+from .operations import conjugate
+from .trees import algorithms
 from .trees.participants import CollectiveCall
 from .utils.reporting import rank_error
 
