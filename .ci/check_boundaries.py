@@ -6,6 +6,7 @@
 3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 4. Adapters import only the names of the documented interface, even for type checking, and use no
    private member of the library's objects.
+5. Only their own classes assign to a communicator, its connection and the state of its step.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ PARALLEL_INTERFACE = "collectives.parallel.integration"
 HF_TRAINER_ADAPTER = Path("adapters/hf_trainer.py")
 # The rank in an f-string whose replacement fields are written as {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
+OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
 # Public standard-library API that starts with an underscore.
 STANDARD_NAMES = frozenset(
     {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
@@ -144,6 +146,15 @@ def formatted_ranks(tree: ast.Module) -> Iterator[int]:
             yield node.lineno
 
 
+def foreign_assignments(tree: ast.Module) -> Iterator[ast.Attribute]:
+    """Yield each attribute of a communicator or of its parts that is assigned from outside."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(value=owner, ctx=ast.Store()):
+                if OWNED_STATE.search(ast.unparse(owner)):
+                    yield node
+
+
 def violations() -> Iterator[str]:
     """Yield one message per violation in the current directory."""
     library = parse("collectives", "adapters")
@@ -154,6 +165,8 @@ def violations() -> Iterator[str]:
         if path != REPORTING:
             for line in formatted_ranks(tree):
                 yield f"{path}:{line}: formats the rank; use rank_error or at_rank of {REPORTING}"
+        for node in foreign_assignments(tree):
+            yield f"{path}:{node.lineno}: assigns to {ast.unparse(node)}; add a method to its class"
     for path in library:
         if path.parts[0] == "adapters":
             yield from adapter_violations(path, library)

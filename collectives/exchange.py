@@ -304,7 +304,7 @@ class Exchange(Generic[TopologyT_co]):
             raise ArgumentError(f"mark_step: expected ints, such as epoch and step, got {numbers}")
         communicator = self.endpoint.communicator
         communicator.check_ready()
-        communicator.step = numbers
+        communicator.step.mark(numbers)
         communicator.order.end_step()
 
     # ---- introspection ---------------------------------------------------------------------------
@@ -337,7 +337,7 @@ class Exchange(Generic[TopologyT_co]):
         Args:
             reason: The text to include in the error on all ranks.
         """
-        self.endpoint.communicator.leave(f"aborted: {reason}", failed=True)
+        self.endpoint.communicator.connection.leave(f"aborted: {reason}", failed=True)
 
     def close(self) -> None:
         """Close this Exchange, but not its process group.

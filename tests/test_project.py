@@ -121,6 +121,7 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "adapters/l.py": "from collectives.integration import registry",
         "adapters/m.py": "from collectives.parallel.integration import replicate_batches",
         "adapters/n.py": "exchange._cache.clear()",
+        "collectives/assigns.py": "self.communicator.step.iteration = 0",
     }
     for name, source in (allowed | forbidden).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

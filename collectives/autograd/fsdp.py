@@ -106,10 +106,10 @@ def _check(communicator: Communicator, root: Node) -> None:
     try:
         error = _compare_in_all_groups(communicator, root)
     except MalformedRecord as problem:
-        communicator.leave(f"raised MalformedRecord: {problem}", failed=True)
+        communicator.connection.leave(f"raised MalformedRecord: {problem}", failed=True)
         raise
     if error is not None:
-        communicator.leave(f"raised ExchangeMismatch: {error}", failed=True)
+        communicator.connection.leave(f"raised ExchangeMismatch: {error}", failed=True)
         raise ExchangeMismatch(f"backward {at_rank(communicator)}: {error}")
 
 
@@ -184,7 +184,9 @@ class _Comparison:
 
     def __init__(self, group: ProcessGroup, communicator: Communicator) -> None:
         # A store can outlive a restart of the job, so each run needs keys of its own.
-        run = communicator.shared_run_id(group) or os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
+        run = communicator.connection.shared_run_id(group) or os.environ.get(
+            "TORCHELASTIC_RESTART_COUNT", ""
+        )
         self._store = group_store(group, stage=f"fsdp2/{run}")
         self._what = f"backward {at_rank(communicator)}: a record of the FSDP2 check in the store"
         self._passes = 0

@@ -24,10 +24,7 @@ def join(communicator: Communicator, loss: Tensor) -> Tensor:
         return loss if communicator.is_alone else compiled.join(communicator, loss)
     if not torch.is_grad_enabled() or transforms_active():
         return loss
-    observer = communicator.loss_observer
-    if observer is not None:
-        communicator.loss_observer = None
-        observer(loss)
+    communicator.step.report_loss(loss)
     token = communicator.order.join()
     if token is not None:
         loss = attach(loss, token)

@@ -255,14 +255,14 @@ class BackwardScope:
     """
 
     def __init__(self, communicator: Communicator, identity: dict[int, int] | None = None) -> None:
-        self._communicator = communicator
+        self._step = communicator.step
         self._sequence_numbers = identity or dict(communicator.progress.last_sent)
 
     def __enter__(self) -> None:
-        self._communicator.backward_of = self._sequence_numbers
+        self._step.mark_backward(self._sequence_numbers)
 
     def __exit__(self, *_: object) -> None:
-        self._communicator.backward_of = {}
+        self._step.mark_backward({})
 
 
 def configure_outputs(

@@ -1,4 +1,4 @@
-"""The state that all Exchange objects on one process group and device share."""
+"""The transports of one process group and device, from the first exchange to the last."""
 
 from __future__ import annotations
 
@@ -16,12 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
 
-from ..connection.heartbeat import Heartbeat
-from ..connection.progress import Cause, Progress, Wait
-from ..connection.rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
-from ..connection.store import default_store_health
-from ..connection.watchdog import Watchdog
-from ..errors import CollectivesError, ExchangeError, ExchangeTimeout, PeerLost, PendingDropped
+from ..errors import CollectivesError, ExchangeTimeout, PeerLost
 from ..protocol.description import Description, Label, describe, format_ranks
 from ..protocol.diagnosis import LONGER_TIMEOUT
 from ..transport import ConnectionLostError, TransportTimeoutError
@@ -31,16 +26,18 @@ from ..utils.call_site import find_call_site
 from ..utils.reporting import at_rank, rank_error
 from ..utils.settings import MAX_TIMEOUT
 from ..utils.timeouts import CallTimeoutError, call_with_timeout
-from ..utils.torch_internals import group_timeout, inside_backward
-from .order import BackwardOrder
+from ..utils.torch_internals import group_timeout
+from .heartbeat import Heartbeat
+from .progress import Cause, Progress, Wait
+from .rendezvous import Rendezvous, RendezvousResult, announce_exit, group_store
+from .store import default_store_health
+from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
-    from contextlib import AbstractContextManager
 
     from ..transport import PayloadTransport, Transport
 
-    Profiler = Callable[[str], AbstractContextManager[object]]
 
 _log = logging.getLogger("collectives")
 T = TypeVar("T")
@@ -51,19 +48,19 @@ _ABANDONED = "%s\nA thread is still blocked in NCCL; exit without calling destro
 
 
 class State(Enum):
-    """The life of a communicator, which only moves down this list."""
+    """The life of a connection, which only moves down this list."""
 
     OPEN = auto()
     FAILED = auto()  # Exchanges raise. The watchdog still explains this to other ranks.
-    CLOSED = auto()  # The resources are gone. The group's next Exchange gets a new communicator.
+    CLOSED = auto()  # The resources are gone. The group's next Exchange gets a new connection.
 
 
-class Communicator:
+class Connection:
     """Owns the transports of one process group, its progress, and its failure.
 
-    An exchange calls :meth:`check_ready`, and then uses :attr:`host_transport` and
-    :meth:`payload_transport`. The first one creates those in :meth:`connect`. The second half of
-    the class handles failure and shutdown. A communicator stops exchanging in one of three ways:
+    An exchange uses :attr:`host_transport` and :meth:`payload_transport`. The first one creates
+    those in :meth:`connect`. The second half of the class handles failure and shutdown. A
+    connection stops exchanging in one of three ways:
 
     ====================== ====== =================================================================
     Method                 State  What the other ranks learn
@@ -79,23 +76,12 @@ class Communicator:
         device: The device of this rank.
 
     Attributes:
-        is_alone: Whether there is no process group, so that operations are plain tensor code.
-        order: The token chain, which orders the exchanges of the backward pass.
         progress: Counts the exchanges, and records what this rank is waiting for.
         has_device_backend: Whether tensors on ``device`` travel over NCCL or its like.
         global_ranks: For each rank of the group, its rank in the default process group.
-        failure: The first reason why the communicator is no longer open.
+        failure: The first reason why the connection is no longer open.
         shared_failure: The cause that all ranks report. It is not set if this rank has only left.
-        step: The numbers that were last passed to ``mark_step``.
-        iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
-        backward_of: During a hand-written backward, the sequence numbers after its forward.
-        loss_observer: A function that is called with the next joined loss, and then dropped.
-        profiler: A framework's profiler, to which exchanges are reported.
-        thread: The user thread that has made the latest call. It is never an autograd thread.
-        busy_with: The exchange whose messages are being posted or waited for.
-        exchange_lock: Held while an exchange is posted or waited for. The start of an asynchronous
-            exchange is not on the token chain, so in a backward pass the CPU's autograd thread may
-            reach it while the accelerator's runs another exchange. Either order is valid.
+        device_links: What NCCL has connected so far, as :meth:`connect_device` was told.
     """
 
     def __init__(self, transport: Transport | None, device: torch.device) -> None:
@@ -105,20 +91,10 @@ class Communicator:
         if transport is not None:
             self.rank = transport.rank
             self.size = transport.size
-        self.is_alone = transport is None
         self.state = State.OPEN
         self.failure: Cause | None = None
         self.shared_failure: Cause | None = None
-        self.order = BackwardOrder()
-        self.step: tuple[int, ...] = ()
-        self.iteration: int | None = None
-        self.backward_of: dict[int, int] = {}
-        self.forgotten = 0  # A Pending up to this number may be discarded.
-        self.loss_observer: Callable[[torch.Tensor], None] | None = None
-        self.profiler: Profiler | None = None
-        self.thread: threading.Thread | None = None
-        self.busy_with: Label | None = None
-        self.exchange_lock = threading.RLock()  # A signal handler enters it, and is then refused.
+        self.device_links: set[object] = set()
         self._transport = transport
         self._host: HostTransport | None = None  # None in a single process and in the simulator.
         self.global_ranks = list(range(self.size))
@@ -135,58 +111,8 @@ class Communicator:
         self._watchdog: Watchdog | None = None
         self._heartbeat: Heartbeat | None = None
         self._calls_in_nccl: set[object] = set()
-        self._deferred: list[tuple[Callable[[], object], str]] = []
         self._was_initialized = dist.is_initialized()
         self._release_lock = threading.RLock()
-
-    def check_ready(self) -> None:
-        """Raise any error left behind by an earlier exchange.
-
-        Raises:
-            ExchangeError: An earlier exchange failed, or another thread or another exchange is
-                using this group.
-            PendingDropped: A ``Pending`` was discarded. Its messages are completed first.
-        """
-        if self.failure is not None:
-            raise self.failure.to_error(
-                f"{self.failure.summary}.\nAfter that failure, this group can no longer be used for"
-                f" exchanges {at_rank(self)}. Restart from the last checkpoint, or create a new"
-                " process group and a new Exchange."
-            )
-        self.claim_for_this_thread()
-        self.check_not_busy()
-        self.run_deferred()
-
-    def claim_for_this_thread(self) -> None:
-        """Make the caller :attr:`thread`, and raise if another thread is in an exchange.
-
-        Waiting for that thread instead would order the two calls differently on each rank.
-        """
-        thread = threading.current_thread()
-        if self.thread is thread or self.is_alone or inside_backward():
-            return
-        if not self.exchange_lock.acquire(blocking=False):
-            raise rank_error(
-                self,
-                f"exchange in thread {thread.name!r}",
-                "another thread is in an exchange of the same group",
-                "let the threads take turns, in the same order on all ranks, or give each thread"
-                " its own process group",
-                kind=ExchangeError,
-            )
-        self.thread = thread
-        self.exchange_lock.release()
-
-    def check_not_busy(self) -> None:
-        """Raise if the caller has interrupted an exchange, whose messages it would take."""
-        if self.busy_with is not None and not self.is_alone:
-            raise rank_error(
-                self,
-                "exchange in a signal handler",
-                f"the signal has interrupted {self.busy_with}",
-                "let the handler only set a flag that the training loop reads",
-                kind=ExchangeError,
-            )
 
     @property
     def timeout(self) -> float:
@@ -197,38 +123,6 @@ class Communicator:
         if 0 < seconds < MAX_TIMEOUT:
             return seconds
         return MAX_TIMEOUT  # To torch, zero means that there is no timeout.
-
-    def defer(self, function: Callable[[], object], dropped: str = "") -> None:
-        """Call ``function`` before the next exchange. Finalizers use this since they cannot raise.
-
-        Args:
-            function: The function to call.
-            dropped: The label of a discarded exchange to report as ``PendingDropped`` afterward.
-        """
-        self._deferred.append((function, dropped))
-
-    def forget_pending(self) -> None:
-        """Do not report the exchanges that an exception has left unfinished in a single process."""
-        self._deferred.clear()
-        self.forgotten = self.progress.count
-
-    def run_deferred(self) -> None:
-        """Call the functions that were passed to :meth:`defer`."""
-        if not self._deferred or self.failure is not None:
-            return
-        deferred = self._deferred
-        self._deferred = []
-        for function, _ in deferred:
-            function()
-        dropped = [label for _, label in deferred if label]
-        if dropped:
-            raise rank_error(
-                self,
-                dropped[0],
-                "the Pending was discarded without wait()",
-                "call wait() on every rank, or use the blocking operation",
-                kind=PendingDropped,
-            )
 
     # ---- transports ------------------------------------------------------------------------------
 
@@ -294,13 +188,18 @@ class Communicator:
             raise
 
     def connect_device(
-        self, function: Callable[[], T], peers: Collection[int], deadline: float
+        self,
+        function: Callable[[], T],
+        peers: Collection[int],
+        deadline: float,
+        links: Collection[object] = (),
     ) -> T:
         """Run a function in which NCCL may connect to ``peers``, and return its result.
 
         NCCL connects on first use, and blocks the host until the peers do the same. That wait has
         no timeout, and NCCL cannot safely be aborted during it. It therefore runs on a helper
-        thread, which is abandoned if a peer fails.
+        thread, which is abandoned if a peer fails. Afterward, ``links`` are among
+        :attr:`device_links`, and their later messages need no thread.
 
         Raises:
             PeerLost: A peer exited, or another rank failed.
@@ -327,9 +226,11 @@ class Communicator:
 
         def run() -> T:
             try:
-                return on_stream()
+                result = on_stream()
             finally:
                 self._calls_in_nccl.discard(token)
+            self.device_links.update(links)
+            return result
 
         self._calls_in_nccl.add(token)
         try:
@@ -607,7 +508,7 @@ class Communicator:
             ) from None
 
     def release(self, reason: str, *, at_exit: bool = False, delivers: bool = True) -> None:
-        """Free all threads and sockets. The next exchange on the group gets a new communicator.
+        """Free all threads and sockets. The next exchange on the group gets a new connection.
 
         Args:
             reason: See :meth:`leave`.
@@ -625,8 +526,10 @@ class Communicator:
             self._say_goodbye(delivers=delivers)
             if self._host is not None:
                 self._host.close()
-            self._deferred.clear()
-            self.order = BackwardOrder()  # The last token's graph refers back to this object.
+
+    def abandon(self) -> None:
+        """Close without touching threads or sockets, which in a forked process are the parent's."""
+        self.state = State.CLOSED
 
     def _say_goodbye(self, *, delivers: bool) -> None:
         """Tell the other ranks why this one closes its connections, and stop the threads."""
@@ -650,7 +553,7 @@ class Communicator:
         self._watchdog = None
 
     def usable(self) -> bool:
-        """Return whether this communicator still represents the caller's group."""
+        """Return whether this connection still represents the caller's group."""
         if self.state is State.CLOSED:
             return False
         if self._transport is None:

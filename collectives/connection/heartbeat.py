@@ -131,7 +131,7 @@ class _Answer(NamedTuple):
 
 
 class Heartbeat:
-    """Asks and answers on behalf of one communicator, on a thread that never blocks.
+    """Asks and answers on behalf of one connection, on a thread that never blocks.
 
     Args:
         host: The transport. Until it is open, there is no one to ask.
@@ -230,6 +230,7 @@ class Heartbeat:
     def _receive_heartbeats(self, wait: Wait | None, now: float) -> None:
         for peer, data in self._host.links.receive_heartbeats():
             if data == _QUESTION:
+                self._watchdog.note_question()
                 self._send_answer(peer, wait, now)
             elif peer in self._open_questions:
                 self._record_answer(peer, data, now)

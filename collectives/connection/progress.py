@@ -150,6 +150,7 @@ class Progress:
     Attributes:
         count: The number of exchanges so far, without those that return their gradients.
         latest: The exchange that was started last.
+        busy_with: The exchange whose messages are being posted or waited for.
         wait: What the rank is blocked on.
         last_sent: For each peer, the sequence number of the last envelope sent to it.
         last_matched: For each peer, the sequence number of the last exchange that has received all
@@ -166,6 +167,7 @@ class Progress:
         self.count = 0
         self._quiet_calls = QuietCalls(after=0)
         self.latest: Label | None = None
+        self.busy_with: Label | None = None
         self.wait: Wait | None = None
         self.last_sent: dict[int, int] = {}
         self.last_matched: dict[int, int] = {}

@@ -5,7 +5,7 @@ waits for an envelope that will never be sent, because its peer has left, has cl
 or is itself waiting, in a cycle. Only that peer can tell this from being late, so the waiting rank
 asks it, through these keys of the store:
 
-``status/<rank>``  What a rank is doing. It is written after a second without progress.
+``status/<rank>``  What a rank is doing. It is written after a second of waiting.
 ``left/<rank>``    A rank that waits for this one, which has left or has closed an Exchange.
 ``cycle/<rank>``   A rank that waits for this one, in what looks like a cycle.
 ``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
@@ -19,6 +19,9 @@ For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
 3. Each rank finds the question under its own key, and checks that it has not sent what the other
    one waits for. It confirms that in the field ``blocks`` of its next status.
 4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
+
+A rank that is not waiting may just have a long step, so it leaves the store alone until it has left
+or a peer's heartbeat has asked about it.
 
 No verdict here depends on how long an answer takes. The watchdog's own thread may block in the
 store indefinitely, so other threads use it only through ``StoreHealth.attempt``.
@@ -91,13 +94,13 @@ class _WaitChain(NamedTuple):
 
 
 class Watchdog:
-    """Monitors the exchanges of one communicator.
+    """Monitors the exchanges of one connection.
 
     Args:
         rank: The rank of this process.
         size: The number of ranks.
         progress: The progress of this rank.
-        store: A store reserved for this communicator.
+        store: A store reserved for this connection.
         on_failure: Called by :meth:`poll` with the cause, to end this rank's wait.
         health: What the process knows about the responsiveness of that store.
     """
@@ -120,6 +123,7 @@ class Watchdog:
         self._published = Status()
         self._publish_lock = threading.Lock()
         self._activity: object = None  # The exchange and the wait that the last poll saw.
+        self._is_awaited = False  # Whether a peer has asked about this rank during that activity.
         self._quiet_since = 0.0
         self._next_poll = 0.0
         self._chain = _WaitChain(wait=None, ranks=[])
@@ -147,6 +151,10 @@ class Watchdog:
         self._stopped.set()
 
     # ---- called by other threads -----------------------------------------------------------------
+
+    def note_question(self) -> None:
+        """Take part in proofs from now on, because a peer has stalled in a wait for this rank."""
+        self._is_awaited = True
 
     def share(self, cause: Cause) -> Cause:
         """Publish a cause unless another rank already has, and return the published one."""
@@ -195,11 +203,13 @@ class Watchdog:
         activity = (self._progress.latest, wait)
         if activity != self._activity:
             self._activity = activity
+            self._is_awaited = False
             self._quiet_since = now if wait is None else wait.since
             self._next_poll = 0.0
 
         quiet = now - self._quiet_since
-        if quiet < stall_seconds():
+        is_working = wait is None and not self._is_awaited and not self._progress.exit_reason
+        if is_working or quiet < stall_seconds():
             if self._published.peer is not None:  # The store still shows a wait that is over.
                 self._publish(self._progress.status(wait=None))
             return

@@ -2,6 +2,7 @@
 
 ``endpoint``      the state of one Exchange: its settings and its process group
 ``communicator``  what the Exchanges of one group share: a connection, and the state of a step
+``step``          the position of the training loop, which the ranks compare
 ``registry``      the communicators of this process and their lifetime
 ``call``          a plan specialized to its tensors, and cached
 ``request``       one exchange in flight

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from .communicator import Communicator
     from .endpoint import Endpoint
 
-_MAX_CACHED_CALLS = 4096  # The limit applies to each Exchange, whose shapes may be dynamic.
 _MAX_DERIVED_CALLS = 16  # A call has one for each set of tensors that has required grad.
 
 
@@ -60,7 +59,8 @@ class Call:
         fills: The indices of the results that have no sender.
         on_device_backend: Whether the payloads travel over NCCL or its like.
         has_envelopes: False only for tensors on an accelerator with ``verify=False``.
-        is_connected: False until the first run over NCCL, in which NCCL connects to the peers.
+        device_links: What NCCL connects at its first use, whatever the shapes: each peer and
+            direction, or the kind of a native collective.
 
     Raises:
         ArgumentError: The tensors do not fit the plan.
@@ -94,9 +94,11 @@ class Call:
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
         self.statistics = endpoint.statistics[plan.name]
 
-        self.on_device_backend = communicator.has_device_backend and device == communicator.device
+        self.on_device_backend = (
+            communicator.connection.has_device_backend and device == communicator.device
+        )
         self.has_envelopes = endpoint.settings.verify or not self.on_device_backend
-        self.is_connected = not self.on_device_backend
+        self.device_links: set[object] = set()
 
         self.peers: dict[int, tuple[Payload, Payload]] = {}
         self.buckets: list[Bucket] = []
@@ -168,6 +170,8 @@ class Call:
         self.messages_sent = len(self.sent)
         self.bytes_sent = sum(spec.nbytes for spec in self.sent)
         self.bytes_received = sum(spec.nbytes for spec in self.expected)
+        if self.bytes_received:
+            self.device_links.add(plan.native)
 
     def _plan_messages(self) -> None:
         """Decide what travels to and from each peer, what is copied, and what is filled."""
@@ -188,6 +192,11 @@ class Call:
         for payload in incoming.values():
             self.buckets += payload.buckets
             self.bytes_received += payload.nbytes
+
+        if self.on_device_backend:
+            for bucket in self.buckets:
+                if any(bucket.sizes):
+                    self.device_links.add((bucket.peer, bucket.receive))
 
         self.fills = [j for j, transfer in enumerate(plan.receives) if transfer.peer is None]
         self.copies = local_copies(plan, self.communicator.rank)
@@ -350,9 +359,7 @@ def prepare_call(
         grad=grad,
         phase=phase,
     )
-    if len(endpoint.calls) >= _MAX_CACHED_CALLS:
-        endpoint.calls.clear()
-    endpoint.calls[key] = call
+    endpoint.cache_call(key, call)
     return call
 
 

@@ -29,7 +29,7 @@ def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, oper
             "exchange outside of the capture, or create the Exchange with verify=False and let all"
             " ranks capture and replay together",
         )
-    if communicator.size > 1 and not communicator.has_device_backend:
+    if communicator.size > 1 and not communicator.connection.has_device_backend:
         raise rank_error(
             communicator,
             operation,
@@ -57,7 +57,7 @@ def check_captured_call(call: Call) -> None:
     check_captured_exchange(call.endpoint, communicator, operation)
 
     if call.phase == "metadata":
-        is_warm = communicator.is_connected
+        is_warm = communicator.connection.is_connected
     elif call.device.type == "cpu":
         raise rank_error(
             communicator,
@@ -65,10 +65,10 @@ def check_captured_call(call: Call) -> None:
             "a CUDA graph is being captured, and its replays would not exchange CPU tensors",
             f"exchange them outside of the capture, or move them to {communicator.device}",
         )
-    elif call.peers:
-        is_warm = call.is_connected
+    elif call.device_links:
+        is_warm = call.device_links <= communicator.connection.device_links
     else:
-        is_warm = communicator.has_payload_transport
+        is_warm = communicator.connection.has_payload_transport
     if not is_warm:
         raise rank_error(
             communicator,

@@ -30,6 +30,10 @@ if TYPE_CHECKING:
     from .communicator import Communicator
 
 _MAX_TOPOLOGY_TEXT = 1000  # The repr of a graph lists all of its edges.
+# With dynamic shapes, calls never recur. The caches of a process hold this many transfers in all,
+# which take about a kilobyte each. A call itself takes as much as a few of them.
+_MAX_CACHED_TRANSFERS = 16384
+_TRANSFERS_PER_CALL = 4
 
 _handles = count()
 _endpoints: weakref.WeakValueDictionary[str, Endpoint] = weakref.WeakValueDictionary()
@@ -70,6 +74,8 @@ class Endpoint:
         sequence_numbers: For each peer, the sequence number of the latest forward exchange.
     """
 
+    _cached_transfers = 0  # By all endpoints, since their caches were last emptied.
+
     def __init__(self, owner: object, settings: Settings) -> None:
         self.owner = weakref.ref(owner)
         self._bound: Communicator | None = None
@@ -94,7 +100,7 @@ class Endpoint:
             _bind_while_compiling(self.handle)
             if self._bound.is_alone:  # type: ignore[union-attr]
                 dist.group.WORLD  # noqa: B018 - This guard recompiles the code once there is a group.
-        elif self._bound is None or not self._bound.usable():
+        elif self._bound is None or not self._bound.connection.usable():
             self.bind()
         return self._bound  # type: ignore[return-value]  # It is not None at this point.
 
@@ -108,7 +114,7 @@ class Endpoint:
             ContextError: There is no process group, although there should be one.
             TopologyError: The topology does not fit the group.
         """
-        if self._bound is not None and self._bound.usable():
+        if self._bound is not None and self._bound.connection.usable():
             return
         if self.is_closed:
             raise ExchangeClosed(
@@ -150,6 +156,18 @@ class Endpoint:
         """Ask the adapter again at the next use."""
         self._bound = None
 
+    def cache_call(self, key: object, call: Call) -> None:
+        """Add a call to :attr:`calls`. If the caches of the process are full, empty them first."""
+        if Endpoint._cached_transfers >= _MAX_CACHED_TRANSFERS:
+            Endpoint._cached_transfers = 0
+            for reference in _endpoints.valuerefs():  # It is a copy, so other threads may go on.
+                endpoint = reference()
+                if endpoint is not None:
+                    endpoint.calls.clear()
+        transfers = len(call.plan.sends) + len(call.plan.receives)
+        Endpoint._cached_transfers += _TRANSFERS_PER_CALL + transfers
+        self.calls[key] = call
+
     def note_read(self, line: object) -> None:
         """Remember a line that may keep the rank or the size, if these may yet change."""
         if not self.read_alone_at and self.communicator.is_alone and not dist.is_initialized():
@@ -167,7 +185,7 @@ class Endpoint:
         communicator = self._bound
         self._bound = None
         self.is_closed = True
-        if communicator is None or not communicator.usable():
+        if communicator is None or not communicator.connection.usable():
             return
         if error is not None:
             _report(communicator, error)
@@ -210,7 +228,7 @@ def _bind_while_compiling(handle: str) -> None:
 def _report(communicator: Communicator, error: BaseException) -> None:
     """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
     if communicator.size > 1:
-        communicator.leave(f"raised {type(error).__name__}: {error}", failed=True)
+        communicator.connection.leave(f"raised {type(error).__name__}: {error}", failed=True)
     else:
         communicator.forget_pending()
 

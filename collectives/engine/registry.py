@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
+from ..connection.connection import State
 from ..connection.rendezvous import announce_exit
 from ..errors import ContextError
 from ..protocol.description import describe
 from ..transport.host import HostTransport
 from ..utils.reporting import at_rank
 from ..utils.torch_internals import process_groups, user_and_private_groups
-from .communicator import Communicator, State
+from .communicator import Communicator
 from .signals import SignalListener
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ class Registry:
         for communicator in list(self._communicators.values()):
             if communicator.thread is not thread:
                 continue
-            if communicator.state is State.OPEN and communicator.usable():
+            if communicator.connection.state is State.OPEN and communicator.connection.usable():
                 used.append(communicator)
         return used
 
@@ -102,15 +103,15 @@ class Registry:
     def release_destroyed(self) -> None:
         """Release the communicators of groups that no longer exist."""
         for key, communicator in list(self._communicators.items()):
-            if not communicator.usable():
+            if not communicator.connection.usable():
                 communicator.release("destroyed its process group")
                 self._communicators.pop(key, None)
 
     def leave_all(self, reason: str, *, failed: bool = False) -> None:
-        """Call :meth:`Communicator.leave` for every group, including unused ones."""
+        """Call :meth:`Connection.leave` for every group, including unused ones."""
         self.release_destroyed()
         for communicator in list(self._communicators.values()):
-            communicator.leave(reason, failed=failed)
+            communicator.connection.leave(reason, failed=failed)
         self._announce_exit(reason, failed=failed)
 
     def leave(self, groups: Sequence[ProcessGroup], reason: str, *, failed: bool) -> None:
@@ -119,7 +120,7 @@ class Registry:
         groups = [group for group in self._shared_groups() if group in groups]
         for group in groups:
             for communicator in self._of_group(group):
-                communicator.leave(reason, failed=failed)
+                communicator.connection.leave(reason, failed=failed)
         announce_exit(self._unused(groups), reason)
         self._register_exit_handler()
 
@@ -140,7 +141,7 @@ class Registry:
         communicators = self._of_group(group)
         if not communicators:
             return False
-        return all(communicator.is_connected for communicator in communicators)
+        return all(communicator.connection.is_connected for communicator in communicators)
 
     def _shared_groups(self) -> list[ProcessGroup]:
         """Return the groups in which this process, and not its parent, has peers."""
@@ -157,7 +158,7 @@ class Registry:
         """
         self.release_destroyed()
         communicators = self._of_group(group)
-        failed = any(communicator.failure for communicator in communicators)
+        failed = any(communicator.connection.failure for communicator in communicators)
         self.leave_all(reason, failed=failed)
         if failed:
             return
@@ -167,7 +168,7 @@ class Registry:
             if communicator.progress.count:
                 chosen = communicator
                 break
-        chosen.exit_barrier(timeout)
+        chosen.connection.exit_barrier(timeout)
 
     def destroy_default_group(self) -> None:
         """Destroy the default process group, and keep its object alive while others refer to it.
@@ -228,7 +229,7 @@ class Registry:
             wait = communicator.progress.wait
             is_in_same_exchange = wait is not None and wait.label is label
             if is_in_same_exchange:
-                communicator.leave(f"was interrupted by {number.name}", failed=True)
+                communicator.connection.leave(f"was interrupted by {number.name}", failed=True)
 
     def _at_exit(self) -> None:
         """Tell the peers why this process ends, and release all communicators."""
@@ -239,10 +240,10 @@ class Registry:
             self._announce_exit(failure, failed=True)
         communicators = list(self._communicators.values())
         for communicator in communicators:
-            if failure and communicator.usable():
-                communicator.leave(failure, failed=True)
+            if failure and communicator.connection.usable():
+                communicator.connection.leave(failure, failed=True)
 
-        if any(communicator.is_blocked_in_nccl for communicator in communicators):
+        if any(communicator.connection.is_blocked_in_nccl for communicator in communicators):
             _end_process_after(_EXIT_GRACE)
 
         cause = _find_lost_rank(communicators)
@@ -260,14 +261,14 @@ class Registry:
         self._inherited_groups += user_and_private_groups()
         self._communicators.clear()
         for communicator in self._inherited:
-            communicator.state = State.CLOSED
+            communicator.connection.abandon()
         self._signals.stop()
 
 
 def _find_lost_rank(communicators: Sequence[Communicator]) -> Cause | None:
     """Return the first failure of these communicators that is due to a lost rank."""
     for communicator in communicators:
-        failure = communicator.shared_failure
+        failure = communicator.connection.shared_failure
         if failure is not None and failure.is_rank_lost:
             return failure
     return None
@@ -286,7 +287,7 @@ def _end_process_after(seconds: int) -> None:
 
 def _can_start_afresh(communicator: Communicator) -> bool:
     """Return whether a communicator has failed, and has no peers that would have to follow."""
-    return communicator.size == 1 and communicator.state is not State.OPEN
+    return communicator.size == 1 and communicator.connection.state is not State.OPEN
 
 
 registry = Registry()

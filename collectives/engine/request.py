@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn, cast
 
 import torch
 
+from ..connection.connection import State
 from ..connection.progress import Wait
 from ..errors import ArgumentError, CollectivesError
 from ..protocol.description import Label, at_step, describe, in_step
@@ -45,7 +46,6 @@ from ..utils.torch_internals import (
     profiler_enabled,
 )
 from .capture import check_captured_call
-from .communicator import State
 from .flow import NO_GRAD, fixed_bits, loses_gradient, lost_gradient, select_by_bits
 
 if TYPE_CHECKING:
@@ -121,13 +121,15 @@ class Request:
         self._call = call
         self._options = options
         self._communicator = communicator
+        self._connection = communicator.connection
+        self._progress = communicator.progress
         self._endpoint = call.endpoint
-        self._timeout = self._endpoint.settings.timeout or communicator.timeout
+        self._timeout = self._endpoint.settings.timeout or self._connection.timeout
         self._is_captured = is_capturing()
         self._check_and_connect()
 
         self.label = self._make_label()
-        communicator.progress.latest = self.label
+        self._progress.latest = self.label
         self._started = time.monotonic()
         self._stream = current_stream(call.device)
         self._envelopes = self._make_envelopes()
@@ -145,15 +147,14 @@ class Request:
             self._messages = [self._message(bucket) for bucket in call.buckets]
         except BaseException as error:  # For example, this rank is out of memory.
             if communicator.size > 1:
-                communicator.leave(f"raised {describe(error)}", failed=True)
+                self._connection.leave(f"raised {describe(error)}", failed=True)
             raise
 
     def post(self, tensors: Sequence[Tensor | None]) -> None:
         """Block until the peers are in the same call, and start the transfer of ``tensors``."""
         call = self._call
-        communicator = self._communicator
         try:
-            communicator.busy_with = self.label
+            self._progress.busy_with = self.label
             if call.peers and call.plan.native:
                 self._post_native_collective(tensors)
             elif call.peers:
@@ -161,7 +162,7 @@ class Request:
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
         finally:
-            communicator.busy_with = None
+            self._progress.busy_with = None
         self._posting_seconds = time.monotonic() - self._started
 
     def _check_and_connect(self) -> None:
@@ -171,13 +172,13 @@ class Request:
         communicator.check_ready()
         if self._is_captured:
             check_captured_call(call)
-        if not communicator.is_connected:
+        if not self._connection.is_connected:
             agreed = {
                 "topology": call.description.topology,
                 "verify": str(self._endpoint.settings.verify),
             }
             unverified_timeout = None if call.has_envelopes else self._timeout
-            communicator.connect(agreed, self._timeout, unverified_timeout)
+            self._connection.connect(agreed, self._timeout, unverified_timeout)
 
     def _make_label(self) -> Label:
         """Number the exchange and note its step. A backward inherits both from its forward."""
@@ -186,12 +187,12 @@ class Request:
         forward = self._options.forward_label
         unjoined = communicator.order.has_unjoined
         if forward is None:
-            step = communicator.step
+            step = communicator.step.numbers
             if self._endpoint.read_step is not None:
                 step = self._endpoint.read_step() + step
-            description = at_step(description, step, communicator.iteration, unjoined=unjoined)
-            communicator.progress.count += 1
-            number = communicator.progress.count
+            description = at_step(description, step, communicator.step.iteration, unjoined=unjoined)
+            self._progress.count += 1
+            number = self._progress.count
             call_site: object = find_call_site()
         else:
             description = in_step(description, forward.description.step, unjoined=unjoined)
@@ -206,7 +207,7 @@ class Request:
     def _make_envelopes(self) -> Envelopes:
         forward = self._options.forward_label
         if forward is None:
-            forward_numbers = self._communicator.backward_of  # Empty outside a BackwardScope.
+            forward_numbers = self._communicator.step.backward_of  # Set by a BackwardScope.
         else:
             forward_numbers = forward.sequence_numbers
         return Envelopes(
@@ -308,7 +309,7 @@ class Request:
 
     def _post_payload(self, messages: Sequence[Message]) -> None:
         if messages:
-            transport = self._communicator.payload_transport(self._call.device)
+            transport = self._connection.payload_transport(self._call.device)
             self._call_transport(partial(transport.post, messages, self.label))
 
     def _post_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
@@ -320,7 +321,7 @@ class Request:
             self._verify_native_collective(tensors)
         if plan.native == "reduce" and root != communicator.rank:
             self._absent += range(len(tensors))
-        transport = cast("DeviceTransport", communicator.payload_transport(self._call.device))
+        transport = cast("DeviceTransport", self._connection.payload_transport(self._call.device))
 
         def post_all() -> list[Work]:
             works: list[Work] = []
@@ -388,20 +389,20 @@ class Request:
         progress.last_sent[peer] = sequence_number
         if sequence_number == 1:  # In a large group, a pair connects at its first envelope.
             self._begin_wait(peer, self._started, is_connecting=True)
-            communicator.host_transport.connect(peer, self._started + self._timeout)
+            self._connection.host_transport.connect(peer, self._started + self._timeout)
             progress.wait = None
         header = self._envelopes.header(peer, outgoing.digest, incoming.digest, bits)
         inline = [self._inputs[i] for i in outgoing.inline]
-        communicator.host_transport.send_envelope(peer, header, inline, label)
+        self._connection.host_transport.send_envelope(peer, header, inline, label)
         self._unverified.append(peer)
 
     def _receive_envelopes(self) -> dict[int, int]:
         """Verify the envelopes of all peers, and return the bits of those that have set any."""
         received = {}
         waited_by_peer = self._call.statistics.waited_by_peer
-        global_ranks = self._communicator.global_ranks
+        global_ranks = self._connection.global_ranks
         deadline = self._started + self._timeout
-        for peer in self._communicator.host_transport.waiting_order(self._unverified):
+        for peer in self._connection.host_transport.waiting_order(self._unverified):
             self._begin_wait(peer, self._started)
             since = time.monotonic()
             bits = self._receive_envelope(peer, deadline)
@@ -421,7 +422,7 @@ class Request:
         """Wait for the envelope of ``peer``, verify it, unpack its tensors and return its bits."""
         call = self._call
         outgoing, incoming = call.peers[peer]
-        envelope = self._communicator.host_transport.receive_envelope(peer, deadline, self.label)
+        envelope = self._connection.host_transport.receive_envelope(peer, deadline, self.label)
         self._unverified.remove(peer)
         bits = self._envelopes.verify(peer, outgoing.digest, incoming, envelope)
         if call.plan.collective and not call.plan.native and not call.is_backward:
@@ -432,18 +433,18 @@ class Request:
         return bits
 
     def _call_transport(self, post: Callable[[], Sequence[Work]], timeout: float = 0) -> None:
-        """Call ``post``, which can block until NCCL has connected if this call is new."""
+        """Call ``post``, which can block while NCCL connects, if it uses a link that is new."""
         call = self._call
-        communicator = self._communicator
         self._has_posted = True
-        if call.is_connected:
+        if call.device_links <= self._connection.device_links:
             self._works += post()
             return
         deadline = self._started + self._timeout
         if timeout:
             deadline = time.monotonic() + timeout
-        self._works += communicator.connect_device(post, call.peers, deadline)
-        call.is_connected = True
+        self._works += self._connection.connect_device(
+            post, call.peers, deadline, call.device_links
+        )
 
     def _begin_wait(
         self, peer: int, since: float, *, payload: bool = False, is_connecting: bool = False
@@ -452,7 +453,7 @@ class Request:
         label = self.label
         previous = self._endpoint.sequence_numbers.get(peer, 0)
         number = label.sequence_numbers[peer]
-        self._communicator.progress.wait = Wait(
+        self._progress.wait = Wait(
             label,
             since,
             peer,
@@ -499,9 +500,8 @@ class Request:
         results = self.results
         # The timeout covers the time in which the host is blocked, and not computation in between.
         since = time.monotonic() - self._posting_seconds
-        communicator = self._communicator
         try:
-            communicator.busy_with = self.label
+            self._progress.busy_with = self.label
             self._wait_for(self._works, since)
             for bucket, buffer in self._unpack:
                 pieces = buffer.split(bucket.sizes)
@@ -510,7 +510,7 @@ class Request:
         except BaseException as error:  # noqa: BLE001 - re-raised by _fail
             self._fail(error)
         finally:
-            communicator.busy_with = None
+            self._progress.busy_with = None
         for i in self._absent:
             results[i] = cast("Tensor", None)
         now = time.monotonic()
@@ -522,7 +522,7 @@ class Request:
             if work.peer is not None:
                 self._begin_wait(work.peer, since, payload=True)
             work.wait(since + self._timeout)
-        self._communicator.progress.wait = None
+        self._progress.wait = None
         done = set(works)
         self._works = [work for work in self._works if work not in done]
 
@@ -530,14 +530,13 @@ class Request:
         # gloo loses a message whose handle is dropped, and may write into freed memory. A request
         # that an exception has abandoned is therefore completed before the next exchange or, if
         # the group has failed, kept until its transports are gone.
-        if self._works and self._communicator.state is not State.CLOSED:
+        if self._works and self._connection.state is not State.CLOSED:
             self._communicator.defer(self.wait)
 
     def _fail(self, error: BaseException) -> NoReturn:
         """Fail the whole group, and raise an exception that explains the first cause."""
-        communicator = self._communicator
-        failure = communicator.explain(error, self.label, self._started, self._timeout)
-        transport = communicator.payload_transport(self._call.device)
+        failure = self._connection.explain(error, self.label, self._started, self._timeout)
+        transport = self._connection.payload_transport(self._call.device)
         if isinstance(transport, DeviceTransport) and not self._has_posted:
             self._honor_matched_envelopes(transport)
         if failure is error:
@@ -551,7 +550,7 @@ class Request:
 
         A peer whose envelope matched posts its payload regardless of this rank's other peers.
         """
-        self._communicator.wait_for_confirmations(self._unverified)
+        self._connection.wait_for_confirmations(self._unverified)
         for peer in list(self._unverified):
             with suppress(RuntimeError, OSError):
                 self._receive_envelope(peer, deadline=0)
@@ -600,7 +599,7 @@ def _profiling_context(call: Call, suffix: str) -> AbstractContextManager[object
 
     Selective checkpointing, for example, would otherwise cache and replay our buffers.
     """
-    profiler = call.communicator.profiler
+    profiler = call.communicator.step.profiler
     if not (profiler or profiler_enabled() or dispatch_modes_active()):
         return _NULL_CONTEXT
     # Importing this takes long, and few exchanges come here.

@@ -74,7 +74,7 @@ class Tracker:
             return
         if communicator not in self._communicators:
             self._communicators.append(communicator)
-            communicator.profiler = self._profiler
+            communicator.step.begin_loop(self._profiler)
         if counted:
             self._meter.add(exchange)
 
@@ -182,7 +182,7 @@ class Tracker:
         failed = not isinstance(exception, SystemExit)
         is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
         for communicator in communicators:
-            communicator.leave(reason, failed=failed, is_rank_lost=is_rank_lost)
+            communicator.connection.leave(reason, failed=failed, is_rank_lost=is_rank_lost)
             if not is_rank_lost:  # Otherwise the next exchange would wait for that rank to connect.
                 communicator.release(reason)
 
@@ -194,14 +194,14 @@ class Tracker:
         self._alone.clear()
         self.end_step()
         for communicator in self._usable_communicators():
-            communicator.profiler = None
-            communicator.loss_observer = None
-            communicator.iteration = None  # A loop may have stopped in mid-epoch.
+            communicator.step.end_loop()
         self._communicators.clear()
         self._meter = Meter()
 
     def _usable_communicators(self) -> list[Communicator]:
-        return [communicator for communicator in self._communicators if communicator.usable()]
+        return [
+            communicator for communicator in self._communicators if communicator.connection.usable()
+        ]
 
 
 def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> None:

@@ -183,17 +183,8 @@ class _EvenSteps:
         return self._track_steps(self._iterate_sized(batches, self._num_steps))
 
     def _track_steps(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Label exchanges with the iteration, so that a rank that left the loop is detected.
-
-        A loop that is abandoned keeps its last iteration. Its generator is finalized whenever the
-        garbage collector gets to it, which differs between ranks.
-        """
-        communicator = self._exchange.endpoint.communicator
-        outer = communicator.iteration
-        for iteration, batch in enumerate(batches):
-            communicator.iteration = iteration
-            yield batch
-        communicator.iteration = outer
+        # The Exchange binds at the first batch, and not when the iterator is created.
+        yield from self._exchange.endpoint.communicator.step.iterate(batches)
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)

@@ -128,7 +128,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
         ExchangeError: A rank has died or cannot be reached, so it will not come.
     """
     communicator = exchange.endpoint.communicator
-    if communicator.failure is None:
+    if communicator.connection.failure is None:
         try:
             gather_integers(exchange, operation)
         except ExchangeTimeout:
@@ -137,7 +137,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
             pass
         else:
             return
-    failure = communicator.shared_failure
+    failure = communicator.connection.shared_failure
     if failure is not None and failure.is_rank_lost:
         raise failure.to_error(
             f"{failure.summary}.\nWithout that rank, {operation} is not possible"

@@ -237,7 +237,9 @@ def report(meter: Meter, world: Exchange | None) -> str:
     rows = {operation: list(usage) for operation, usage in own.items()}
     gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}
-    for rank, rows_of_rank in zip(world.endpoint.communicator.global_ranks, gathered, strict=True):
+    for rank, rows_of_rank in zip(
+        world.endpoint.communicator.connection.global_ranks, gathered, strict=True
+    ):
         ranks[rank] = {}
         for operation, row in rows_of_rank.items():
             ranks[rank][operation] = Usage._make(row)

@@ -49,7 +49,7 @@ _runs: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[Run]]] = weakref
 
 
 @dataclass
-class _StepState:
+class _OptimizerStep:
     """What has happened since the previous backward pass was finished.
 
     Args:
@@ -134,7 +134,7 @@ class Run:
         self._checked_ddp: weakref.ref[DistributedDataParallel] | None = None
 
         # The progress of training.
-        self._step = _StepState()
+        self._step = _OptimizerStep()
         self._step_count = 0
         self._queued_pass: int | None = None  # The latest pass for whose end a hook has asked.
 
@@ -154,7 +154,7 @@ class Run:
             self._handles += gradients.before_accumulation([root_token], hook)
         if self._divisor > 1:
             where = RankAndSize(communicator.rank, communicator.size)
-            communicator.loss_observer = partial(_warn_if_placeholder, where)
+            communicator.step.observe_next_loss(partial(_warn_if_placeholder, where))
 
     @property
     def has_hooks(self) -> bool:
@@ -274,7 +274,7 @@ class Run:
 
     def finish_backward(self, *, is_accumulating: bool) -> None:
         """Do for the ranks that hold the same part what DDP does for the shared tensors."""
-        self._step = _StepState()
+        self._step = _OptimizerStep()
         copies = self.place.copies
         if len(copies.ranks) == 1 or is_accumulating:
             return

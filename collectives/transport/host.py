@@ -23,6 +23,7 @@ import sys
 import time
 import weakref
 from collections import defaultdict
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -53,7 +54,7 @@ from . import (
 from .links import Links
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from torch import Tensor
     from torch.distributed import ProcessGroup
@@ -144,10 +145,11 @@ class HostTransport:
         # On macOS and Windows, gloo runs on libuv, where it cannot connect lazily.
         lazy = self.size > MAX_FULL_MESH_SIZE and sys.platform == "linux"
         is_one_host = len(local_ranks) == self.size
-        backend = self._create_backend(store, timeout, is_one_host=is_one_host, lazy=lazy)
+        with _without_preemption():
+            backend = self._create_backend(store, timeout, is_one_host=is_one_host, lazy=lazy)
+            self._waiter = gloo.Waiter()
         if len(local_ranks) > 1:
             self._same_host = same_host.connect(store, self.rank, local_ranks, timeout)
-        self._waiter = gloo.Waiter()
         if not lazy:
             for peer in range(self.size):
                 if peer != self.rank:
@@ -444,6 +446,22 @@ class _GlooWork:
                 f" {at_rank(self._transport)}. Install the same version of torch-collectives on all"
                 " ranks."
             )
+
+
+@contextmanager
+def _without_preemption() -> Iterator[None]:
+    """Keep the threads that start in this block from preempting others when they wake up.
+
+    gloo's thread spins while another holds the lock of a connection, even one that it has
+    preempted. ``SCHED_BATCH`` needs no privilege, and leaves a thread its share of the CPU.
+    """
+    with ExitStack() as stack:
+        with suppress(OSError):  # A sandbox may forbid these calls.
+            if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
+                priority = os.sched_param(0)
+                os.sched_setscheduler(0, os.SCHED_BATCH, priority)
+                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, priority)
+        yield
 
 
 def _tails(buffers: Sequence[Tensor]) -> list[memoryview]:

@@ -116,7 +116,7 @@ class _SocketWork:
     __slots__ = ("connection", "done", "host", "peer", "tensor")
     in_background = False
 
-    def __init__(self, host: SameHost, connection: _Connection, tensor: Tensor) -> None:
+    def __init__(self, host: SameHost, connection: _PeerSocket, tensor: Tensor) -> None:
         self.host = host
         self.connection = connection
         self.peer = connection.peer
@@ -128,7 +128,7 @@ class _SocketWork:
         self.host.wait_until(lambda: self.done, self.connection, deadline)
 
 
-class _Connection:
+class _PeerSocket:
     """A non-blocking socket to one peer, with its pending operations, all matched by order.
 
     Args:
@@ -288,7 +288,7 @@ class SameHost:
         remote_reads: Whether the ranks may read each other's memory.
     """
 
-    def __init__(self, connections: dict[int, _Connection], *, remote_reads: bool) -> None:
+    def __init__(self, connections: dict[int, _PeerSocket], *, remote_reads: bool) -> None:
         self.connections = connections
         self._remote_reads = remote_reads
         # The finalizer must not hold the connections, whose pending works refer to this object.
@@ -337,7 +337,7 @@ class SameHost:
         return works, remaining
 
     def wait_until(
-        self, is_done: Callable[[], bool], connection: _Connection, deadline: float
+        self, is_done: Callable[[], bool], connection: _PeerSocket, deadline: float
     ) -> None:
         """Advance all connections until an operation on ``connection`` is done."""
         for _ in range(_SPIN_COUNT):
@@ -380,7 +380,7 @@ class SameHost:
 _instances: weakref.WeakSet[SameHost] = weakref.WeakSet()
 
 
-def _sockets(connections: dict[int, _Connection]) -> list[socket.socket]:
+def _sockets(connections: dict[int, _PeerSocket]) -> list[socket.socket]:
     return [connection.socket for connection in connections.values()]
 
 
@@ -490,7 +490,7 @@ class _Connector:
         self._endpoints: dict[int, _ProcessClaim] = {}
         self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
         self._sockets: list[socket.socket] = []
-        self.connections: dict[int, _Connection] = {}
+        self.connections: dict[int, _PeerSocket] = {}
 
     def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
         """Run a step, and return its result on each rank, which has the type ``kind``.
@@ -611,7 +611,7 @@ class _Connector:
         address = ctypes.addressof(self._token_buffer)
         greeting = _GREETING.pack(self._rank, address, self._token.encode())
         sock.send(greeting, socket.MSG_NOSIGNAL)
-        self.connections[rank] = _Connection(self._rank, rank, pid, sock)
+        self.connections[rank] = _PeerSocket(self._rank, rank, pid, sock)
 
     def _name_record(self, name: str, rank: int) -> str:
         return f"the value of '{name}/{rank}' that rank {self._rank} read from the store"

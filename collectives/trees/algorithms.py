@@ -84,7 +84,7 @@ class Steps:
 
         communicator = exchange.endpoint.communicator
         self.supports_native = (
-            communicator.has_device_backend
+            communicator.connection.has_device_backend
             and len(leaf_indices) > 0
             and device == communicator.device
             and self.size == exchange.size

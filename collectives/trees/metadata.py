@@ -211,7 +211,7 @@ def reject_metadata(
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
     error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
-    exchange.endpoint.communicator.leave(f"raised ExchangeError: {error}", failed=True)
+    exchange.endpoint.communicator.connection.leave(f"raised ExchangeError: {error}", failed=True)
     return error
 
 

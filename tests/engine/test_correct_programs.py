@@ -14,8 +14,8 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh
+from collectives.connection import connection
 from collectives.connection.progress import Progress
-from collectives.engine import communicator
 from collectives.testing import simulate
 
 STALL = 0.02
@@ -135,7 +135,7 @@ def test_ranks_delayed_past_the_stall_threshold(
     monkeypatch.setenv("COLLECTIVES_STALL", str(STALL))
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", same_host)
     # The stricter rules for accelerators must not report a correct program either.
-    monkeypatch.setattr(communicator, "Progress", lambda **_: Progress(has_streams=True))
+    monkeypatch.setattr(connection, "Progress", lambda **_: Progress(has_streams=True))
     adapters = [RawDDPAdapter(), RawDDPAdapter(dist.new_group())]
     for adapter in adapters:  # The first exchange of a group needs all ranks.
         Exchange(Mesh((6,)), adapter).all_reduce(torch.ones(1))

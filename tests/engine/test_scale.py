@@ -11,9 +11,9 @@ import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.connection import connection
 from collectives.connection.progress import Cause, Progress, Wait
 from collectives.connection.watchdog import Watchdog
-from collectives.engine import communicator
 from collectives.protocol.description import Description, Label
 from tests.support.stores import CountingStore
 
@@ -50,6 +50,13 @@ class Job:
             for rank, watchdog in enumerate(self.watchdogs):
                 if rank != frozen and rank not in self.causes:
                     watchdog.poll(self.now)
+                    self._ask_peer(rank)
+
+    def _ask_peer(self, rank: int) -> None:
+        """Stand in for the heartbeat of a rank that has stalled."""
+        wait = self.progress[rank].wait
+        if wait is not None and wait.peer is not None and self.now > wait.since + 1:
+            self.watchdogs[wait.peer].note_question()
 
 
 @pytest.mark.slow
@@ -75,6 +82,18 @@ def test_store_is_not_used_while_exchanges_complete() -> None:
         job.block(0, 1, number=number)
         job.block(1, 0, number=number)
         job.run(0.5)
+    assert job.store.operations == 0
+
+
+@pytest.mark.parametrize("has_streams", [False, True])
+def test_store_is_not_used_during_a_long_step(has_streams: bool) -> None:
+    job = Job(2, has_streams)
+    job.block(0, 1)
+    job.block(1, 0)
+    for progress in job.progress:
+        progress.wait = None
+        progress.closed.append({})
+    job.run(60)
     assert job.store.operations == 0
 
 
@@ -192,7 +211,7 @@ def test_late_rank_in_real_processes(rank: int, monkeypatch: pytest.MonkeyPatch)
     def counted(rank: int, size: int, progress: Progress, _: object, *others: Any) -> Watchdog:
         return Watchdog(rank, size, progress, store, *others)
 
-    monkeypatch.setattr(communicator, "Watchdog", counted)
+    monkeypatch.setattr(connection, "Watchdog", counted)
     exchange = Exchange(Ring, RawDDPAdapter())
     for step in range(70):
         time.sleep(1.0 if step == 69 and rank == 0 else 0)

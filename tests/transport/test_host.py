@@ -423,5 +423,5 @@ def test_failure_ends_an_exit_barrier_that_is_still_connecting(
         exchange.abort("the disk is full")
     else:
         with pytest.raises(PeerLost, match="rank 2 aborted: the disk is full"):
-            exchange.endpoint.communicator.exit_barrier(timeout=1800)
+            exchange.endpoint.communicator.connection.exit_barrier(timeout=1800)
     dist.barrier()

@@ -227,7 +227,7 @@ def connected() -> Iterator[tuple[SameHost, socket.socket]]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.settimeout(0)
-        connection = same_host._Connection(0, 1, os.getpid(), ours)
+        connection = same_host._PeerSocket(0, 1, os.getpid(), ours)
         yield SameHost({1: connection}, remote_reads=True), theirs
 
 
@@ -261,7 +261,7 @@ def test_longest_envelope_arrives() -> None:
     envelope = os.urandom(MAX_HEADER_BYTES + MAX_EAGER_BYTES)
     with connected() as (host, peer), ThreadPoolExecutor(1) as pool:
         peer.settimeout(0)
-        sender = SameHost({0: same_host._Connection(1, 0, os.getpid(), peer)}, remote_reads=True)
+        sender = SameHost({0: same_host._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True)
         sender.send_envelope(0, [envelope])
         host.send_envelope(1, [b"reply"])
         reply = pool.submit(sender.receive_envelope, 0, time.monotonic() + 20)
