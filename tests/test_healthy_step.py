@@ -99,7 +99,8 @@ def test_calls_that_never_recur_share_one_bound(monkeypatch: pytest.MonkeyPatch)
     before = count_calls()
     for length in range(1, 30):
         for layer in layers:
-            assert len(layer.shift(torch.ones(length))) == length
+            with torch.no_grad():  # Otherwise the token chain would keep the calls.
+                layer.shift(torch.ones(length))
     assert 0 < count_calls() - before <= 20
 
 

@@ -158,7 +158,11 @@ class Connection:
         return self._rendezvous.run
 
     def connect(
-        self, settings: dict[str, str], timeout: float, unverified_timeout: float | None
+        self,
+        settings: dict[str, str],
+        timeout: float,
+        unverified_timeout: float | None,
+        on_destroyed: Callable[[], None],
     ) -> None:
         """Create the transports that an exchange needs and that do not exist yet.
 
@@ -167,12 +171,14 @@ class Connection:
             timeout: The timeout of each step in seconds.
             unverified_timeout: For an exchange without envelopes, which needs no gloo, the timeout
                 that NCCL must enforce instead.
+            on_destroyed: Called on another thread once the user has destroyed the process group.
         """
         host = self._host
         assert host is not None
         try:
             if self._rendezvous is None:
                 self._rendezvous = self._run_rendezvous(host, settings, timeout)
+                self._start_monitors(host, self._rendezvous, on_destroyed)
             if unverified_timeout is None:
                 self._open_host(host, self._rendezvous, timeout)
             if self._device_transport is None and self.device.type != "cpu":
@@ -259,14 +265,17 @@ class Connection:
     ) -> RendezvousResult:
         settings = {**settings, "device": self.device.type}
         purpose = f"the first exchange of this group ({find_call_site()})"
-        result = self._wait_for_ranks(host, "start", settings, purpose, timeout)
-        store = PrefixStore(result.run, group_store(host.group))
+        return self._wait_for_ranks(host, "start", settings, purpose, timeout)
+
+    def _start_monitors(
+        self, host: HostTransport, rendezvous: RendezvousResult, on_destroyed: Callable[[], None]
+    ) -> None:
+        store = PrefixStore(rendezvous.run, group_store(host.group))
         health = default_store_health()
         self._watchdog = Watchdog(self.rank, self.size, self.progress, store, self._abort, health)
         self._heartbeat = Heartbeat(host, self.progress, self._watchdog, self._abort)
         self._heartbeat.start()
-        self._watchdog.start(host.alive, partial(self.release, "destroyed its process group"))
-        return result
+        self._watchdog.start(host.alive, on_destroyed)
 
     def _wait_for_ranks(
         self,

@@ -178,7 +178,8 @@ class Request:
                 "verify": str(self._endpoint.settings.verify),
             }
             unverified_timeout = None if call.has_envelopes else self._timeout
-            self._connection.connect(agreed, self._timeout, unverified_timeout)
+            release = partial(communicator.release, "destroyed its process group")
+            self._connection.connect(agreed, self._timeout, unverified_timeout, release)
 
     def _make_label(self) -> Label:
         """Number the exchange and note its step. A backward inherits both from its forward."""

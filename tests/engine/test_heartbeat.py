@@ -314,6 +314,8 @@ def stall_with(key: str, value: bytes) -> Job:
         if other != "cause":
             job.store.set(other, encode(record).decode())
     job.store.set(key, value)  # type: ignore[arg-type]  # It also takes bytes.
+    job.run(0.3)
+    job.watchdogs[0].note_question()
     job.run(1.2)
     job.block(0, 1)
     job.run(1.2)
