@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 import time
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -30,6 +31,11 @@ def step(exchange: Exchange, length: int, axis: str | None = None) -> None:
     x = torch.ones(length, 4, device=exchange.device, requires_grad=True)
     y = exchange.all_reduce(exchange.shift(x, axis=axis), axis=axis)
     exchange.join(exchange.all_gather(y, axis=axis).sum()).backward()
+
+
+def count_threads() -> AbstractContextManager[mock.Mock]:
+    start = threading.Thread.start
+    return mock.patch.object(threading.Thread, "start", autospec=True, side_effect=start)
 
 
 def check_long_steps_leave_the_store_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +75,7 @@ def test_long_step_on_gpus_makes_no_request_to_the_store(monkeypatch: pytest.Mon
 def test_new_shapes_start_no_thread(axis: str | None) -> None:
     topology = Mesh((2, 2), axes=("row", "column"), periodic=True) if axis else Ring(4)
     exchange = Exchange(topology, RawDDPAdapter())
-    with mock.patch.object(threading, "Thread", wraps=threading.Thread) as threads:
+    with count_threads() as threads:
         step(exchange, 4, axis)
         assert threads.call_count > 0
         threads.reset_mock()
@@ -83,7 +89,7 @@ def test_empty_message_does_not_count_as_a_connection() -> None:
     """NCCL has not connected then, so the next message must still be posted by a helper thread."""
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(0, device=exchange.device))
-    with mock.patch.object(threading, "Thread", wraps=threading.Thread) as threads:
+    with count_threads() as threads:
         exchange.shift(torch.ones(1, device=exchange.device))
     assert threads.call_count == 1
 
