@@ -12,20 +12,24 @@ They then wait for each other, or add the gradients of ``first`` to those of ``s
 At the start of a joined backward pass, each rank therefore counts these nodes in its graph, and
 compares the counts with those of the first rank that got there. They meet in the store, because the
 ranks that share a module need not be neighbors, belong to one Exchange, or all call ``join``.
+
+Only the first passes that use a module are compared, so later steps do not touch the store. Each
+rank counts these passes by itself. The counts agree, because FSDP2 needs all ranks of a group to
+use the same modules.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections import Counter, defaultdict, deque
-from contextlib import suppress
+from collections import Counter, defaultdict
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..connection.rendezvous import group_store
 from ..errors import ExchangeMismatch, MalformedRecord
@@ -39,9 +43,10 @@ from ..utils.records import (
     write_record,
 )
 from ..utils.reporting import at_rank
+from ..utils.timeouts import CallTimeoutError, call_with_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from torch.autograd.graph import Node
     from torch.distributed import ProcessGroup
@@ -49,13 +54,11 @@ if TYPE_CHECKING:
     from ..engine.communicator import Communicator
     from ..utils.torch_internals import FSDP2Unit
 
+_COMPARED_PASSES = 3  # For each module.
 # Ranks wait for each other only so that all of them raise, instead of blocking in FSDP2. The later
 # of two ranks finds a mismatch in any case, so a rank stops waiting once this time has run out.
 _WAIT_SECONDS = 3.0
-# Larger groups wait only in their first pass, because one process serves the store for all ranks.
-_MAX_WAITING_RANKS = 64
-# On accelerators, the host of a rank that does not wait can be several steps ahead of another.
-_KEPT_PASSES = 64
+_TIMEOUT_SECONDS = 5.0  # For a whole comparison. A store whose host is suspended never answers.
 
 
 def check_fsdp2_in_backward(communicator: Communicator, loss: Tensor) -> Tensor:
@@ -114,19 +117,29 @@ def _check(communicator: Communicator, root: Node) -> None:
 
 
 def _compare_in_all_groups(communicator: Communicator, root: Node) -> str | None:
+    units = internals.fsdp2_units()
+    if not any(map(_may_be_compared, units)):
+        return None  # This saves the walk through the graph.
     error = None
-    for group, usages in _find_usages(root).items():
-        with suppress(dist.DistError):  # FSDP2 can go on after the host of the store has exited.
-            if group not in _comparisons:
-                _comparisons[group] = _Comparison(group, communicator)
-            # An error is passed on, so that it reaches both axes of a two-dimensional mesh.
-            error = _comparisons[group].run(group, usages, error)
+    for group, usages in _find_usages(root, units).items():
+        if group not in _comparisons:
+            _comparisons[group] = _Comparison(group, communicator)
+        # An error is passed on, so that it reaches both axes of a two-dimensional mesh.
+        error = _comparisons[group].run(group, usages, error)
     return error
 
 
-def _find_usages(root: Node) -> dict[ProcessGroup, list[_ModuleUsage]]:
+def _may_be_compared(unit: FSDP2Unit) -> bool:
+    if unit.is_frozen and not _is_gathered_again(unit):
+        return False
+    groups = unit.reduction_groups()
+    return any(group not in _comparisons or _comparisons[group].is_due(unit) for group in groups)
+
+
+def _find_usages(
+    root: Node, units: Sequence[FSDP2Unit]
+) -> dict[ProcessGroup, dict[FSDP2Unit, _ModuleUsage]]:
     """Return the modules for which the pass may communicate, by process group."""
-    units = internals.fsdp2_units()
     parameters, functions = _walk(root)
     calls = Counter(internals.fsdp2_unit_of(node) for node in functions)
     trained = {unit for unit in units if not parameters.isdisjoint(unit.parameter_ids())}
@@ -137,7 +150,7 @@ def _find_usages(root: Node) -> dict[ProcessGroup, list[_ModuleUsage]]:
     if last not in trained or not _contains_all(last, deferred):
         last = None  # At the end of the pass, only its own submodules certainly come after it.
 
-    usages = defaultdict(list)
+    usages: dict[ProcessGroup, dict[FSDP2Unit, _ModuleUsage]] = defaultdict(dict)
     for unit in units:
         if unit not in trained and not _is_gathered_again(unit):
             continue
@@ -145,7 +158,7 @@ def _find_usages(root: Node) -> dict[ProcessGroup, list[_ModuleUsage]]:
         if not unit.reshards_after_backward:
             count = min(count, 1)  # Further calls cause no communication.
         for group in unit.reduction_groups():
-            usages[group].append(_ModuleUsage(unit.name, calls=count, is_last=unit == last))
+            usages[group][unit] = _ModuleUsage(unit.name, calls=count, is_last=unit == last)
     return usages
 
 
@@ -188,13 +201,23 @@ class _Comparison:
         self._store = group_store(group, stage=f"fsdp2/{run}")
         self._what = f"backward {at_rank(communicator)}: a record of the FSDP2 check in the store"
         self._passes = 0
-        self._own_keys: deque[str] = deque()
+        self._passes_by_module: WeakKeyDictionary[nn.Module, int] = WeakKeyDictionary()
+        self._size = group.size()
         self._waits = True
+        self._has_store = True
+
+    def is_due(self, unit: FSDP2Unit) -> bool:
+        """Return whether the next pass that uses a module is compared."""
+        return self._has_store and self._passes_by_module.get(unit.module, 0) < _COMPARED_PASSES
 
     def run(
-        self, group: ProcessGroup, usages: Sequence[_ModuleUsage], error: str | None
+        self, group: ProcessGroup, usages: Mapping[FSDP2Unit, _ModuleUsage], error: str | None
     ) -> str | None:
         """Return the error of this backward pass, which may be one that is already known."""
+        if not any(map(self.is_due, usages)):
+            return error
+        for module in {unit.module for unit in usages}:
+            self._passes_by_module[module] = self._passes_by_module.get(module, 0) + 1
         collectives = internals.count_collectives(group)
         if collectives is None:
             return error
@@ -203,18 +226,26 @@ class _Comparison:
         self._passes += 1
         key = f"{self._passes}/{collectives}"
 
+        meet = partial(self._meet, key, list(usages.values()), error)
+        try:
+            return call_with_timeout(meet, _TIMEOUT_SECONDS)
+        except (CallTimeoutError, dist.DistError):
+            self._has_store = False  # FSDP2 can go on without the store.
+            return error
+
+    def _meet(self, key: str, usages: Sequence[_ModuleUsage], error: str | None) -> str | None:
         error = error or self._compare_with_first(key, usages)
         if error is not None:
             write_record(self._store, f"{key}/error", error)
             # This ends all waits.
-            add_to_counter(self._store, f"{key}/arrived", group.size() + 1, self._what)
+            add_to_counter(self._store, f"{key}/arrived", self._size + 1, self._what)
             return error
         if not self._waits:
             return None
 
-        arrived = self._wait_for_ranks(key, size=group.size())
-        self._waits = arrived == group.size() and group.size() <= _MAX_WAITING_RANKS
-        if arrived > group.size() and self._store.check([f"{key}/error"]):
+        arrived = self._wait_for_ranks(key)
+        self._waits = arrived == self._size
+        if arrived > self._size and self._store.check([f"{key}/error"]):
             return parse(str, self._store.get(f"{key}/error"), self._what)
         return None
 
@@ -226,20 +257,13 @@ class _Comparison:
         max_bytes = MAX_RECORD_BYTES + 2 * len(own_record)
         kind = tuple[int, list[_ModuleUsage]]
         first_rank, first_usages = parse(kind, record, self._what, max_bytes=max_bytes)
-        if first_rank == rank:
-            self._own_keys.append(key)
-            if len(self._own_keys) > _KEPT_PASSES:
-                old_key = self._own_keys.popleft()
-                self._store.delete_key(old_key)
-                self._store.delete_key(f"{old_key}/arrived")
-            return None
         return _find_mismatch(rank, usages, first_rank, first_usages)
 
-    def _wait_for_ranks(self, key: str, size: int) -> int:
-        """Return the number of ranks that have agreed, or more than ``size`` after an error."""
+    def _wait_for_ranks(self, key: str) -> int:
+        """Return the number of ranks that have agreed, or more than there are after an error."""
         started = time.monotonic()
         arrived = add_to_counter(self._store, f"{key}/arrived", 1, self._what)
-        while arrived < size:
+        while arrived < self._size:
             waited = time.monotonic() - started
             if waited >= _WAIT_SECONDS:
                 break

@@ -6,7 +6,9 @@ import copy
 import gc
 from collections.abc import Callable, Iterable
 from functools import partial
+from threading import Event
 from typing import Any
+from unittest import mock
 
 import lightning.pytorch as pl
 import pytest
@@ -35,6 +37,7 @@ pytestmark = pytest.mark.slow_except(
     "test_a_frozen_model",
     "test_lightning_needs_no_join",
     "test_a_rank_that_is_late_finds_the_mismatch",
+    "test_only_the_first_passes_use_the_store[ranks=4-False]",
     "test_only_managed_parameters_get_zeros[ranks=2-False]",
 )
 
@@ -43,6 +46,7 @@ pytestmark = pytest.mark.slow_except(
 def wait_for_slow_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every rank hear of a mismatch, however busy the machine is."""
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 1000)
+    monkeypatch.setattr(fsdp, "_TIMEOUT_SECONDS", 1000)
 
 
 class Net(nn.Module):
@@ -239,6 +243,18 @@ def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
 
 
 @pytest.mark.ranks(2)
+def test_a_module_that_is_first_used_late_is_compared(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    early = sharded_net()
+    late = sharded_net()
+    for _ in range(fsdp._COMPARED_PASSES + 1):
+        exchange.join(early(data(rank), exchange.shift)).backward()
+    loss = chain_loss(exchange, late, remedy=False)
+    with raises_for("'second'", with_grad="1", without_grad="0"):
+        loss.backward()
+
+
+@pytest.mark.ranks(2)
 def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0)
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -268,7 +284,10 @@ def shifted_losses(reference: Net, size: int) -> list[Tensor]:
 
 
 @pytest.mark.ranks(2, 3)
-def test_frozen_layers_and_checkpoints_that_change_between_steps(rank: int) -> None:
+def test_frozen_layers_and_checkpoints_that_change_between_steps(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fsdp, "_COMPARED_PASSES", 1000)
     exchange = Exchange(Ring, RawDDPAdapter())
     for reentrant in (None, False, True):
         model = sharded_net()
@@ -342,19 +361,53 @@ def test_ranks_that_join_in_different_steps(rank: int, monkeypatch: pytest.Monke
         assert_averages(model, reference, shifted_losses(reference, exchange.size))
 
 
+@pytest.mark.parametrize("hybrid", [False, True])
+@pytest.mark.ranks(4)
+def test_only_the_first_passes_use_the_store(
+    rank: int, hybrid: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count_requests(*args: Any, **kwargs: Any) -> mock.Mock:
+        stores.append(mock.Mock(wraps=group_store(*args, **kwargs)))
+        return stores[-1]
+
+    stores: list[mock.Mock] = []
+    walk = mock.Mock(wraps=fsdp._walk)
+    monkeypatch.setattr(fsdp, "group_store", count_requests)
+    monkeypatch.setattr(fsdp, "_walk", walk)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
+    model = sharded_net(mesh if hybrid else None)
+    _teacher = sharded_net().requires_grad_(requires_grad=False)  # It is never compared.
+    uses_store = []
+    for _ in range(6):
+        exchange.join(model(data(rank), exchange.shift)).backward()
+        uses_store.append(any(store.method_calls for store in stores))
+        for store in stores:
+            store.reset_mock()
+    assert uses_store == [True] * 3 + [False] * 3
+    assert walk.call_count == 3
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
 @pytest.mark.ranks(2)
-def test_steps_do_not_fill_the_store(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fsdp, "_KEPT_PASSES", 2)
+def test_training_goes_on_without_the_store(
+    rank: int, is_gone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 gets no answer, so rank 1 waits for it in vain."""
+    store = mock.Mock()
+    store.compare_set.side_effect = dist.DistError if is_gone else lambda *_: Event().wait()
+    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
+    if rank == 0:
+        monkeypatch.setattr(fsdp, "group_store", lambda *_, **__: store)
+        monkeypatch.setattr(fsdp, "_TIMEOUT_SECONDS", 1)
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net()
-    exchange.join(model(data(rank), exchange.shift)).backward()
-    assert dist.group.WORLD is not None
-    store = group_store(dist.group.WORLD)
-    keys_before = store.num_keys()
-    for _ in range(25):
+    for _ in range(3):
+        model.zero_grad()
         exchange.join(model(data(rank), exchange.shift)).backward()
-    assert store.num_keys() - keys_before < 20
-    dist.barrier()
+        reference = Net()
+        assert_averages(model, reference, shifted_losses(reference, exchange.size))
+    assert len(store.method_calls) == (1 if rank == 0 else 0)
 
 
 @pytest.mark.ranks(2)
