@@ -252,11 +252,12 @@ class _EvenSteps:
             own = np.array([count, -count, self._inexact], dtype=np.int64)
             largest, negated_smallest, inexact = all_reduce_max(exchange, group, subject, own)
         except ExchangeError as error:
-            raise type(error)(
+            error.args = (
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
                 " same step. Before the first loop, len() must also be called on all ranks. To"
-                " read batches on one rank only, iterate over the unwrapped loader."
-            ) from None
+                " read batches on one rank only, iterate over the unwrapped loader.",
+            )
+            raise
         self._inexact = bool(inexact)
         smallest = -int(negated_smallest)
         if self._when == "first" or smallest == _UNSIZED:

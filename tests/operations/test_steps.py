@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import copy
+import multiprocessing
+import os
 import pickle
+import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from operator import length_hint
+from pathlib import Path
 from typing import Any, Literal
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -269,6 +274,31 @@ def test_ranks_may_write_and_free_the_same_loop_differently() -> None:
         return received
 
     assert simulate(5, program) == [list(range(3 * 3))] * 5
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.ranks(1, backend=None)
+def test_a_rank_that_is_killed_between_two_batches_is_lost(tmp_path: Path) -> None:
+    """The test forks rank 1 itself, because the plugin fails a test whose rank is killed."""
+
+    def stream(rank: int) -> Iterator[int]:
+        yield 0
+        if rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        yield 1
+
+    def train(rank: int) -> None:
+        dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=rank, world_size=2)
+        exchange = Exchange(Ring, RawDDPAdapter())
+        list(even_steps(stream(rank), exchange))
+
+    victim = multiprocessing.get_context("fork").Process(target=train, args=(1,))
+    victim.start()
+    with pytest.raises(PeerLost, match="rank 1") as caught:
+        train(0)
+    victim.join()
+    assert victim.exitcode == -signal.SIGKILL
+    assert caught.value.is_rank_lost
 
 
 class WrongLength(list[int]):
