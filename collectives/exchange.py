@@ -44,10 +44,10 @@ _COPIED_FLAGS = ("is_closed", "read_alone_at")
 class Exchange(Generic[TopologyT_co]):
     """Differentiable communication between the ranks of a topology.
 
-    All ranks must call the same operations in the same order. Results are new tensors, never views
-    of an input. An Exchange binds to its process group on first use, so it can be created before
-    the ranks are known, for example in ``LightningModule.__init__``. It can be pickled and
-    deep-copied.
+    All ranks must call the same operations in the same order, except that :meth:`permute` needs
+    only the ranks of its pairs. Results are new tensors, never views of an input. An Exchange binds
+    to its process group on first use, so it can be created before the ranks are known, for example
+    in ``LightningModule.__init__``. It can be pickled and deep-copied.
 
     Without a process group, it acts as a single rank, unless a launcher has started several. Its
     operations are then plain tensor operations, so a trained model can be loaded, run and exported

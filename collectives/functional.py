@@ -391,9 +391,10 @@ def exchange(
 def permute(
     x: Tensor, pairs: Pairs, *, group: GroupOrMesh = None, shapes: Shapes = "same"
 ) -> Tensor:
-    """Send tensors between ``(source, destination)`` pairs, which all ranks pass alike.
+    """Send tensors between ``(source, destination)`` pairs, which their ranks pass alike.
 
-    A rank that is not a destination gets zeros. Gradients flow back to the senders.
+    A rank that is not a destination gets zeros. Gradients flow back to the senders. After the first
+    exchange of the group, a rank that is in no pair may skip the call.
 
     Example:
         >>> from collectives import functional

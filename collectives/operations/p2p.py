@@ -206,8 +206,15 @@ def permute(
 ) -> T:
     """Send pytrees between the given pairs of ranks, on any topology.
 
-    Every rank must call this with the same pairs. Gradients flow back to the senders, as in
+    The ranks in ``pairs`` must call this with the same pairs. The others may skip the call, so the
+    stages of a pipeline wait only for their neighbors. Gradients flow back to the senders, as in
     :func:`shift`.
+
+    A send waits for its receiver. Two ranks that both send before they receive, as in a 1F1B
+    schedule, must therefore pass both directions in one call: ``[(a, b), (b, a)]``.
+
+    The first exchange of a process group connects all its ranks, so it waits until each of them has
+    made some call. A rank that has nothing to exchange by then can call ``permute(x, [])``.
 
     Args:
         tree: The pytree that this rank sends if it is a source.
