@@ -48,6 +48,7 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
     generators of torch, NumPy and Python, so the gradients are exact with dropout. The encoder must
     treat each sample independently, and must compute the same function in the backward pass. Pass
     whatever changes before then, such as a loop variable or the name of an adapter, as an argument.
+    As with any activation checkpoint, leave its weights and its training mode as they are.
 
     DDP reduces the gradients once per step, and ranks may have different numbers of chunks. Either
     call this function inside DDP's forward pass, as in Lightning's ``training_step``, or pass the
@@ -70,10 +71,10 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
         ArgumentError: If an input or an output does not have one row per sample. If the encoder
             has a batch norm in training mode, an uninitialized lazy layer, or a layer that updates
             its buffers, such as spectral norm. If it contains a DDP or FSDP module, or uses
-            reentrant checkpoints under DDP. In the backward pass, if its parameters, its training
-            mode or the layers that it calls have changed, or if it returns other values. On an
-            accelerator, comparing the values takes a synchronization, so only the first 8 calls
-            from each line of code do so, and then the 16th, the 32nd and so on.
+            reentrant checkpoints under DDP. In the backward pass, if it calls other layers or
+            returns other values. On an accelerator, comparing the values takes a synchronization,
+            so only the first 8 calls from each line of code do so, and then the 16th, the 32nd and
+            so on.
 
     Example:
         >>> encoder = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout(0.1))
@@ -336,7 +337,6 @@ class _SecondPass:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> None:
-        self._watch.check_weights()
         # Without the hook of the first pass, a compiled encoder would run a different graph.
         self._cleanup.enter_context(reporting_modules_to(self._watch))
         self._cleanup.callback(_RandomStates().restore)

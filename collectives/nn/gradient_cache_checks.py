@@ -77,8 +77,8 @@ def cache_error(problem: str, remedy: str = "") -> CollectivesError:
     return ArgumentError(message)
 
 
-class _TensorState(NamedTuple):
-    """A parameter or a buffer of a layer, as it was at some time."""
+class _BufferState(NamedTuple):
+    """A buffer of a layer, as it was at some time."""
 
     layer: nn.Module
     name: str
@@ -107,9 +107,8 @@ class EncoderWatch:
     """
 
     def __init__(self, encoder: object) -> None:
-        self._training_modes: dict[nn.Module, bool] = {}  # Has a key for each known layer.
-        self._buffers: list[_TensorState] = []
-        self._parameters: list[_TensorState] = []
+        self._layers: set[nn.Module] = set()
+        self._buffers: list[_BufferState] = []
         self._called_layers: set[nn.Module] = set()  # Only those with trainable parameters.
         self._is_first_pass = True
         call_site = find_call_site()
@@ -166,24 +165,8 @@ class EncoderWatch:
             pending += [parent for parent, _ in node.next_functions]
 
     def end_first_pass(self) -> None:
-        """Note the state of the parameters, with which the second pass is compared."""
+        """Refuse new trainable layers from now on."""
         self._is_first_pass = False
-        for layer in self._training_modes:
-            for name, parameter in layer.named_parameters(recurse=False):
-                self._parameters.append(_TensorState(layer, name, parameter, _version(parameter)))
-
-    def check_weights(self) -> None:
-        """Raise if the second pass would run a different model than the first."""
-        remedy = "make this change before gradient_cache or after the backward pass"
-        for layer, was_training in self._training_modes.items():
-            if layer.training != was_training:
-                kind = type(layer).__name__
-                problem = f"the training mode of {kind} has changed since the forward pass"
-                raise cache_error(problem, remedy)
-        for state in self._parameters:
-            if state.was_modified:
-                name = f"{type(state.layer).__name__}.{state.name}"
-                raise cache_error(f"{name} has been modified since the forward pass", remedy)
 
     def outputs_to_compare(self, outputs: Sequence[Tensor]) -> dict[int, Tensor]:
         """Return, by their index, the results of a chunk's first pass that must be kept."""
@@ -225,13 +208,13 @@ class EncoderWatch:
 
     def add_module(self, module: nn.Module) -> None:
         """Check a module with all of its layers, because compiled layers may not call the hook."""
-        if module in self._training_modes:
+        if module in self._layers:
             return
         for layer in module.modules():
             _check_layer(layer)
-            self._training_modes[layer] = layer.training
+            self._layers.add(layer)
             for name, buffer in layer.named_buffers(recurse=False):
-                self._buffers.append(_TensorState(layer, name, buffer, _version(buffer)))
+                self._buffers.append(_BufferState(layer, name, buffer, _version(buffer)))
 
 
 # The hook is installed while this list has an entry, which is a thread's identifier and its watch.

@@ -463,19 +463,6 @@ def test_embeddings_that_depend_on_the_chunk_are_refused(option: dict[str, Any])
         gradient_cache(nn.Embedding(5, 3, **option), torch.arange(5), chunk_size=2)
 
 
-def test_changes_before_the_backward_pass_are_refused() -> None:
-    model = make_mlp(nn.Dropout())
-    features = gradient_cache(model, make_rows(7), chunk_size=3)
-    model.eval()
-    with pytest.raises(ArgumentError, match="training mode of Sequential has changed"):
-        features.sum().backward()
-
-    features = gradient_cache(model, make_rows(7), chunk_size=3)
-    nn.init.zeros_(model.get_parameter("0.weight"))
-    with pytest.raises(ArgumentError, match=r"Linear\.weight has been modified"):
-        features.sum().backward()
-
-
 # ---- Several ranks -------------------------------------------------------------------------------
 
 BATCH_SIZES = [7, 0, 2]  # With chunks of 2, the ranks have 4 chunks, an empty one, and 1.
