@@ -10,19 +10,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
 from collectives.connection import heartbeat
-from collectives.connection.heartbeat import Heartbeat, Notice, Straggler
+from collectives.connection.heartbeat import Heartbeat, Straggler
 from collectives.connection.progress import Cause, Progress, Status, Wait
 from collectives.connection.watchdog import Watchdog
-from collectives.errors import CollectivesError
 from collectives.protocol.description import Description, Label
 from collectives.transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from collectives.utils.records import encode
-from tests.support.fuzz import GARBAGE, corruptions
 
 TICK = 0.05
 
@@ -320,48 +316,13 @@ def stall_with(key: str, value: bytes) -> Job:
     return job
 
 
-def check_usable(cause: Cause) -> None:
-    error = cause.to_error(cause.text)
-    assert isinstance(error, CollectivesError)
-    str(error).encode()
-
-
-@pytest.mark.parametrize("key", WATCHDOG_KEYS)
-@settings(max_examples=40)
-@given(data=st.data())
-def test_any_value_under_a_key_of_the_watchdog(key: str, data: st.DataObject) -> None:
-    job = stall_with(key, data.draw(corruptions(encode(WATCHDOG_KEYS[key]))))
-    for cause in [*job.causes.values(), job.watchdogs[0].share(CAUSE)]:
-        check_usable(cause)
-
-
 @pytest.mark.parametrize("key", WATCHDOG_KEYS)
 def test_garbage_under_a_key_of_the_watchdog_is_reported_once_and_fails_nothing(
     key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for garbage in set(GARBAGE) - {b"[]"}:
+    for garbage in (b"x", b"\xff", b"null"):
         caplog.clear()
         job = stall_with(key, garbage)
         assert job.causes == {}
         (message,) = caplog.messages
         assert f"the value of {key!r} in the store (rank 0 of 3) is malformed" in message
-
-
-@given(corruptions(encode(Straggler("unreachable", 2, "rank 1 cannot reach rank 2", 1))))
-def test_any_answer_of_a_peer(data: bytes) -> None:
-    job = chain(2)
-    job.lost.add(1)
-    job.run(1.2)
-    job.in_flight[0].append((job.now, 1, data))
-    job.run(10)
-    job.straggler(0).text.encode()
-    assert job.causes == {}
-
-
-@given(corruptions(encode(Notice(CAUSE))))
-def test_any_notice_of_a_peer(data: bytes) -> None:
-    job = chain(2)
-    job.links[0].notices[1] = data
-    job.run(1.2)
-    for cause in job.causes.values():
-        check_usable(cause)

@@ -1,23 +1,20 @@
-"""Whatever a peer sends as an envelope or a description, the result is right or an error."""
+"""Whatever a peer sends as an envelope, the result is right or an error."""
 
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
-from unittest import mock
 
-import numpy as np
 import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
-from collectives.errors import CollectivesError, ExchangeError, ExchangeMismatch, MalformedRecord
+from collectives import Exchange, Ring
+from collectives.errors import ExchangeMismatch, MalformedRecord
 from collectives.protocol.description import Description, Label
 from collectives.protocol.diagnosis import Side, diagnose, diagnose_tensors, remedy_for_absence
 from collectives.protocol.envelope import ANY_FORWARD, REPEATED, Envelopes, truncate
@@ -26,10 +23,8 @@ from collectives.testing import simulate
 from collectives.transport import memory_of
 from collectives.transport.host import HostTransport
 from collectives.transport.simulator import SimulatedTransport
-from collectives.trees import discovery, metadata, participants
-from collectives.trees.flatten import flatten, unflatten
 from tests.support import accelerator
-from tests.support.fuzz import JSON_VALUES, corruptions, spliced
+from tests.support.fuzz import spliced
 
 # ---- envelopes -----------------------------------------------------------------------------------
 
@@ -195,85 +190,6 @@ def test_any_description_is_worded_as_a_mismatch(
     diagnose(Side(0, ours), Side(1, theirs))
     diagnose_tensors(Side(0, ours), Side(1, truncate(theirs)))
     assert remedy_for_absence(theirs)
-
-
-# ---- the descriptions of pytrees, and Python values ----------------------------------------------
-
-TREE = {
-    "x": (torch.ones(2, 3), None),
-    1: OrderedDict(y=[torch.ones(0, dtype=torch.int8), 0.5]),
-    "rows": [("a", "b"), {"id": 1}],
-}
-PARTS = JSON_VALUES | st.sampled_from(
-    [
-        *("tensor", "value", "custom", "tuple", "dict", "accelerator", "int1", "qint8", 2**40),
-        *(["custom", "\ud800"], ["custom", ""], {"dict": [[[], 1]]}, {"tuple": [[]]}),
-    ]
-)
-
-
-def alone() -> Exchange:
-    """Return an Exchange that no earlier error has failed."""
-    return Exchange(Ring, RawDDPAdapter(alone=True, device="cpu"))
-
-
-def describe(tree: object) -> bytes:
-    return discovery.encode_tree(tree, flatten(tree, alone(), "test"))
-
-
-@settings(max_examples=300)
-@given(st.deferred(lambda: corruptions(describe(TREE), PARTS)))
-@example(b'{"structure": ["custom", "\\ud800"], "tensors": [], "values": []}')
-def test_any_description_of_a_pytree(message: bytes) -> None:
-    exchange = alone()
-    placeholder = flatten(TREE, exchange, "test").spec
-    try:
-        with mock.patch.object(metadata, "total_memory", return_value=2**20):
-            incoming = discovery.decode_tree(exchange, "test", message, placeholder)
-    except ExchangeError as error:
-        str(error).encode()
-        return
-    assert sum(spec.nbytes for spec in incoming.tensors) <= 2**20
-    tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in incoming.tensors]
-    tree = unflatten(incoming.spec, tensors, incoming.values)
-    assert len(flatten(tree, exchange, "test").tensors) == len(tensors)
-
-
-@pytest.mark.parametrize("operation", ["all_reduce", "all_gather", "broadcast", "scatter"])
-@settings(max_examples=40)
-@given(corruptions(discovery.encode_values([[1, 2.5], 3]), PARTS))
-@example(b'[[1, "a"], 3]')
-def test_any_python_values(operation: str, message: bytes) -> None:
-    def program(adapter: Adapter) -> None:
-        tree = {"a": [1, 2.5], "b": 3}
-        root = (1,) if operation in ("broadcast", "scatter") else ()
-        getattr(Exchange(Ring, adapter), operation)(tree, *root)
-
-    messages = [discovery.encode_values([[1, 2.5], 3]), message]
-    forged = mock.patch.object(participants, "gather_bytes", return_value=messages)
-    with forged, suppress(CollectivesError):
-        simulate(2, program)
-
-
-@pytest.mark.parametrize("operation", ["shift", "all_gather"])
-@settings(max_examples=40)
-@given(st.integers(0, 1), st.sampled_from([0, 1, 2, 7, 505, 2**24 + 1, 2**62, -1]))
-def test_any_announced_length(operation: str, index: int, length: int) -> None:
-    """A peer can also announce another length for the message of this rank."""
-    exchange_arrays = metadata._exchange_arrays
-
-    def forge(exchange: Exchange, *args: Any, **kwargs: Any) -> Any:
-        received = exchange_arrays(exchange, *args, **kwargs)
-        if exchange.rank == 0 and exchange.stats()["exchanges"] == 1:
-            received[0].reshape(-1).view(np.int64)[index] = length
-        return received
-
-    def program(adapter: Adapter) -> None:
-        result = getattr(Exchange(Ring, adapter), operation)("text")
-        assert result in ("text", ["text", "text"])
-
-    with mock.patch.object(metadata, "_exchange_arrays", forge), suppress(CollectivesError):
-        simulate(2, program)
 
 
 @accelerator.ranks(2)

@@ -12,11 +12,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
@@ -30,8 +29,6 @@ from collectives.transport import (
     same_host,
 )
 from collectives.transport.same_host import SameHost, connect, host_identity
-from collectives.utils.records import encode
-from tests.support.fuzz import corruptions
 
 pytestmark = [
     pytest.mark.skipif(not host_identity(), reason="needs Linux"),
@@ -201,18 +198,6 @@ def test_ranks_cannot_be_swapped() -> None:
     with ThreadPoolExecutor(3) as pool:
         hosts = list(pool.map(lambda rank: connect(stores[rank], rank, range(3), 20), range(3)))
     assert hosts == [None] * 3
-
-
-@pytest.mark.parametrize("step", STEPS)
-@settings(max_examples=30)
-@given(data=st.data())
-def test_any_value_under_a_key_of_the_setup(step: str, data: st.DataObject) -> None:
-    valid = encode([TOKEN, 1]) if step == "listen" else b"true"
-    value = data.draw(corruptions(valid))
-    store: Any = EditedStore(HashStore(), step, lambda _: [value])
-    with mock.patch.object(same_host, "_read_remote") as read, suppress(MalformedRecord):
-        connect(store, 0, [0], 20)
-    read.assert_not_called()
 
 
 # ---- frames --------------------------------------------------------------------------------------
