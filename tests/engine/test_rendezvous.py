@@ -85,6 +85,15 @@ def test_disagreement_is_reported_on_all_ranks() -> None:
         assert "topology is 'Mesh' there and 'Ring' here" in str(error)
 
 
+def test_rank_with_another_version_is_reported() -> None:
+    store = HashStore()
+    Rendezvous(store, 0, 2).poll()
+    with mock.patch.object(rendezvous, "PROTOCOL", 0):
+        outdated = Rendezvous(store, 1, 2)
+    with pytest.raises(ContextError, match="install the same version"):
+        outdated.poll()
+
+
 @pytest.mark.parametrize(("ranks", "missing"), [([0, 2], "ranks 1 and 3"), ([1], "rank 0")])
 def test_timeout_names_the_missing_ranks(ranks: list[int], missing: str) -> None:
     for error in join(HashStore(), 4, ranks, timeout=1):
