@@ -379,7 +379,8 @@ class Connection:
     def _check_failure(self, *, earlier: Cause | None) -> None:
         """Raise ``PeerLost`` if a signal or another rank has failed the group during a wait."""
         if self.failure is not None and self.failure is not earlier:
-            raise PeerLost(f"{self.failure.text} {at_rank(self)}")
+            cause = self.failure._replace(error_type="PeerLost")
+            raise cause.to_error(f"{cause.text} {at_rank(self)}")
 
     # ---- failure and shutdown --------------------------------------------------------------------
 
