@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh, Ring
+from collectives import Exchange, Mesh, Ring, functional
 from collectives.tools.bench import format_duration, race
 
 from .harness import (
@@ -45,10 +45,12 @@ BASELINE = "baseline"
 REPEAT = "baseline again (A/A)"
 SAME_HOST = "ours, same host"
 OVER_GLOO = "ours, gloo"
-OVER_NCCL = "ours"
+OURS = "ours"
 UNVERIFIED = "ours, `verify=False`"
 RAW_GLOO = "raw gloo"
 MPI = "mpi4py"
+
+TRANSPORTS = {SAME_HOST: "on", OVER_GLOO: "off"}  # The values of COLLECTIVES_SAME_HOST.
 
 SIZES = {
     "4 B": 4,
@@ -129,21 +131,24 @@ def measure(topology: Ring | Mesh, jobs: Iterable[Job]) -> dict[str, Times]:
     """Check that the implementations of each job agree, and then time them."""
     exchanges = make_exchanges(topology)
     referee = next(iter(exchanges.values()))  # Any of them can gather the times.
-    rounds = 1 if is_tiny() else 5
     results = {}
     for job in jobs:
         calls = {BASELINE: job.baseline, REPEAT: job.baseline}
         for name, exchange in exchanges.items():
             calls[name] = partial(job.ours, exchange)
         calls.update(job.others)
-
-        expected = job.baseline()
-        for name, call in calls.items():
-            check_agreement(f"{job.title}, {name}", call(), expected)
-        if on_gpus():
-            calls = {name: partial(call_and_wait, call) for name, call in calls.items()}
-        results[job.title] = race(referee, calls, rounds=rounds)
+        results[job.title] = compare(job.title, calls, referee)
     return results
+
+
+def compare(title: str, calls: Mapping[str, Call], referee: Exchange, rounds: int = 5) -> Times:
+    """Check that all calls return what the baseline does, and then time them."""
+    expected = calls[BASELINE]()
+    for name, call in calls.items():
+        check_agreement(f"{title}, {name}", call(), expected)
+    if on_gpus():
+        calls = {name: partial(call_and_wait, call) for name, call in calls.items()}
+    return race(referee, calls, rounds=1 if is_tiny() else rounds)
 
 
 def call_and_wait(call: Call) -> None:
@@ -156,16 +161,18 @@ def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
     """Return an Exchange for each of our columns. Each has a process group of its own."""
     if on_gpus():
         return {
-            OVER_NCCL: Exchange(topology, RawDDPAdapter(dist.new_group())),
+            OURS: Exchange(topology, RawDDPAdapter(dist.new_group())),
             UNVERIFIED: Exchange(topology, RawDDPAdapter(dist.new_group()), verify=False),
         }
-    exchanges: dict[str, Exchange] = {}
-    for name, setting in {SAME_HOST: "on", OVER_GLOO: "off"}.items():
-        os.environ["COLLECTIVES_SAME_HOST"] = setting
-        exchange = Exchange(topology, RawDDPAdapter(dist.new_group()))
-        exchange.all_reduce(torch.zeros(1))  # A group selects its transport on first use.
-        exchanges[name] = exchange
-    return exchanges
+    return {name: Exchange(topology, RawDDPAdapter(make_group(name))) for name in TRANSPORTS}
+
+
+def make_group(transport: str) -> dist.ProcessGroup:
+    """Return a new group of all ranks, which uses one of the ``TRANSPORTS``."""
+    os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
+    group: dist.ProcessGroup = dist.new_group()
+    functional.all_reduce(torch.zeros(1), group=group)  # It selects its transport on first use.
+    return group
 
 
 def format_results(results: Mapping[str, Times]) -> str:
