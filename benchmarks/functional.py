@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -44,7 +45,8 @@ def torch_all_to_all(x: Tensor, group: dist.ProcessGroup) -> Tensor:
 
 def wait(result: Tensor) -> Tensor:
     """Wait for one of torch's collectives, as the first use of its result would."""
-    arrived: Tensor = funcol.wait_tensor(result)
+    # This is faster than funcol.wait_tensor(), which goes through the dispatcher.
+    arrived: Tensor = cast("funcol.AsyncCollectiveTensor", result).wait()
     return arrived
 
 

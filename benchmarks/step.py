@@ -21,9 +21,9 @@ from .by_hand import Pair, Swap
 from .exchange import BASELINE, OURS, OVER_GLOO, REPEAT, SAME_HOST, TRANSPORTS, format_results
 from .harness import Times, check_agreement, run_ranks
 
-ROUNDS = 12
-WARM_UP_STEPS = 5
-TIMED_STEPS = 30
+ROUNDS = 9
+WARM_UP_STEPS = 3
+TIMED_STEPS = 20
 BATCH_SIZE = 32
 WIDTHS = {"512 B": 4, "1 MiB": 8192}  # The features per sample that give a batch this size.
 PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
