@@ -6,6 +6,7 @@ import logging
 import os
 import time
 import warnings
+from collections.abc import Callable
 
 import lightning
 import torch
@@ -28,6 +29,8 @@ BATCH_SIZE = 32
 WIDTHS = {"512 B": 4, "1 MiB": 8192}  # The features per sample that give a batch this size.
 PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
 
+differentiable_swap: Callable[[Tensor, Tensor], Pair] = Swap.apply
+
 
 class HandWrittenModel(lightning.LightningModule):
     """The model of examples/exchange_lightning.py, without the library."""
@@ -39,8 +42,7 @@ class HandWrittenModel(lightning.LightningModule):
 
     def swap(self, features: Tensor) -> Pair:
         """Return the features of both neighbors."""
-        received: Pair = Swap.apply(features, features)
-        return received
+        return differentiable_swap(features, features)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         """Record the time, and return the loss."""
@@ -105,7 +107,7 @@ def measure_trainer(transport: str) -> dict[str, Times]:
 
 def report() -> str:
     """Run the Trainer on two ranks and then the pipeline, and return their tables."""
-    results = {}
+    results: dict[str, Times] = {}
     # The safeguards use the default group, so each transport needs processes of its own.
     for transport in TRANSPORTS:
         results |= run_ranks(2, measure_trainer, transport)[0]
