@@ -1,11 +1,13 @@
 """Lint rules that ruff and import-linter cannot express. ``make lint`` runs this script.
 
-1. The library uses private PyTorch API only in ``collectives/utils/torch_internals.py``.
+1. The core and ``parallel`` use private PyTorch API only in their ``torch_internals.py``.
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
    except for the test hosts and the CUDA emulator.
 3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 4. Adapters import only the names of the documented interface, even for type checking, and use no
    private member of the library's objects.
+5. So does ``parallel``, which is an extension. It also reads no endpoint and no communicator.
+6. Only ``adapters/hf_trainer.py`` imports ``parallel``, even for type checking.
 """
 
 from __future__ import annotations
@@ -13,13 +15,24 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+PARALLEL = Path("collectives/parallel")
 TORCH_INTERNALS = Path("collectives/utils/torch_internals.py")
+PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/utils/reporting.py")
 EMULATORS = (["tests", "support", "hosts"], ["tests", "support", "cuda_emulator"])
 ADAPTER_INTERFACE = ("collectives", "collectives.errors", "collectives.integration")
+EXTENSION_INTERFACE = (
+    *ADAPTER_INTERFACE,
+    "collectives.extension",
+    "collectives.functional",
+    "collectives.nn",
+    "collectives.topology",
+)
+# These attributes lead from an Exchange to the state of the core.
+CORE_STATE = ("endpoint", "communicator")
 # Importing this module loads all of collectives.parallel, which only one adapter needs.
 PARALLEL_INTERFACE = "collectives.parallel.integration"
 HF_TRAINER_ADAPTER = Path("adapters/hf_trainer.py")
@@ -69,9 +82,8 @@ def defined_names(tree: ast.Module) -> Iterator[str]:
                 yield name
 
 
-def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
-    """Yield the expression, object and name of each private attribute that no comment excuses."""
-    lines = path.read_text(encoding="utf-8").splitlines()
+def attributes(tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
+    """Yield the expression, object and name of each attribute that a module uses."""
     for node in ast.walk(tree):
         match node:
             case (
@@ -80,8 +92,16 @@ def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr,
                     func=ast.Name(id="getattr" | "hasattr" | "setattr"),
                     args=[owner, ast.Constant(value=str(name)), *_],
                 )
-            ) if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
+            ):
                 yield node, owner, name
+
+
+def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
+    """Yield those of :func:`attributes` that are private, and that no comment excuses."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    for node, owner, name in attributes(tree):
+        if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
+            yield node, owner, name
 
 
 def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, str]]:
@@ -113,17 +133,40 @@ def is_exported(module: str, name: str, library: dict[Path, ast.Module]) -> bool
     return True
 
 
+def undocumented_imports(
+    path: Path, library: dict[Path, ast.Module], allowed: Sequence[str]
+) -> Iterator[str]:
+    """Yield a message for each import from the library that no module in ``allowed`` exports."""
+    for line, parts in imports(path, library[path]):
+        is_within_parallel = path.is_relative_to(PARALLEL) and Path(*parts[:2]) == PARALLEL
+        if parts[0] != "collectives" or is_within_parallel:
+            continue
+        module = ".".join(parts[:-1])
+        if module not in allowed or not is_exported(module, parts[-1], library):
+            yield f"{path}:{line}: imports {'.'.join(parts)}; import a public name from {allowed}"
+
+
+def extension_violations(path: Path, library: dict[Path, ast.Module]) -> Iterator[str]:
+    """Yield a message for each place where a module of ``parallel`` bypasses the interface."""
+    yield from undocumented_imports(path, library, EXTENSION_INTERFACE)
+    for node, _, name in attributes(library[path]):
+        if name in CORE_STATE:
+            yield f"{path}:{node.lineno}: {name} is internal; use collectives.extension instead"
+
+
+def core_violations(path: Path, tree: ast.Module) -> Iterator[str]:
+    """Yield a message for each place where a module of the core imports ``parallel``."""
+    for line, parts in imports(path, tree):
+        if Path(*parts[:2]) == PARALLEL:
+            yield f"{path}:{line}: imports parallel, which only {HF_TRAINER_ADAPTER} may do"
+
+
 def adapter_violations(path: Path, library: dict[Path, ast.Module]) -> Iterator[str]:
     """Yield a message for each place where a module of ``adapters`` bypasses the interface."""
     allowed = list(ADAPTER_INTERFACE)
     if path == HF_TRAINER_ADAPTER:
         allowed.append(PARALLEL_INTERFACE)
-    for line, parts in imports(path, library[path]):
-        if parts[0] != "collectives":
-            continue
-        module = ".".join(parts[:-1])
-        if module not in allowed or not is_exported(module, parts[-1], library):
-            yield f"{path}:{line}: imports {'.'.join(parts)}; import a public name from {allowed}"
+    yield from undocumented_imports(path, library, allowed)
     for node, owner, name in private_attributes(path, library[path]):
         if ast.unparse(owner) != "self" and name not in STANDARD_NAMES:
             yield f"{path}:{node.lineno}: {name} is private; extend collectives.integration instead"
@@ -147,9 +190,13 @@ def formatted_ranks(tree: ast.Module) -> Iterator[int]:
 def violations() -> Iterator[str]:
     """Yield one message per violation in the current directory."""
     library = parse("collectives", "adapters")
-    for path, line, name in private_uses(library):
-        if path != TORCH_INTERNALS:
-            yield f"{path}:{line}: {name} is private; wrap it in {TORCH_INTERNALS}"
+    parallel = {path: tree for path, tree in library.items() if path.is_relative_to(PARALLEL)}
+    core = {path: tree for path, tree in library.items() if path not in parallel}
+    # Each part knows only the private attributes that it defines itself.
+    for part, internals in ((core, TORCH_INTERNALS), (parallel, PARALLEL_TORCH_INTERNALS)):
+        for path, line, name in private_uses(part):
+            if path != internals:
+                yield f"{path}:{line}: {name} is private; wrap it in {internals}"
     for path, tree in library.items():
         if path != REPORTING:
             for line in formatted_ranks(tree):
@@ -157,6 +204,10 @@ def violations() -> Iterator[str]:
     for path in library:
         if path.parts[0] == "adapters":
             yield from adapter_violations(path, library)
+        elif path in parallel:
+            yield from extension_violations(path, library)
+        else:
+            yield from core_violations(path, library[path])
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):

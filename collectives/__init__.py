@@ -55,6 +55,7 @@ from .operations.steps import even_steps
 from .runtime.context import Adapter, Context
 from .topology import Graph, Mesh, Ring, Schedule
 from .training.checkpoint import read_checkpoint
+from .training.data import distributed_sampler
 from .training.parts import LocalParts, independent_replicas, rank_local
 from .training.samples import gather_samples
 from .trees.pending import Pending
@@ -70,6 +71,7 @@ __all__ = [
     "Received",
     "Ring",
     "Schedule",
+    "distributed_sampler",
     "errors",
     "even_steps",
     "functional",

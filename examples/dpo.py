@@ -27,8 +27,8 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring
-from collectives.parallel import context_parallel, distributed_sampler, set_gather_debug_mode
+from collectives import Exchange, Ring, distributed_sampler
+from collectives.parallel import context_parallel, set_gather_debug_mode
 
 BETA = 0.1
 LEARNING_RATE = 2e-6

@@ -25,8 +25,8 @@ from torch.nn.functional import cross_entropy, interpolate
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh
-from collectives.parallel import distributed_sampler, domain_parallel
+from collectives import Exchange, Mesh, distributed_sampler
+from collectives.parallel import domain_parallel
 
 LEARNING_RATE = 0.05
 

@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh
-from collectives.parallel import context_parallel, distributed_sampler
+from collectives import Exchange, Mesh, distributed_sampler
+from collectives.parallel import context_parallel
 
 LEARNING_RATE = 2e-5
 

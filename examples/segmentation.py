@@ -27,13 +27,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh
-from collectives.parallel import (
-    distributed_sampler,
-    domain_parallel,
-    full_tensor,
-    set_gather_debug_mode,
-)
+from collectives import Exchange, Mesh, distributed_sampler
+from collectives.parallel import domain_parallel, full_tensor, set_gather_debug_mode
 
 LEARNING_RATE = 0.01
 criterion = DiceLoss(to_onehot_y=True, softmax=True)

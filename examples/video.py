@@ -25,8 +25,8 @@ from torch.nn.functional import avg_pool3d, interpolate, mse_loss
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh
-from collectives.parallel import context_parallel, distributed_sampler, full_tensor
+from collectives import Exchange, Mesh, distributed_sampler
+from collectives.parallel import context_parallel, full_tensor
 
 FRAMES = 6
 SIZE = 16

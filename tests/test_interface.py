@@ -25,7 +25,7 @@ PUBLIC_NAMES = {
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": """
         Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule even_steps
-        gather_samples independent_replicas rank_local read_checkpoint
+        distributed_sampler gather_samples independent_replicas rank_local read_checkpoint
     """,
     "collectives.compat": """
         neighbour_exchange neighbour_exchange_bidir
@@ -36,6 +36,12 @@ PUBLIC_NAMES = {
         ExchangeMismatch ExchangeTimeout GatherWarning KernelWarning MalformedRecord PeerLost
         PendingDropped
         TopologyError
+    """,
+    "collectives.extension": """
+        Binding Group RankAndSize RingSequence at_rank autocast_inputs binding_of check_capturable
+        checksum disable_compile find_call_site find_documents find_replicas gather_integers
+        group_along inline_or_skip is_capturing leaves passes_self_check preserve_random_state
+        rank_error send_and_receive sharded_axes upcast upload
     """,
     "collectives.functional": """
         all_gather all_reduce all_to_all broadcast exchange gather halo_exchange halo_reduce permute
@@ -50,7 +56,7 @@ PUBLIC_NAMES = {
         ClipLoss SigLipLoss gradient_cache local_shard ring_attention scan_states zigzag
     """,
     "collectives.parallel": """
-        ShardedTensor context_parallel distributed_sampler domain_parallel from_local full_tensor
+        ShardedTensor context_parallel domain_parallel from_local full_tensor
         local_map metric_sync_fn remove_parallelism set_gather_debug_mode shard to_local
     """,
     "collectives.parallel.integration": "replicate_batches",
@@ -67,14 +73,15 @@ EXCHANGE_MEMBERS = """
 
 
 def public_names(module: ModuleType) -> set[str]:
-    """Return the names that a package exports, or that a plain module defines."""
+    """Return the names that a package exports, or that a plain module defines or lists."""
     members = {name: value for name, value in vars(module).items() if not name.startswith("_")}
     if hasattr(module, "__path__"):
         return {name for name, value in members.items() if not isinstance(value, ModuleType)}
+    listed = getattr(module, "__all__", ())
     return {
         name
         for name, value in members.items()
-        if getattr(value, "__module__", None) == module.__name__
+        if name in listed or getattr(value, "__module__", None) == module.__name__
     }
 
 

@@ -25,10 +25,9 @@ from torch.utils.data import DataLoader
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Graph, Mesh, Ring, Schedule
+from collectives import Exchange, Graph, Mesh, Ring, Schedule, distributed_sampler
 from collectives.errors import ArgumentError, ContextError
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
-from collectives.parallel import distributed_sampler
 from tests.support.fake_world import fake_world
 from tests.support.lightnings import make_runtime
 from tests.support.operations import OPERATIONS, example, reference, weights

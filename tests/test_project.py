@@ -102,6 +102,10 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "collectives/__init__.py": "from .own import Exchange",
         "collectives/integration/__init__.py": "__all__ = ['Tracker']",
         "collectives/parallel/integration.py": "__all__ = ['replicate_batches']",
+        "collectives/extension.py": "__all__ = ['rank_error']; exchange.endpoint.communicator",
+        "collectives/parallel/torch_internals.py": "import torch._C",
+        "collectives/parallel/good.py": "from .. import Exchange; from .sharded import rules",
+        "collectives/parallel/sharded/good.py": "from ...extension import rank_error",
         "adapters/good.py": "from collectives.integration import Tracker; self._cache.clear()",
         "adapters/hf_trainer.py": "from collectives.parallel.integration import replicate_batches",
         "tests/test_good.py": "from tests.support import docs",
@@ -121,6 +125,15 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "adapters/l.py": "from collectives.integration import registry",
         "adapters/m.py": "from collectives.parallel.integration import replicate_batches",
         "adapters/n.py": "exchange._cache.clear()",
+        "collectives/parallel/o.py": "from ..utils.reporting import rank_error",
+        "collectives/parallel/p.py": "if TYPE_CHECKING:\n    from ..own import Exchange",
+        "collectives/parallel/q.py": "from ..extension import communicate",
+        "collectives/parallel/r.py": "exchange.endpoint.settings",
+        "collectives/parallel/s.py": "getattr(request, 'communicator')",
+        "collectives/parallel/t.py": "exchange._cache.clear()",
+        "collectives/parallel/u.py": "import torch._C",
+        "collectives/v.py": "if TYPE_CHECKING:\n    from .parallel import ShardedTensor",
+        "collectives/w.py": "from . import parallel",
     }
     for name, source in (allowed | forbidden).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -147,7 +147,13 @@ def ring_attention(
 class RingSequence(NamedTuple):
     """A sharded sequence of which every rank knows all lengths and documents.
 
-    The fields after ``group`` are those of ``MaskPattern``.
+    Args:
+        exchange: The Exchange to communicate over.
+        group: The ranks along the one axis that forms the ring.
+        lengths: The number of keys of each of these ranks.
+        zigzag: Whether the shards are those of :func:`~collectives.nn.zigzag`.
+        documents: The result of :func:`find_documents`, if tokens see only their own document.
+        padding_attends: Whether the documents mask only keys, like a mask of transformers.
     """
 
     exchange: Exchange
@@ -169,7 +175,7 @@ class RingSequence(NamedTuple):
         scale: float | None = None,
         ordered: bool = False,
     ) -> Tensor:
-        """Compute :func:`ring_attention` of valid arguments, sending only keys and values.
+        """Compute :func:`~collectives.nn.ring_attention` of valid arguments.
 
         ``ordered`` adds the call to the token chain. Ranks that compute the same loss do not need
         that, and can then backpropagate several calls separately.

@@ -4,7 +4,7 @@ Usage, for a language model with long sequences::
 
     exchange = Exchange(Ring, adapter)
     model = context_parallel(model, exchange)
-    sampler = distributed_sampler(dataset, exchange, replicate="ring")
+    sampler = collectives.distributed_sampler(dataset, exchange, replicate="ring")
 
 For a CNN with large images or fields, replace the second line::
 
@@ -26,7 +26,6 @@ kernel on the parts, and :func:`set_gather_debug_mode` finds operations that gat
 
 from .context import context_parallel
 from .conversion import remove_parallelism
-from .data import distributed_sampler
 from .distribute import from_local, shard, to_local
 from .domain import domain_parallel
 from .metrics import metric_sync_fn
@@ -35,7 +34,6 @@ from .sharded import ShardedTensor, full_tensor, local_map, set_gather_debug_mod
 __all__ = [
     "ShardedTensor",
     "context_parallel",
-    "distributed_sampler",
     "domain_parallel",
     "from_local",
     "full_tensor",

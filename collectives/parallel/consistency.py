@@ -16,22 +16,18 @@ import torch
 import torch.distributed as dist
 
 from ..errors import ExchangeError, ExchangeMismatch
-from ..protocol.plan import find_group
-from ..topology.group import group_along
-from ..trees.metadata import Subject, gather_sizes
-from ..utils.capture import captured_generator
-from ..utils.reporting import rank_error
-from ..utils.values import checksum, format_arguments, leaves
-from .data import SUBGROUP_REMEDY, spans_subgroup
+from ..extension import checksum, gather_integers, group_along, leaves, rank_error
+from .axes import spans_subgroup
+from .capture import captured_generator
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor, nn
 
+    from .. import Exchange
     from ..errors import CollectivesError
-    from ..exchange import Exchange
-    from ..protocol.plan import Axis
+    from .axes import Axis
 
 T = TypeVar("T")
 
@@ -47,7 +43,7 @@ def is_replicated(
     exchange: Exchange,
     axes: Sequence[Axis],
     operation: str,
-    options: str = "",
+    **options: object,
 ) -> bool:
     """Return whether all ranks along ``axes`` hold bitwise identical tensors.
 
@@ -58,7 +54,7 @@ def is_replicated(
     own = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)
     try:
-        checksums = gather_sizes(exchange, group, Subject(operation, options), [own])
+        checksums = gather_integers(exchange, group, operation, [own], **options)
     except ExchangeError as error:
         error.args = (
             f"{error}\nAll ranks that split a sample must make this call. To run a converted model"
@@ -73,17 +69,21 @@ def check_same_sample(
     exchange: Exchange,
     axes: Sequence[Axis],
     operation: str,
-    options: str = "",
+    **options: object,
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
-    if is_replicated(tensors, exchange, axes, operation, options):
+    if is_replicated(tensors, exchange, axes, operation, **options):
         return
     replicate: object = tuple(axes)
     if len(axes) == 1:
-        replicate = find_group(exchange.topology, exchange.rank, axes[0], operation).axis_name
+        replicate = group_along(exchange.topology, exchange.rank, axes, operation).axis_name
     sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={replicate!r})"
     if spans_subgroup(exchange):
-        sampler = f"{SUBGROUP_REMEDY}. Pass that sampler"
+        sampler = (
+            "give distributed_sampler an Exchange over all ranks, such as"
+            " Exchange.from_device_mesh(mesh) for the whole mesh, and name in replicate= the axes"
+            " whose ranks share a sample. Pass that sampler"
+        )
     raise rank_error(
         exchange,
         operation,
@@ -169,9 +169,8 @@ def check_fsdp_mesh(
     if not sharded:
         return
     group = group_along(exchange.topology, exchange.rank, axes, operation)
-    subject = Subject(operation, format_arguments(check="device_mesh"))
     # A device mesh holds global ranks, whereas the Exchange may span a subgroup.
-    gathered = gather_sizes(exchange, group, subject, [dist.get_rank()])
+    gathered = gather_integers(exchange, group, operation, [dist.get_rank()], check="device_mesh")
     peers = [peer for (peer,) in gathered]
     device_meshes = {p.device_mesh for p in sharded if p.requires_grad}
     for device_mesh in device_meshes:

@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..utils.compiler import disable_compile
-from ..utils.reporting import rank_error
+from ..extension import disable_compile, rank_error
+from .axes import as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
-from .data import as_axes
 from .huggingface.fused_loss import check_fusable, fuse_loss
 from .huggingface.model import convert_model
 from .huggingface.recognize import find_embedding, unwrap_peft
@@ -24,8 +23,8 @@ from .sequence import SequenceConversion
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..exchange import Exchange
-    from ..protocol.plan import Axis
+    from .. import Exchange
+    from .axes import Axis
 
 M = TypeVar("M", bound=nn.Module)
 

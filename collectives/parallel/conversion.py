@@ -9,14 +9,13 @@ import torch
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
-from ..utils.compiler import disable_compile
-from ..utils.torch_internals import inline_or_skip
+from ..extension import binding_of, disable_compile, inline_or_skip
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
-    from ..exchange import Exchange
-    from ..protocol.plan import Axis
+    from .. import Exchange
+    from .axes import Axis
     from .overrides import Override
 
 M = TypeVar("M", bound=nn.Module)
@@ -174,7 +173,7 @@ class Conversion:
     def _has_ranks(self) -> bool:
         """Bind the Exchange, and return whether there is a process group."""
         try:
-            return not self.exchange.endpoint.communicator.is_alone
+            return not binding_of(self.exchange).is_alone
         except (ContextError, TopologyError) as error:
             error.args = (
                 f"{error}\nThe model was converted by {self.operation}. To run it in this process"

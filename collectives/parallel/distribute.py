@@ -16,28 +16,29 @@ from torch.utils.data import (
 )
 
 from ..errors import ArgumentError, ExchangeMismatch
-from ..operations.halo import sharded_axes
-from ..topology.group import group_along
-from ..trees.metadata import Subject, gather_sizes
-from ..utils.capture import is_capturing
-from ..utils.compiler import disable_compile
-from ..utils.memory import storage_address
-from ..utils.reporting import rank_error
-from ..utils.torch_internals import active_ddp, disable_subclass_functions, ignored_by_ddp
-from ..utils.values import format_arguments
+from ..extension import (
+    binding_of,
+    disable_compile,
+    gather_integers,
+    group_along,
+    is_capturing,
+    rank_error,
+    sharded_axes,
+)
 from .consistency import check_same_sample, share_random_state
 from .metrics import guard_metrics
 from .sharded import ShardedTensor, full_tensor
 from .sharded.layout import Layout, Split
 from .sharded.local import assemble, linear_map, localize, relayout
 from .sharded.tensor import is_split, layout_of, with_class_of
+from .torch_internals import active_ddp, disable_subclass_functions, ignored_by_ddp, shares_storage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from ..exchange import Exchange
-    from ..operations.halo import Dims
-    from ..topology.group import Group
+    from .. import Exchange
+    from ..extension import Group
+    from .axes import Dims
 
 Reduction = Literal["mean", "sum"]
 
@@ -101,7 +102,7 @@ def shard(
     guard_metrics()
     with disable_subclass_functions():
         if check:
-            check_same_sample([x], exchange, tuple(dims.values()), "shard", describe_dims(dims))
+            check_same_sample([x], exchange, tuple(dims.values()), "shard", dims=sorted_dims(dims))
             share_random_state(exchange, layout.axes, x.device)
         result = relayout(x, layout).clone()  # A view would keep the whole tensor alive.
     return _with_lasting_class_of(result, x)
@@ -262,9 +263,9 @@ def to_local(x: Tensor, *, reduction: Reduction | None = None) -> Tensor:
         return rows
 
 
-def describe_dims(dims: Dims) -> str:
+def sorted_dims(dims: Dims) -> Dims:
     """Return ``dims`` as the ranks compare it, and as it appears in a mismatch."""
-    return f"dims={dict(sorted(dims.items()))}"
+    return dict(sorted(dims.items()))
 
 
 def _find_groups(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> dict[int, Group]:
@@ -321,7 +322,7 @@ def _check_plain(exchange: Exchange, local: object) -> None:
 
 def _check_not_replicated_by_ddp(exchange: Exchange, local: Tensor) -> None:
     """Raise if the rows are a buffer or a parameter, to which DDP has given rank 0's values."""
-    find_ddp = getattr(exchange.endpoint.settings.adapter, "ddp", active_ddp)
+    find_ddp = getattr(binding_of(exchange).adapter, "ddp", active_ddp)
     ddp = find_ddp()
     if ddp is None:
         return
@@ -346,7 +347,7 @@ def _is_all_of(view: Tensor, tensor: Tensor) -> bool:
     sizes = [size for size, stride in zip(view.shape, view.stride(), strict=True) if stride != 0]
     if view.numel() == 0 or math.prod(sizes) != tensor.numel():
         return False
-    return storage_address(view) == storage_address(tensor)
+    return tensor.layout is torch.strided and shares_storage(view, tensor)
 
 
 def _check_reduction(operation: str, reduction: object) -> None:
@@ -396,12 +397,12 @@ def _exchange_reports(
     shape: list[int | str] = list(local.shape)
     for dim, axis in axes.items():
         shape[dim] = axis
-    arguments = format_arguments(
-        shape=tuple(shape),
-        dtype=local.dtype,
-        device=local.device.type,
-        reduction=reduction,
-    )
+    options = {
+        "shape": tuple(shape),
+        "dtype": local.dtype,
+        "device": local.device.type,
+        "reduction": reduction,
+    }
 
     channels_last = _CHANNELS_LAST.get(local.dim(), torch.contiguous_format)
     is_channels_last = local.numel() == 0 or local.is_contiguous(memory_format=channels_last)
@@ -414,7 +415,7 @@ def _exchange_reports(
         is_batched,
         *local.shape,
     ]
-    gathered = gather_sizes(exchange, everyone, Subject("from_local", arguments), numbers)
+    gathered = gather_integers(exchange, everyone, "from_local", numbers, **options)
 
     reports = []
     for rank, received in zip(everyone.ranks, gathered, strict=True):
@@ -434,7 +435,7 @@ def _exchange_reports(
 
 def _find_replica(exchange: Exchange) -> tuple[int | None, bool]:
     """Return the last two fields of this rank's report, as far as the adapter knows its loaders."""
-    find_loaders = getattr(exchange.endpoint.settings.adapter, "loaders", list)
+    find_loaders = getattr(binding_of(exchange).adapter, "loaders", list)
     replicas = []
     are_batched = True
     for loader in find_loaders():

@@ -8,12 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from ..engine.capture import check_captured_exchange
 from ..errors import ArgumentError
-from ..utils.capture import is_capturing, outside_of_capture
-from ..utils.compiler import disable_compile
-from ..utils.reporting import rank_error
-from ..utils.torch_internals import pytree
+from ..extension import binding_of, check_capturable, disable_compile, is_capturing, rank_error
+from .capture import outside_of_capture
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,
@@ -26,15 +23,16 @@ from .consistency import (
     warm_up_sharing_in_replays,
 )
 from .conversion import Conversion
-from .distribute import describe_dims, shard_along
+from .distribute import shard_along, sorted_dims
 from .overrides import Override
 from .sharded import ShardedTensor
+from .torch_internals import pytree
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..exchange import Exchange
-    from ..operations.halo import Dims
+    from .. import Exchange
+    from .axes import Dims
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -167,7 +165,7 @@ class _ShardedMethod(Override):
         if x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES:
             self._compare_ranks(comparable_inputs(arguments, torch.device("cpu")))
         share_random_state(exchange, axes, x.device)
-        may_be_captured_later = x.is_cuda and not exchange.endpoint.settings.verify
+        may_be_captured_later = x.is_cuda and not binding_of(exchange).verify
         if may_be_captured_later:
             warm_up_sharing_in_replays(exchange, axes, x.device)
 
@@ -175,9 +173,7 @@ class _ShardedMethod(Override):
         """Give the ranks one random state in a CUDA graph, whose replays cannot compare them."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
-        check_captured_exchange(
-            exchange.endpoint, exchange.endpoint.communicator, "domain_parallel"
-        )
+        check_capturable(exchange, "domain_parallel")
         if device.type == "cpu":
             raise rank_error(
                 exchange,
@@ -195,7 +191,7 @@ class _ShardedMethod(Override):
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         plain = [x for x in tensors if not isinstance(x, ShardedTensor)]
-        check_same_sample(plain, exchange, axes, "domain_parallel", describe_dims(self.dims))
+        check_same_sample(plain, exchange, axes, "domain_parallel", dims=sorted_dims(self.dims))
         check_fsdp_mesh(self.module, exchange, axes, "domain_parallel")
         weights = sample_weights(self.module)
         if not is_replicated([weights], exchange, axes, "domain_parallel"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ..errors import ArgumentError
-from .data import as_axes
+from .axes import as_axes
 from .huggingface.trainer import replicate_accelerator, replicate_trainer
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from ..protocol.plan import Axis
+    from .axes import Axis
 
 __all__ = ["replicate_batches"]
 

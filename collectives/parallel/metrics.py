@@ -24,18 +24,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ..training.sampling import preserve_random_state
-from ..utils.reporting import RankAndSize, rank_error
-from ..utils.torch_internals import pytree
-from ..utils.values import checksum
+from ..extension import RankAndSize, checksum, find_replicas, preserve_random_state, rank_error
 from .arguments import CallArguments, Parameters
-from .data import find_replicas, spans_subgroup
+from .axes import spans_subgroup
 from .sharded import full_tensor
+from .torch_internals import pytree
 
 if TYPE_CHECKING:
+    from .. import Exchange
     from ..errors import CollectivesError
-    from ..exchange import Exchange
-    from ..protocol.plan import Axis
+    from .axes import Axis
 
 # Takes one state of this rank and a process group, and returns the state of each rank to count.
 GatherState = Callable[..., list[Tensor]]

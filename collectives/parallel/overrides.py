@@ -12,8 +12,7 @@ from typing import Any
 from torch import nn
 
 from ..errors import ArgumentError
-from ..utils.compiler import disable_compile
-from ..utils.torch_internals import inline_or_skip
+from ..extension import disable_compile, inline_or_skip
 from .arguments import CallArguments, Parameters
 
 # This attribute of a module is pickled and deep-copied with it.

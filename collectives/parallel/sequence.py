@@ -9,11 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..protocol.plan import find_group
-from ..topology.group import Group
-from ..utils.capture import is_capturing
-from ..utils.reporting import RankAndSize, rank_error
-from ..utils.torch_internals import disable_subclass_functions
+from ..extension import Group, RankAndSize, group_along, is_capturing, rank_error
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,
@@ -29,13 +25,14 @@ from .sharded import ShardedTensor
 from .sharded.layout import Layout, Split
 from .sharded.local import relayout
 from .sharded.tensor import is_split
+from .torch_internals import disable_subclass_functions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..exchange import Exchange
-    from ..protocol.plan import Axis
+    from .. import Exchange
     from ..topology import Topology
+    from .axes import Axis
 
 _OPERATION = "context_parallel"
 _COMPARED_VALUES = 4096  # Ranks compare this many elements of each floating-point tensor.
@@ -143,7 +140,7 @@ def _find_groups(topology: Topology, rank: int, *axes: Axis) -> _Groups:
             f"axis={axes} names one axis twice",
             "pass two different axes",
         )
-    ring = find_group(topology, rank, indices[0], _OPERATION)
+    ring = group_along(topology, rank, indices[:1])
     return _Groups(whole=ring.along(indices), ring=ring, axes=tuple(indices))
 
 

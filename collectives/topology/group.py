@@ -69,6 +69,8 @@ def group_along(
 ) -> Group:
     """Return the ranks whose coordinates differ from those of ``rank`` only along ``axes``.
 
+    An axis is a name or an index, and ``None`` means the only one.
+
     Raises:
         TopologyError: An axis does not exist. The message names ``operation``.
     """

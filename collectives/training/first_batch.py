@@ -41,7 +41,7 @@ def compare_batches(batch: object, selection: Selection, place: Place, exchange:
         if selection.samples == "same" and not are_equal:
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
             remedy = (
-                "pass sampler=collectives.parallel.distributed_sampler(dataset, exchange,"
+                "pass sampler=collectives.distributed_sampler(dataset, exchange,"
                 f" replicate={selection.axis!r}) to every DataLoader, and seed random augmentations"
                 " alike on these ranks. If all ranks of the job need the same batches,"
                 ' use_distributed_sampler=False also works. If they divide a dataset, pass "split"'

@@ -61,7 +61,7 @@ def rank_local(
     - All parameters get the gradient of the **mean over ranks** of the losses, as under DDP. If
       only one rank has a loss, return ``exchange.broadcast(loss, that_rank)`` on all of them.
     - The data is not changed. Where ranks must see the same batch, as in tensor parallelism, pass
-      ``sampler=collectives.parallel.distributed_sampler(...)`` to each ``DataLoader``. Where each
+      ``sampler=collectives.distributed_sampler(...)`` to each ``DataLoader``. Where each
       has a dataset of its own, pass ``use_distributed_sampler=False`` to the Trainer.
     - Gradients are clipped by the norm of the whole model. An fp16 overflow skips the step on all
       ranks, so all of them must step their optimizers together.

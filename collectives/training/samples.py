@@ -156,7 +156,7 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
         loader: The ``DataLoader`` that yielded the batches. Under a Trainer, that is
             ``trainer.val_dataloaders``, ``test_dataloaders`` or ``predict_dataloaders``. All ranks
             must have the same map-style dataset, and divide it with a ``DistributedSampler``, with
-            :func:`~collectives.parallel.distributed_sampler`, or with samplers that do not overlap.
+            :func:`~collectives.distributed_sampler`, or with samplers that do not overlap.
         exchange: An Exchange over the ranks that divide the dataset.
 
     Returns:
@@ -508,7 +508,7 @@ def _check_all_parts(manifests: list[_SampleManifest], exchange: Exchange) -> No
             _NAME,
             f"expected each rank of {first.split} once, got {parts!s:.80}",
             "pass an Exchange over the ranks that divide the dataset. If several ranks load the"
-            f" same samples, use collectives.parallel.distributed_sampler; or, {OWN_DATA_REMEDY}",
+            f" same samples, use collectives.distributed_sampler; or, {OWN_DATA_REMEDY}",
         )
 
 
@@ -574,7 +574,7 @@ def _select_rows(indices: list[int], exchange: Exchange, *, may_overlap: bool) -
             f"ranks {first_owners[row]} and {owners[row]} both loaded index {gathered[row]} without"
             " a DistributedSampler, so it may or may not be the same sample",
             "under a Trainer, pass its loader, such as trainer.val_dataloaders. If the ranks load"
-            " the same samples, use collectives.parallel.distributed_sampler; or,"
+            " the same samples, use collectives.distributed_sampler; or,"
             f" {OWN_DATA_REMEDY}",
         )
 

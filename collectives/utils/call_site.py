@@ -36,7 +36,7 @@ _LIBRARY_PREFIXES = ("collectives.", "torch.")
 
 
 def find_call_site() -> CallSite:
-    """Return the innermost frame outside this library and torch."""
+    """Return the innermost frame outside this library and torch. It prints as ``file:line``."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         module = frame.f_globals.get("__name__", "")

@@ -6,28 +6,17 @@ work, and nothing that the host has done.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import torch
 
-from .reporting import rank_error
-
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
     from torch import Tensor
-
-    from .reporting import Ranked
 
 
 def is_capturing() -> bool:
     """Return whether the work of the current stream is being recorded in a CUDA graph."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
-
-
-def outside_of_capture() -> AbstractContextManager[object]:
-    """Return a context for work of the host that is meant to happen once, and not in replays."""
-    return torch.cuda.stream(torch.cuda.default_stream())  # It can never be captured.
 
 
 def upload(table: Tensor, device: torch.device) -> Tensor:
@@ -36,36 +25,3 @@ def upload(table: Tensor, device: torch.device) -> Tensor:
         # torch keeps pinned memory for as long as the copy, or a graph that has it, needs it.
         table = table.pin_memory()
     return table.to(device, non_blocking=True)
-
-
-class CapturedGenerator(NamedTuple):
-    """The state of a device's default generator, as the kernels of a CUDA graph see it.
-
-    Attributes:
-        seed: One element on the device, which torch fills at the start of each replay.
-        offset: Likewise, the position in the random sequence at the start of the replay.
-        drawn: How far the kernels that have been captured so far advance that position.
-    """
-
-    seed: Tensor
-    offset: Tensor
-    drawn: int
-
-
-def captured_generator(where: Ranked, operation: str, device: torch.device) -> CapturedGenerator:
-    """Return the state of the default generator during a capture.
-
-    Raises:
-        ArgumentError: This version of torch does not reveal it.
-    """
-    generator = torch.cuda.default_generators[device.index]
-    if not hasattr(generator, "philox_state"):
-        raise rank_error(
-            where,
-            operation,
-            f"torch {torch.__version__} cannot keep the random numbers of the ranks consistent in"
-            " a CUDA graph",
-            "use torch 2.14 or later, or run this call outside of the capture",
-        )
-    seed, offset, drawn = generator.philox_state(0)
-    return CapturedGenerator(seed, offset, int(drawn))

@@ -1,20 +1,17 @@
 """Decorators that control how ``torch.compile`` treats a function.
 
-Importing Dynamo takes as long as importing torch, so only ``compile_only_callees`` and
-``force_eager`` load it. The others are used by ``import collectives``.
+Importing Dynamo takes as long as importing torch, so none of them loads it.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import ParamSpec, TypeVar, cast
 
 import torch
 
-from .torch_internals import hide_from_dynamo, inline_or_skip
+from .torch_internals import hide_from_dynamo
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,36 +21,6 @@ F = TypeVar("F", bound=Callable[..., object])
 def disable_compile(function: F) -> F:
     """Run a function and all that it calls eagerly, like ``torch.compiler.disable``."""
     return hide_from_dynamo(function, reason=None)
-
-
-def compile_only_callees(function: F) -> F:
-    """Run a function eagerly, but let ``torch.compile`` compile the functions that it calls."""
-    skipped = inline_or_skip(function)  # Otherwise, Dynamo would examine every call again.
-    return cast("F", torch.compiler.disable(skipped, recursive=False))
-
-
-class _EagerThreads:
-    """Counts the threads in :func:`force_eager`, since the compiler's stance is global."""
-
-    lock = threading.Lock()
-    count = 0
-    stance = ExitStack()
-
-
-@contextmanager
-def force_eager() -> Iterator[None]:
-    """Ignore ``torch.compile`` in this block, even on modules that are compiled individually."""
-    with _EagerThreads.lock:
-        if _EagerThreads.count == 0:
-            _EagerThreads.stance.enter_context(torch.compiler.set_stance("force_eager"))
-        _EagerThreads.count += 1
-    try:
-        yield
-    finally:
-        with _EagerThreads.lock:
-            _EagerThreads.count -= 1
-            if _EagerThreads.count == 0:
-                _EagerThreads.stance.close()
 
 
 def runs_on_host(function: F) -> F:

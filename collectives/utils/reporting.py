@@ -22,7 +22,7 @@ class Ranked(Protocol):
 
 
 class RankAndSize(NamedTuple):
-    """A :class:`Ranked` for callers that have only the two numbers."""
+    """Stands for an Exchange in :func:`rank_error`, for callers that have only the two numbers."""
 
     rank: int
     size: int
@@ -41,7 +41,10 @@ def rank_error(
     *,
     kind: type[CollectivesError] = ArgumentError,
 ) -> CollectivesError:
-    """Return an exception with the message ``operation: problem (rank r of n); remedy``."""
+    """Return an exception with the message ``operation: problem (rank r of n); remedy``.
+
+    ``where`` is anything with a ``rank`` and a ``size``, such as an Exchange.
+    """
     message = f"{operation}: {problem} {at_rank(where)}"
     if remedy:
         message = f"{message}; {remedy}"

@@ -1,4 +1,4 @@
-"""All uses of private PyTorch APIs. Each one explains why there is no public alternative."""
+"""The core's uses of private PyTorch APIs. Each one explains why there is no public alternative."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, wraps
-from operator import attrgetter
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -20,17 +18,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping
     from contextlib import AbstractContextManager
     from datetime import timedelta
 
     from torch import Tensor
     from torch._C._distributed_c10d import Store
-    from torch._dynamo.types import DynamoCallback
     from torch.autograd.graph import Node
 
-R = TypeVar("R")
-T = TypeVar("T", bound=torch.Tensor)
 F = TypeVar("F", bound="Callable[..., object]")
 
 # ---- autograd ------------------------------------------------------------------------------------
@@ -82,19 +77,12 @@ def will_run_backward(node: Node | None) -> bool:
     return node is not None and torch._C._will_engine_execute_node(node)
 
 
-# The functions that pack and unpack a tensor that autograd saves.
-SavedTensorsHooks: TypeAlias = "tuple[Callable[[Tensor], object], Callable[[object], Tensor]]"
-
-
-def saved_tensors_hooks() -> SavedTensorsHooks | None:
-    """Return the innermost hooks for saved tensors, which public API can install but not query."""
-    hooks: SavedTensorsHooks | None = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
-    return hooks
-
-
 def inside_checkpoint() -> bool:
-    """Return whether a non-reentrant checkpoint saves the tensors of the running code."""
-    hooks = saved_tensors_hooks()
+    """Return whether a non-reentrant checkpoint saves the tensors of the running code.
+
+    Public API can install hooks for saved tensors, but not query them.
+    """
+    hooks = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
     return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
 
 
@@ -202,10 +190,6 @@ def is_view(tensor: Tensor) -> bool:
     return tensor._is_view()
 
 
-# The public way to compare storages reads their addresses, which wrapper subclasses refuse.
-shares_storage: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
-
-
 def swap_tensors(first: Tensor, second: Tensor) -> None:
     """Make each of two Python objects refer to the other's tensor. Autograd graphs are unaffected.
 
@@ -224,12 +208,8 @@ disable_transforms: Callable[[], AbstractContextManager[object]] = torch._C._Dis
 
 # ---- torch.compile -------------------------------------------------------------------------------
 
-# Dynamo compiles the functions that a thread calls while that thread has a callback. No public API
-# turns it back on where torch has turned it off, as inside a checkpoint.
+# Dynamo compiles the functions that a thread calls while that thread has a callback.
 _eval_frame = torch._C._dynamo.eval_frame
-
-# Returns this thread's callback, or None. A Python function in its place would itself be compiled.
-active_compiler: Callable[[], DynamoCallback] = _eval_frame.get_eval_frame_callback
 
 
 def inline_or_skip(function: F) -> F:
@@ -280,30 +260,10 @@ def traces_subgraph() -> bool:
     return InstructionTranslator.current_tx().output.current_tracer.parent is not None
 
 
-def call_with_compiler(
-    compiler: DynamoCallback, function: Callable[..., object], /, *args: object, **kwargs: object
-) -> object:
-    """Call a function under a result of ``active_compiler``, in code that is not being compiled."""
-    previous = _eval_frame.set_eval_frame(compiler)
-    try:
-        return function(*args, **kwargs)
-    finally:
-        _eval_frame.set_eval_frame(previous)
-
-
 # ---- pytrees -------------------------------------------------------------------------------------
 
 # PyTorch has no public pytree module. Libraries register their container classes with this one.
 pytree = _pytree
-
-
-def module_hooks(modules: Sequence[torch.nn.Module]) -> list[dict[int, Any]]:
-    """Return the dictionaries of all hooks that run for these modules. No public API lists them."""
-    dictionaries = []
-    for kind in ("forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks"):
-        dictionaries.append(getattr(torch.nn.modules.module, f"_global_{kind}"))
-        dictionaries.extend(map(attrgetter(f"_{kind}"), modules))
-    return dictionaries
 
 
 def set_global_pre_hook(key: int, hook: Callable[[torch.nn.Module, object], None] | None) -> None:
@@ -316,200 +276,6 @@ def set_global_pre_hook(key: int, hook: Callable[[torch.nn.Module, object], None
         del hooks[key]
     else:
         hooks[key] = hook
-
-
-# ---- tensor subclasses ---------------------------------------------------------------------------
-
-# PyTorch documents wrapper subclasses and __torch_dispatch__, but all of their tools are private.
-
-disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
-_DispatchKey = torch._C.DispatchKey
-
-# The types of `aten.sum.default` and of `aten.sum`.
-Operator: TypeAlias = torch._ops.OpOverload
-OperatorPacket: TypeAlias = torch._ops.OpOverloadPacket
-
-
-class PrivateAten:
-    """The operators with a leading underscore. Public functions reach a subclass through them."""
-
-    conj = torch.ops.aten._conj
-    conj_physical = torch.ops.aten._conj_physical
-    fft_c2c = torch.ops.aten._fft_c2c
-    fft_c2r = torch.ops.aten._fft_c2r
-    fft_r2c = torch.ops.aten._fft_r2c
-    index_put_impl_ = torch.ops.aten._index_put_impl_
-    log_softmax = torch.ops.aten._log_softmax
-    log_softmax_backward_data = torch.ops.aten._log_softmax_backward_data
-    neg_view = torch.ops.aten._neg_view
-    pin_memory = torch.ops.aten._pin_memory
-    prelu_kernel = torch.ops.aten._prelu_kernel
-    prelu_kernel_backward = torch.ops.aten._prelu_kernel_backward
-    reshape_alias = torch.ops.aten._reshape_alias
-    softmax = torch.ops.aten._softmax
-    softmax_backward_data = torch.ops.aten._softmax_backward_data
-    to_copy = torch.ops.aten._to_copy
-    unique2 = torch.ops.aten._unique2
-    unsafe_view = torch.ops.aten._unsafe_view
-
-
-def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
-    """Make ``x.data = y`` raise if only one side is a ``cls``, while the result is alive.
-
-    It would give a plain tensor a null pointer, and calls no hook of ``y``. It does call one
-    operator, which is intercepted under a dispatch key that plain tensors do not have.
-    """
-    name = "aten::_has_compatible_shallow_copy_type"
-    key = "PythonTLSSnapshot"
-    original: Callable[..., Any] = _has_compatible_shallow_copy_type
-    if hasattr(torch.library, "get_kernel"):
-        original = torch.library.get_kernel(name, key).call_boxed
-
-    def check(keys: Any, x: Tensor, y: Tensor) -> Any:
-        if isinstance(x, cls) != isinstance(y, cls):
-            raise RuntimeError(
-                f"cannot assign a {type(y).__name__} to the data of a {type(x).__name__};"
-                " use copy_ instead"
-            )
-        return isinstance(x, cls) or original(keys, x, y)
-
-    library = torch.library.Library("aten", "IMPL")
-    library.impl(name, check, key, with_keyset=True)
-    return library
-
-
-def _has_compatible_shallow_copy_type(_keys: object, x: Tensor, y: Tensor) -> Any:
-    """Run the operator's only implementation. torch 2.8 cannot return a kernel that is replaced."""
-    with torch._C.DisableTorchFunction():  # A subclass would dispatch the operator again.
-        return torch.ops.aten._has_compatible_shallow_copy_type.default.decompose(x, y)
-
-
-def make_wrapper_subclass(
-    cls: type[T],
-    shape: Sequence[int],
-    stride: Sequence[int],
-    offset: int,
-    dtype: torch.dtype,
-    device: torch.device,
-) -> T:
-    """Return a tensor without memory. Code that asks for its address raises an error."""
-    x = torch.Tensor._make_wrapper_subclass(cls, shape, stride, offset, dtype=dtype, device=device)
-    torch._C._set_throw_on_mutable_data_ptr(x)
-    return x
-
-
-def set_lazy_flags(x: Tensor, *, is_conj: bool, is_neg: bool) -> None:
-    """Mark a new wrapper as a view that conjugates or negates what it reads."""
-    torch._C._set_conj(x, is_conj)
-    torch._C._set_neg(x, is_neg)
-
-
-def call_inside_torch_dispatch(function: Callable[[], R]) -> R:
-    """Call a function without autograd and ``__torch_function__``, but with conjugate views.
-
-    Every operation on a sharded tensor comes here, and ``torch.no_grad`` makes seven Python calls.
-    """
-    is_grad_enabled = torch.is_grad_enabled()
-    torch._C._set_grad_enabled(False)  # noqa: FBT003
-    try:
-        with (
-            disable_subclass_functions(),
-            torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.Conjugate, False),  # noqa: FBT003
-            torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.Negative, False),  # noqa: FBT003
-        ):
-            return function()
-    finally:
-        torch._C._set_grad_enabled(is_grad_enabled)
-
-
-def track_views() -> AbstractContextManager[object]:
-    """Let views share the version counter of their base inside ``__torch_dispatch__``."""
-    return torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.ADInplaceOrView, False)  # noqa: FBT003
-
-
-def is_composite(operator: Operator) -> bool:
-    """Return whether eager mode defines an operator by other operators, rather than by kernels."""
-    key = _DispatchKey.CompositeImplicitAutograd
-    name = operator.name()
-    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
-    return has_kernel(name, key) and not has_kernel(name, _DispatchKey.CPU)
-
-
-def call_composite(operator: Operator, /, *args: Any, **kwargs: Any) -> Any:
-    """Run that definition. ``operator.decompose`` prefers the compiler's, whose results differ."""
-    return operator._op_dk(_DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
-
-
-def decomposition(operator: Operator) -> Callable[..., Any]:
-    """Return the definition of an operator by simpler ones that ``torch.compile`` uses."""
-    return torch._decomp.decomposition_table[operator]
-
-
-def is_mutable(operator: Operator) -> bool:
-    """Return whether an operator declares that it writes to an argument."""
-    return operator._schema.is_mutable
-
-
-def has_out_argument(operator: Operator) -> bool:
-    """Return whether an operator is the ``out=`` variant of another."""
-    return any(argument.is_out for argument in operator._schema.arguments)
-
-
-@lru_cache(maxsize=4096)
-def _arguments(operator: Operator) -> dict[str, bool]:
-    """Map the names of an operator's arguments to whether it writes to them."""
-    # The schemas of the batch norm operators do not declare that they update their statistics.
-    undeclared = () if "backward" in operator.__name__ else ("running_mean", "running_var")
-    return {a.name: a.is_write or a.name in undeclared for a in operator._schema.arguments}
-
-
-def named_arguments(
-    operator: Operator, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the arguments of a call by name. Those that have their default value may be absent."""
-    return dict(zip(_arguments(operator), args, strict=False), **kwargs)
-
-
-def written_arguments(
-    operator: Operator, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> list[Any]:
-    """Return the arguments that a call modifies."""
-    is_written = _arguments(operator)
-    return [x for name, x in named_arguments(operator, args, kwargs).items() if is_written[name]]
-
-
-@lru_cache
-def without_torch_function_check(function: Any) -> Callable[..., Any]:
-    """Return a copy of a Python function of torch that does not call ``__torch_function__``.
-
-    The functions that it calls still do. ``torch.overrides.redispatch_function`` has this effect,
-    but torch 2.9 lacks it.
-    """
-    checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
-    namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
-    copy = FunctionType(function.__code__, namespace, argdefs=function.__defaults__)
-    copy.__kwdefaults__ = function.__kwdefaults__
-    return copy
-
-
-def pass_weight_of_l1_loss(cls: type[Tensor]) -> None:
-    """Make ``F.l1_loss`` pass its ``weight`` to the ``__torch_function__`` of ``cls``.
-
-    As of version 2.16, torch lists the weight among the arguments that may override the function,
-    but leaves it out of the call. A weighted loss would silently become an unweighted one.
-    """
-    namespace = vars(torch.nn.functional)
-    original = namespace["handle_torch_function"]
-    l1_loss = namespace["l1_loss"]
-
-    @wraps(original)
-    def handle(function: Any, overriding: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if function is l1_loss and any(isinstance(x, cls) for x in overriding):
-            _input, _target, weight = overriding
-            kwargs.setdefault("weight", weight)
-        return original(function, overriding, *args, **kwargs)
-
-    namespace["handle_torch_function"] = handle
 
 
 # ---- attention kernels ---------------------------------------------------------------------------
@@ -770,15 +536,6 @@ def with_metadata(state_dict: Mapping[str, Any], metadata: Mapping[str, Any]) ->
 SCALER_UNSCALE_METHOD = "_unscale_grads_"
 
 
-def is_unobserved_parameter(x: Tensor) -> bool:
-    """Return whether ``x`` is a parameter whose gradient no hook sees before DDP or FSDP does.
-
-    During forward, FSDP1 replaces parameters by views of a flat one.
-    """
-    is_parameter = isinstance(x, torch.nn.Parameter) or hasattr(x._base, "_is_flat_param")
-    return is_parameter and not x._backward_hooks
-
-
 def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
     """Return whether FSDP or DeepSpeed ZeRO manages a leaf of the running backward pass.
 
@@ -880,19 +637,3 @@ def count_collectives(group: dist.ProcessGroup) -> int | None:
         return int(group._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except RuntimeError:
         return None
-
-
-@contextmanager
-def preserve_fsdp_forward_order(model: torch.nn.Module) -> Iterator[None]:
-    """Make FSDP2 forget the forward passes in this block, or backward would prefetch for them."""
-
-    def orders() -> dict[int, list[Any]]:
-        modules: list[Any] = [m for m in model.modules() if hasattr(m, "_get_fsdp_state")]
-        found = [getattr(m._get_fsdp_state()._comm_ctx, "post_forward_order", []) for m in modules]
-        return {id(order): order for order in found if order}
-
-    lengths = {key: len(order) for key, order in orders().items()}
-    yield
-    for key, order in orders().items():
-        while len(order) > lengths.get(key, 0):
-            order.pop()._post_forward_indices.pop()

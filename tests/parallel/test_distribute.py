@@ -19,11 +19,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.parallel import (
     ShardedTensor,
-    distributed_sampler,
     domain_parallel,
     from_local,
     full_tensor,

@@ -24,9 +24,9 @@ from torch.utils.data import DataLoader, TensorDataset
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import distributed_sampler, domain_parallel, full_tensor, shard, to_local
+from collectives.parallel import domain_parallel, full_tensor, shard, to_local
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error

@@ -28,15 +28,9 @@ from torchmetrics.utilities.distributed import gather_all_tensors
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh, Ring
+from collectives import Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError
-from collectives.parallel import (
-    distributed_sampler,
-    domain_parallel,
-    metric_sync_fn,
-    shard,
-    to_local,
-)
+from collectives.parallel import domain_parallel, metric_sync_fn, shard, to_local
 from tests.support.lightnings import GroupEnvironment
 from tests.support.sharded import noise
 

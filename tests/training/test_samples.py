@@ -28,9 +28,17 @@ from torch.utils.data import (
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring, even_steps, gather_samples
+from collectives import (
+    Adapter,
+    Exchange,
+    Mesh,
+    Ring,
+    distributed_sampler,
+    even_steps,
+    gather_samples,
+)
 from collectives.errors import ArgumentError
-from collectives.parallel import distributed_sampler, full_tensor, shard
+from collectives.parallel import full_tensor, shard
 from collectives.testing import simulate
 from collectives.trees.metadata import MAX_MESSAGE_BYTES
 from tests.support import accelerator

@@ -18,9 +18,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring, rank_local
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
-from collectives.parallel import distributed_sampler
 from collectives.testing import simulate
 from tests.support.lightnings import make_runtime
 from tests.support.parts import adam, assert_same, linear, make_trainer, random

@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor, nn
 
-from ...nn.attention import RingSequence, autocast_inputs
-from ...utils.reporting import rank_error
-from ...utils.torch_internals import disable_subclass_functions
+from ...extension import RingSequence, autocast_inputs, rank_error
 from ..sharded import ShardedTensor
 from ..sharded.layout import Layout, Split, overlay
 from ..sharded.local import assemble, localize
 from ..sharded.local_map import map_heads
+from ..torch_internals import disable_subclass_functions
 from .kernels import intercepted
 from .masks import LazyMask, MaskRecipe
 from .requirements import assumed_parameters

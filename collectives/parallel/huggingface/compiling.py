@@ -7,10 +7,12 @@ which Dynamo compiles either as one graph or not at all, and a decorator that al
 from __future__ import annotations
 
 from functools import cache, partial
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, TypeGuard, TypeVar, cast
 
-from ...utils.compiler import compile_only_callees, disable_compile
-from ...utils.torch_internals import active_compiler, call_with_compiler, inline_or_skip
+import torch
+
+from ...extension import disable_compile, inline_or_skip
+from ..torch_internals import active_compiler, call_with_compiler
 from .stock import is_trusted
 
 if TYPE_CHECKING:
@@ -18,7 +20,15 @@ if TYPE_CHECKING:
 
     from torch import nn
 
+F = TypeVar("F", bound="Callable[..., object]")
+
 _CHECKPOINT = "_gradient_checkpointing_func"  # private transformers API
+
+
+def compile_only_callees(function: F) -> F:
+    """Run a function eagerly, but let ``torch.compile`` compile the functions that it calls."""
+    skipped = inline_or_skip(function)  # Otherwise, Dynamo would examine every call again.
+    return cast("F", torch.compiler.disable(skipped, recursive=False))
 
 
 @disable_compile

@@ -23,15 +23,13 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor, nn
 
-from ...utils import torch_internals as internals
-from ...utils.compiler import disable_compile
-from ...utils.precision import HALF_DTYPES, upcast
-from ...utils.reporting import rank_error
+from ...extension import disable_compile, rank_error, upcast
+from .. import torch_internals as internals
 from ..sharded import full_tensor, local_map
 
 if TYPE_CHECKING:
+    from ... import Exchange
     from ...errors import CollectivesError
-    from ...utils.reporting import Ranked
     from ..sharded.dispatch import Function
 
 # Takes what it needs from a chunk of the per-token tensors and from the shared ones, in order.
@@ -64,13 +62,13 @@ _METADATA = {
 }
 
 
-def cannot_fuse(where: Ranked, problem: str) -> CollectivesError:
+def cannot_fuse(where: Exchange, problem: str) -> CollectivesError:
     """Return the error for a model or a loss that needs the full logits."""
     problem = f"cannot fuse the loss, because {problem}"
     return rank_error(where, "context_parallel", problem, "pass fused_loss=False")
 
 
-def defer_linear(hidden: Tensor, parameters: Sequence[Tensor], where: Ranked) -> DeferredLogits:
+def defer_linear(hidden: Tensor, parameters: Sequence[Tensor], where: Exchange) -> DeferredLogits:
     """Record ``F.linear(hidden, *parameters)``, where the parameters are a weight and any bias."""
     linear = _with_current_autocast(F.linear, hidden.device)
     parameter_count = len(parameters)
@@ -116,7 +114,7 @@ class _Recipe:
         hooks: What FSDP wants to be called before the backward pass of the head.
     """
 
-    where: Ranked
+    where: Exchange
     compute: _Compute
     per_token: tuple[Tensor, ...]
     shared: tuple[Tensor, ...]
@@ -378,7 +376,7 @@ def _is_freed(tensor: Tensor) -> bool:
     return tensor.numel() > 0 and full_tensor(tensor).untyped_storage().size() == 0
 
 
-def _check_first_order(where: Ranked, _grad: Tensor) -> None:
+def _check_first_order(where: Exchange, _grad: Tensor) -> None:
     if torch.is_grad_enabled():
         raise cannot_fuse(where, "create_graph=True needs the full logits")
 
@@ -392,7 +390,8 @@ def _chunk_size(recipe: _Recipe) -> int:
 def _torch_can_fuse(logits: DeferredLogits, labels: Tensor, options: _LossOptions) -> bool:
     if not hasattr(F, "linear_cross_entropy"):  # It is new in torch 2.13.
         return False
-    if logits.dtype in HALF_DTYPES:  # It would round the loss, which models compute in float32.
+    # Half precision would round the loss, which models compute in float32.
+    if logits.dtype in (torch.float16, torch.bfloat16):
         return False
     has_hard_labels = labels.dtype == torch.int64 and not options.label_smoothing
     return logits.recipe.is_linear and has_hard_labels

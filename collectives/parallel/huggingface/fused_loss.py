@@ -17,17 +17,16 @@ from torch.distributed.fsdp import FSDPModule
 from torch.overrides import TorchFunctionMode
 
 from ...errors import ArgumentError
-from ...utils import torch_internals as internals
-from ...utils.compiler import disable_compile
-from ...utils.reporting import RankAndSize, rank_error
-from ...utils.torch_internals import PrivateAten, inline_or_skip
+from ...extension import RankAndSize, disable_compile, inline_or_skip, rank_error
+from .. import torch_internals as internals
 from ..overrides import Override
+from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from ...utils.reporting import Ranked
+    from ... import Exchange
     from ..sequence import SequenceConversion
     from ..sharded.dispatch import Function
 
@@ -207,7 +206,7 @@ class _MissingLogits(Tensor):
 class _DeferringHead:
     """Replaces ``forward`` of a head. Unlike an ``Override``, it is cheap to create."""
 
-    def __init__(self, head: nn.Module, where: Ranked) -> None:
+    def __init__(self, head: nn.Module, where: Exchange) -> None:
         self.head = head
         self.where = where
         self.original = head.forward
@@ -232,7 +231,7 @@ class _DeferringHead:
 class _DeferLinear(TorchFunctionMode):
     """Defers each projection to the vocabulary. A head with LoRA has two of them."""
 
-    def __init__(self, head: nn.Module, where: Ranked) -> None:
+    def __init__(self, head: nn.Module, where: Exchange) -> None:
         super().__init__()
         self.head = head
         self.where = where

@@ -14,14 +14,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...utils.compiler import disable_compile
-from ...utils.torch_internals import disable_subclass_functions, inline_or_skip
+from ...extension import disable_compile, inline_or_skip
 from ..sharded import ShardedTensor, full_tensor, local_map
 from ..sharded.dispatch import Function
 from ..sharded.layout import Split
 from ..sharded.local import assemble, localize, replicate
 from ..sharded.local_map import map_heads
 from ..sharded.tensor import is_split, layout_of
+from ..torch_internals import disable_subclass_functions
 from .requirements import assumed_parameters, has_assumed_parameters
 
 if TYPE_CHECKING:

@@ -27,12 +27,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...operations.ring import refuse_create_graph
-from ...trees.algorithms import all_reduce
-from ...trees.participants import CollectiveCall
-from ...utils import torch_internals as internals
-from ...utils.compiler import compile_only_callees, disable_compile
-from ...utils.precision import upcast
+from ...extension import disable_compile, inline_or_skip, rank_error, upcast
+from .. import torch_internals as internals
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor
@@ -50,7 +46,7 @@ from .attention import (
     uses_ring,
 )
 from .cache import find_caches
-from .compiling import skip_deprecation_wrapper
+from .compiling import compile_only_callees, skip_deprecation_wrapper
 from .kernels import has_sharded_argument
 from .masks import LazyMask, MaskRecipe
 from .routers import recorded_router_logits, records_router_logits, router_layout
@@ -115,7 +111,7 @@ class LayerForward(Override, Attachment):
         self.path = path
         self.token_arguments: TokenArguments | None = None
 
-    @internals.inline_or_skip
+    @inline_or_skip
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module in the cheapest way that is known to be exact."""
         if self.is_bypassed():
@@ -375,7 +371,9 @@ def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tens
     Each result of the module does so, because backward may enter through any of them. A second
     average changes nothing.
     """
-    refuse_create_graph("context_parallel", layout.exchange)
+    if torch.is_grad_enabled():
+        problem = "double backward is not supported (create_graph=True)"
+        raise rank_error(layout.exchange, "context_parallel", problem)
     if not internals.is_plain_backward():
         for name, parameter in parameters.items():
             handle = parameter.register_hook(partial(_average, name, layout))
@@ -389,8 +387,7 @@ def _average(name: str, layout: Layout, grad: Tensor | None) -> Tensor | None:
         return None
     total = upcast(grad)
     for axis in layout.axes:
-        # Ranks that reach different parameters must raise a mismatch.
-        call = CollectiveCall(layout.exchange, "context_parallel", total, axis, gradient_of=name)
-        (total,) = call.run(partial(all_reduce, op="sum"))
+        # Ranks compare the key, so those that reach different parameters raise a mismatch.
+        total = layout.exchange.all_reduce({name: total}, axis=axis)[name]
     mean = total / layout.shard_count
     return mean.to(grad.dtype)

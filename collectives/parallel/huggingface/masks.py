@@ -13,11 +13,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ...nn.attention_tiles import Documents, find_documents
-from ...utils.compiler import disable_compile
-from ...utils.reporting import rank_error
-from ...utils.torch_internals import make_wrapper_subclass, pytree, tensor_version
+from ...extension import disable_compile, find_documents, rank_error
 from ..sharded import full_tensor
+from ..torch_internals import make_wrapper_subclass, pytree, tensor_version
 from .kernels import intercepted
 from .state import is_any_running, running_conversion
 from .stock import is_from_transformers
@@ -118,7 +116,7 @@ class MaskRecipe:
         if self.implementation == "sdpa" and conversion.method != "ulysses":
             # This synchronizes with the device, which costs least before the first layer.
             self.band = _find_band(**options)
-        self.documents: Documents | None = None
+        self.documents = None
         if self.band is not None and self.band.document_ids is not None:
             self.documents = find_documents(self.band.document_ids)
         self._build = build

@@ -21,15 +21,15 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import GatherWarning
-from ...utils.compiler import compile_only_callees, disable_compile
-from ...utils.reporting import rank_error
-from ...utils.torch_internals import inline_or_skip, pytree
+from ...extension import disable_compile, inline_or_skip, rank_error
 from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import full_tensor
+from ..torch_internals import pytree
 from .attention import intercept_attention
 from .cache import CACHE_NAMES, MissingCache, find_caches
+from .compiling import compile_only_callees
 from .kernels import intercept_kernels
 from .layers import LayerForward
 from .masks import intercept_masks

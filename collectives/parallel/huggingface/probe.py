@@ -14,6 +14,7 @@ sharded tensors, which is exact.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -23,9 +24,8 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ExchangeError
-from ...utils.compiler import force_eager
-from ...utils.torch_internals import preserve_fsdp_forward_order, tensor_version
 from ..arguments import Parameters
+from ..torch_internals import preserve_fsdp_forward_order, tensor_version
 from .attention import AttentionCall, LocalMask, Projections
 from .layers import LayerForward, TokenArguments
 from .masks import LazyMask
@@ -323,3 +323,27 @@ def _is_close(actual: Tensor, expected: Tensor, dtype: torch.dtype) -> bool:
     errors = difference.norm(dim=1) / magnitudes
     tolerance = max(torch.finfo(dtype).eps ** 0.5, 1e-3)
     return bool(errors.median() < tolerance)
+
+
+class _EagerThreads:
+    """Counts the threads in :func:`force_eager`, since the compiler's stance is global."""
+
+    lock = threading.Lock()
+    count = 0
+    stance = ExitStack()
+
+
+@contextmanager
+def force_eager() -> Iterator[None]:
+    """Ignore ``torch.compile`` in this block, even on modules that are compiled individually."""
+    with _EagerThreads.lock:
+        if _EagerThreads.count == 0:
+            _EagerThreads.stance.enter_context(torch.compiler.set_stance("force_eager"))
+        _EagerThreads.count += 1
+    try:
+        yield
+    finally:
+        with _EagerThreads.lock:
+            _EagerThreads.count -= 1
+            if _EagerThreads.count == 0:
+                _EagerThreads.stance.close()

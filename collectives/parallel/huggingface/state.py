@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Literal, cast
 
-from ...utils.compiler import disable_compile
+from ...extension import disable_compile
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
 from .trl_head import intercept_trl_head
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from transformers import PreTrainedModel
 
-    from ...exchange import Exchange
-    from ...protocol.plan import Axis
+    from ... import Exchange
+    from ..axes import Axis
     from .layers import LayerForward
 
 Method = Literal["auto", "ring", "ulysses"]

@@ -7,11 +7,8 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
-from ...utils.torch_internals import (
-    is_unobserved_parameter,
-    module_hooks,
-)
 from ..overrides import Override
+from ..torch_internals import is_unobserved_parameter, module_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -26,20 +26,18 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from ...topology.group import Group, group_along
-from ...utils.reporting import RankAndSize, rank_error
-from ...utils.torch_internals import pytree
+from ...extension import Group, RankAndSize, find_replicas, group_along, rank_error
 from ..conversion import find_conversions
-from ..data import find_replicas
 from ..sharded import full_tensor
+from ..torch_internals import pytree
 from . import requirements
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-    from ...exchange import Exchange
-    from ...protocol.plan import Axis
+    from ... import Exchange
+    from ..axes import Axis
     from ..conversion import Conversion
 
 # These packages are optional, so type checkers do not see their classes.

@@ -24,8 +24,8 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ...utils import torch_internals as internals
-from ...utils.torch_internals import Operator, OperatorPacket
+from .. import torch_internals as internals
+from ..torch_internals import Operator, OperatorPacket
 from .gather_debug import Refusal, current_operation, current_refusal
 
 Function = Callable[..., Any]

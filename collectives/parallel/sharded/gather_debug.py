@@ -9,9 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
 from ...errors import ArgumentError, GatherWarning
-from ...utils.call_site import find_call_site
-from ...utils.reporting import at_rank
-from ...utils.torch_internals import Operator
+from ...extension import at_rank, find_call_site
+from ..torch_internals import Operator
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ...utils.capture import captured_generator, is_capturing
-from ...utils.compiler import disable_compile
-from ...utils.reporting import rank_error
+from ...extension import disable_compile, is_capturing, rank_error
+from ..capture import captured_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable

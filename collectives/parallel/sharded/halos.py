@@ -21,15 +21,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from ...protocol.plan import Plan, Transfer
-from ...utils.compiler import disable_compile
+from ...extension import disable_compile, send_and_receive
 from .saving import call_without_saving
-from .transfer import concatenate_rows, memory_format_of, run_plan, spec_with_rows
+from .transfer import communicating, concatenate_rows, memory_format_of, shape_with_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from ...exchange import Exchange
+    from ... import Exchange
     from .layout import Split
 
 
@@ -52,19 +51,19 @@ class HaloGeometry(NamedTuple):
 
     Attributes:
         dim: The negative dimension.
+        size: The number of rows of the whole tensor.
         row_count: The number of rows of the shard.
         pieces: The pieces of the tile, in their order.
-        plan: Receives one tensor for each piece that comes from a peer.
-        sent: The rows of the shard for each send of the plan.
-        received: The number of rows for each receive of the plan.
+        sent: The peer and the rows of the shard for each send.
+        received: The peer and the number of rows for each piece that comes from a peer.
     """
 
     dim: int
+    size: int
     row_count: int
     pieces: tuple[Piece, ...]
-    plan: Plan
-    sent: tuple[range, ...]
-    received: tuple[int, ...]
+    sent: tuple[tuple[int, range], ...]
+    received: tuple[tuple[int, int], ...]
 
 
 @lru_cache(maxsize=1024)
@@ -86,16 +85,16 @@ def plan_halo(
     own = split.group.position
     shard = owned[own]
     tile = needed[own]
-    # To wrap around, imagine a copy of the tensor on either side. Each copy has its own channel,
-    # because one peer may send rows from two of them.
+    # To wrap around, imagine a copy of the tensor on either side. One peer may send rows from two
+    # of them, and both ends list these in the order of the copies.
     shifts = [0]
     if wraps:
         shifts = [-split.size, 0, split.size]
 
     pieces = []
-    sent = {}
-    received = {}
-    for channel, shift in enumerate(shifts):
+    sent = []
+    received = []
+    for shift in shifts:
         for position, peer in enumerate(split.group.ranks):
             peer_shard = owned[position]
             peer_tile = needed[position]
@@ -107,27 +106,20 @@ def plan_halo(
                     pieces.append(Piece("own", start_in_tile, incoming))
                 continue
 
-            transfer = Transfer(peer, channel)
             if incoming:
                 pieces.append(Piece("peer", start_in_tile, incoming))
-                received[transfer] = len(incoming)
+                received.append((peer, len(incoming)))
             outgoing = _overlap(shard, shift, peer_tile)
             if outgoing:
-                sent[transfer] = outgoing
+                sent.append((peer, outgoing))
 
-    plan = Plan(
-        name="halo_exchange",
-        sends=tuple(sent),
-        receives=tuple(received),
-        arguments=f"dim={dim}, size={split.size}",
-    )
     return HaloGeometry(
         dim=dim,
+        size=split.size,
         row_count=split.count,
         pieces=_filled_with_zeros(pieces, len(tile)),
-        plan=plan,
-        sent=tuple(sent.values()),
-        received=tuple(received.values()),
+        sent=tuple(sent),
+        received=tuple(received),
     )
 
 
@@ -204,9 +196,12 @@ def _fetch(x: Tensor, exchange: Exchange, halo: HaloGeometry) -> list[Tensor]:
     """Send the rows that the peers need, and return the pieces that they send."""
     dim = halo.dim
     data = x.detach()
-    sent = [data.narrow(dim, rows.start, len(rows)) for rows in halo.sent]
-    expected = [spec_with_rows(x, dim, count) for count in halo.received]
-    received = run_plan(exchange, halo.plan, sent, expected, x.device)
+    sends = [(peer, data.narrow(dim, rows.start, len(rows))) for peer, rows in halo.sent]
+    receives = [(peer, shape_with_rows(x, dim, count)) for peer, count in halo.received]
+    with communicating():
+        received = send_and_receive(
+            exchange, "halo_exchange", sends, receives, like=x, dim=dim, size=halo.size
+        )
     # cat keeps a memory format only if all of its inputs have it.
     memory_format = memory_format_of(x)
     return [rows.to(memory_format=memory_format) for rows in received]
@@ -257,10 +252,13 @@ def _fold(
     if shard is None:
         shard = _zeros(tile, dim, halo.row_count, memory_format)
 
-    expected = [spec_with_rows(tile, dim, len(rows)) for rows in halo.sent]
-    plan = halo.plan.reverse()
-    received = run_plan(exchange, plan, sent, expected, tile.device)
-    terms += zip(halo.sent, received, strict=True)
+    sends = [(peer, part) for (peer, _), part in zip(halo.received, sent, strict=True)]
+    receives = [(peer, shape_with_rows(tile, dim, len(rows))) for peer, rows in halo.sent]
+    with communicating():
+        received = send_and_receive(
+            exchange, "halo_exchange", sends, receives, like=tile, dim=dim, size=halo.size
+        )
+    terms += [(rows, term) for (_, rows), term in zip(halo.sent, received, strict=True)]
     for rows, term in terms:
         target = shard.narrow(dim, rows.start, len(rows))
         target.add_(term)
@@ -268,7 +266,7 @@ def _fold(
 
 
 def _zeros(like: Tensor, dim: int, row_count: int, memory_format: torch.memory_format) -> Tensor:
-    shape = spec_with_rows(like, dim, row_count).shape
+    shape = shape_with_rows(like, dim, row_count)
     template = like.new_empty(()).expand(shape)  # Only zeros_like takes a memory format.
     return torch.zeros_like(template, memory_format=memory_format)
 

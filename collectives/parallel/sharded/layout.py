@@ -48,8 +48,8 @@ from numpy.typing import ArrayLike, NDArray
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from ...exchange import Exchange
-    from ...topology.group import Group
+    from ... import Exchange
+    from ...extension import Group
 
 Integers = NDArray[np.int64]
 

@@ -22,10 +22,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 from torch import Tensor
 
-from ...autograd.sparse import to_dense
-from ...utils import torch_internals as internals
-from ...utils.compiler import disable_compile
-from ...utils.reporting import rank_error
+from ...extension import disable_compile, rank_error
+from .. import torch_internals as internals
 from .dispatch import require
 from .gather_debug import report_gather
 from .layout import Layout
@@ -275,7 +273,9 @@ class _LinearMap(torch.autograd.Function):
             return None, None, None
         keep_for_current_stream([grad])
         with internals.disable_subclass_functions():
-            return ctx.adjoint(to_dense(grad)), None, None
+            if grad.layout is not torch.strided:
+                grad = grad.to_dense()
+            return ctx.adjoint(grad), None, None
 
 
 # ---- reading and wrapping, below autograd --------------------------------------------------------

@@ -16,9 +16,8 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from ...utils.compiler import disable_compile
-from ...utils.reporting import rank_error
-from ...utils.torch_internals import disable_subclass_functions, pytree, tensor_version
+from ...extension import disable_compile, rank_error
+from ..torch_internals import disable_subclass_functions, pytree, tensor_version
 from .dispatch import Function
 from .gather_debug import current_operation
 from .generators import seed_shard
@@ -31,9 +30,9 @@ if TYPE_CHECKING:
 
     from torch.autograd.graph import Node
 
+    from ... import Exchange
     from ...errors import CollectivesError
-    from ...exchange import Exchange
-    from ...topology.group import Group
+    from ...extension import Group
 
 InDims = int | tuple[int | None, ...]
 OutDim = int | Literal["sum"]

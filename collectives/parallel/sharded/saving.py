@@ -11,8 +11,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from ...utils import torch_internals as internals
-from ...utils.compiler import disable_compile
+from ...extension import disable_compile
+from .. import torch_internals as internals
 from .tensor import Geometry, geometry_of
 
 # Returns a saved tensor in the backward pass.

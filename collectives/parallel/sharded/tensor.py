@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...utils import torch_internals as internals
-from ...utils.compiler import disable_compile
-from ...utils.reporting import rank_error
+from ...extension import disable_compile, rank_error
+from .. import torch_internals as internals
 from .dispatch import Function, NoRuleError, call_function, call_operator
 
 if TYPE_CHECKING:
     from ...errors import CollectivesError
-    from ...utils.torch_internals import Operator
+    from ..torch_internals import Operator
     from .layout import Layout
 
 # A meta tensor of this many elements has room for any view. It takes no memory.

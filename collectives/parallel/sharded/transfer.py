@@ -13,18 +13,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...autograd.communicate import communicate
 from ...errors import ExchangeError
-from ...protocol.messages import Spec
-from ...protocol.plan import Plan, Transfer
-from ...utils.capture import upload
-from ...utils.precision import upcast
+from ...extension import binding_of, send_and_receive, upcast, upload
 from .layout import Integers, Layout, Split, overlay
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from ...exchange import Exchange
+    from ... import Exchange
 
 # Up to this many runs are copied by cat. More are copied by index_select, which needs an index.
 _MAX_CONCATENATED_RUNS = 16
@@ -60,7 +56,7 @@ def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
     That is the dimension of ``target`` which the same ranks share, unless other ranks still share
     it in ``source``.
     """
-    if source.exchange.endpoint.communicator is not target.exchange.endpoint.communicator:
+    if binding_of(source.exchange).connection_id != binding_of(target.exchange).connection_id:
         return {}
     destinations = {}
     for dim, old in source.splits.items():
@@ -95,25 +91,11 @@ def communicating() -> Iterator[None]:
         raise
 
 
-def run_plan(
-    exchange: Exchange,
-    plan: Plan,
-    sent: Sequence[Tensor],
-    expected: Sequence[Spec],
-    device: torch.device,
-) -> Sequence[Tensor]:
-    """Send and receive the tensors of a plan, which may be empty on this rank."""
-    if not plan.sends and not plan.receives:
-        return []
-    with communicating():
-        return communicate(exchange.endpoint, plan, sent, expected, device=device)
-
-
-def spec_with_rows(x: Tensor, dim: int, rows: int) -> Spec:
-    """Describe a tensor that differs from ``x`` only in its number of rows along ``dim``."""
+def shape_with_rows(x: Tensor, dim: int, rows: int) -> list[int]:
+    """Return the shape of ``x`` with another number of rows along ``dim``."""
     shape = list(x.shape)
     shape[dim] = rows
-    return Spec(tuple(shape), x.dtype)
+    return shape
 
 
 def memory_format_of(local: Tensor) -> torch.memory_format:
@@ -170,15 +152,13 @@ def _all_to_all(
         blocks = by_receiver.split(new.counts, new_dim)
         # Each peer sends what this rank keeps of `new_dim`, for the peer's rows of `dim`.
         own_block = blocks[group.position]
-        expected = [spec_with_rows(own_block, dim, count) for count in old.counts]
-        transfers = tuple(Transfer(peer) for peer in group.ranks)
-        plan = Plan(
-            name="redistribute",
-            sends=transfers,
-            receives=transfers,
-            arguments=f"dim={dim}, new_dim={new_dim}",
-        )
-        received = run_plan(exchange, plan, blocks, expected, local.device)
+        shapes = [shape_with_rows(own_block, dim, count) for count in old.counts]
+        sends = list(zip(group.ranks, blocks, strict=True))
+        receives = list(zip(group.ranks, shapes, strict=True))
+        with communicating():
+            received = send_and_receive(
+                exchange, "redistribute", sends, receives, like=local, dim=dim, new_dim=new_dim
+            )
         by_sender = torch.cat(list(received), dim)
     return _to_global_order(by_sender, dim, old.owners, old.lengths)
 
@@ -206,30 +186,22 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
         pieces = is_outgoing & (receivers == receiver)
         return _take(local, dim, local_starts[pieces], lengths[pieces])
 
-    # The keys of these dictionaries are positions in the group.
-    sent = {}
-    outgoing_receivers = receivers[is_outgoing]
-    for receiver in np.unique(outgoing_receivers).tolist():
-        if receiver != own:
-            sent[receiver] = rows_for(receiver)
-    expected = {}
+    outgoing_receivers = np.unique(receivers[is_outgoing]).tolist()
+    sends = [(ranks[other], rows_for(other)) for other in outgoing_receivers if other != own]
+    expected = {}  # Its keys are positions in the group.
     incoming_senders = senders[is_incoming]
     incoming_lengths = lengths[is_incoming]
     for sender in np.unique(incoming_senders).tolist():
         if sender != own:
             piece_lengths = incoming_lengths[incoming_senders == sender]
             row_count = int(piece_lengths.sum())
-            expected[sender] = spec_with_rows(local, dim, row_count)
+            expected[sender] = shape_with_rows(local, dim, row_count)
 
-    plan = Plan(
-        name="redistribute",
-        sends=tuple(Transfer(ranks[receiver]) for receiver in sent),
-        receives=tuple(Transfer(ranks[sender]) for sender in expected),
-        arguments=f"dim={dim}, size={old.size}",
-    )
-    tensors = list(sent.values())
-    specs = list(expected.values())
-    received = run_plan(exchange, plan, tensors, specs, local.device)
+    receives = [(ranks[sender], shape) for sender, shape in expected.items()]
+    with communicating():
+        received = send_and_receive(
+            exchange, "redistribute", sends, receives, like=local, dim=dim, size=old.size
+        )
 
     blocks = dict(zip(expected, received, strict=True))
     blocks[own] = rows_for(own)

@@ -19,8 +19,8 @@ from collectives import Adapter, Exchange, Ring
 from collectives.parallel import context_parallel, remove_parallelism
 from collectives.parallel.conversion import find_conversions
 from collectives.parallel.huggingface.layers import Obstacle
+from collectives.parallel.huggingface.probe import force_eager
 from collectives.testing import simulate
-from collectives.utils.compiler import force_eager
 from tests.support.context_jobs import obstacles
 from tests.support.language_models import (
     Batch,

@@ -27,8 +27,8 @@ from collectives.parallel import (
     to_local,
 )
 from collectives.parallel.conversion import find_conversions
+from collectives.parallel.torch_internals import module_hooks
 from collectives.testing import simulate
-from collectives.utils.torch_internals import module_hooks
 from tests.support.context_jobs import (
     BATCHES,
     MASK,

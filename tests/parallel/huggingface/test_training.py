@@ -24,9 +24,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh
+from collectives import Exchange, Mesh, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import ShardedTensor, context_parallel, distributed_sampler
+from collectives.parallel import ShardedTensor, context_parallel
 from tests.support import accelerator, cuda_emulator
 from tests.support.language_models import (
     Batch,

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.torch_internals import Operator, PrivateAten, pytree
+from ... import torch_internals as internals
+from ...torch_internals import Operator, PrivateAten, pytree
 from ..dispatch import NoRuleError, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import contents_of, geometry_of, is_split, layout_of

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.torch_internals import Operator, pytree
+from ... import torch_internals as internals
+from ...torch_internals import Operator, pytree
 from ..dispatch import Function, Kind, function_rule, operator_rule, require
 from ..gather_debug import report_gather
 from ..local import full_tensor, order_of, replicate, whole, wrap

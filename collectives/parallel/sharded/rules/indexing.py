@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....utils.capture import upload
-from ....utils.torch_internals import Operator, PrivateAten
+from ....extension import upload
+from ...torch_internals import Operator, PrivateAten
 from ..dispatch import Function, NoRuleError, function_rule, operator_rule, require
 from ..layout import Layout, Split
 from ..local import assemble, localize, relayout, replicate
@@ -23,7 +23,7 @@ from .operands import broadcast_shape, common_layout, fits, negative_dim, requir
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from ....exchange import Exchange
+    from .... import Exchange
 
 aten = torch.ops.aten
 

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....utils.precision import upcast
-from ....utils.torch_internals import Operator
+from ....extension import upcast
+from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import is_split, layout_of

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.torch_internals import Operator, PrivateAten
+from ... import torch_internals as internals
+from ...torch_internals import Operator, PrivateAten
 from ..dispatch import Function, Kind, function_rule, operator_rule, require
 from ..local import assemble, order_of, wrap
 from ..tensor import ShardedTensor, contents_of, geometry_of, layout_of

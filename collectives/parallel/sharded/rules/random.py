@@ -6,9 +6,9 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.capture import is_capturing
-from ....utils.torch_internals import Operator
+from ....extension import is_capturing
+from ... import torch_internals as internals
+from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..generators import draw_local_seed
 from ..layout import Layout

@@ -10,10 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.capture import upload
-from ....utils.precision import upcast
-from ....utils.torch_internals import Operator, OperatorPacket, PrivateAten
+from ....extension import upcast, upload
+from ... import torch_internals as internals
+from ...torch_internals import Operator, OperatorPacket, PrivateAten
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..layout import Split
 from ..local import assemble, localize, relayout

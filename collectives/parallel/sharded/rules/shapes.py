@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ....utils.torch_internals import Operator
+from ...torch_internals import Operator
 from ..dispatch import operator_rule, require
 from ..layout import Split, concatenate
 from ..local import assemble, localize, order_of, wrap
@@ -23,7 +23,7 @@ from .operands import (
 )
 
 if TYPE_CHECKING:
-    from ....topology.group import Group
+    from ....extension import Group
     from ..layout import Layout
 
 aten = torch.ops.aten

@@ -18,7 +18,7 @@ from .windows import PaddedWindow, Padding, Stencil, Window
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from ....topology.group import Group
+    from ....extension import Group
 
 T = TypeVar("T")
 

@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....utils import torch_internals as internals
-from ....utils.torch_internals import Operator, OperatorPacket, PrivateAten
+from ... import torch_internals as internals
+from ...torch_internals import Operator, OperatorPacket, PrivateAten
 from ..dispatch import Function, Kind, NoRuleError, function_rule, operator_rule, require
 from ..layout import Layout, Split
 from ..local import wrap

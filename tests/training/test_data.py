@@ -15,9 +15,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
-from collectives.parallel import distributed_sampler
 from collectives.parallel.consistency import check_same_sample
 from collectives.testing import simulate
 from tests.support.lightnings import GroupEnvironment

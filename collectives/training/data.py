@@ -1,4 +1,4 @@
-"""Data loading for ranks that split each sample between them."""
+"""Data loading for ranks that work on the same samples."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from torch.utils.data import Dataset, DistributedSampler
 
 from ..protocol.plan import find_axis
 from ..topology.group import group_along
-from ..training.sampling import ReplicatedSampler
 from ..utils.call_site import find_call_site
 from ..utils.reporting import rank_error
+from .sampling import ReplicatedSampler
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -20,12 +20,6 @@ if TYPE_CHECKING:
     from ..topology.group import Group
 
 T = TypeVar("T")
-
-SUBGROUP_REMEDY = (
-    "give distributed_sampler an Exchange over all ranks, such as Exchange.from_device_mesh(mesh)"
-    " for the whole mesh, and name in replicate= the axes whose ranks share a sample; or use"
-    " torch's DistributedSampler(dataset, num_replicas, rank) with the data-parallel size and rank"
-)
 
 
 def distributed_sampler(
@@ -39,7 +33,7 @@ def distributed_sampler(
 ) -> DistributedSampler[T]:
     """Return a ``DistributedSampler`` that gives the same samples to the ranks along an axis.
 
-    In context and domain parallelism, the ranks that split a sample must all load it. The
+    In tensor, context and domain parallelism, the ranks that share a sample must all load it. The
     remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
     sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
 
@@ -70,7 +64,9 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
-    if spans_subgroup(exchange):
+    context = exchange.endpoint.settings.adapter.context()
+    # A simulation or alone=True has no group, and is a job by itself.
+    if context.group is not None and context.size < dist.get_world_size():
         # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
         raise rank_error(
             exchange,
@@ -78,7 +74,10 @@ def distributed_sampler(
             f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
             f" {exchange.size}, which does not tell whether the others need the same samples or"
             " different ones",
-            SUBGROUP_REMEDY,
+            "give distributed_sampler an Exchange over all ranks, such as"
+            " Exchange.from_device_mesh(mesh) for the whole mesh, and name in replicate= the axes"
+            " whose ranks share a sample; or use torch's DistributedSampler(dataset, num_replicas,"
+            " rank) with the data-parallel size and rank",
         )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
@@ -101,21 +100,16 @@ def distributed_sampler(
 
 
 def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
-    """Return this rank's counterpart in each data-parallel replica, which has other samples."""
+    """Return this rank's counterpart in each data-parallel replica, which has other samples.
+
+    Args:
+        exchange: An Exchange over a Ring or a Mesh.
+        replicate: The axis or axes whose ranks share a sample, as in ``distributed_sampler``.
+        operation: The operation to name in a ``TopologyError``.
+    """
+    if isinstance(replicate, str) or not isinstance(replicate, Sequence):
+        replicate = [replicate]
     mesh, _ = find_axis(exchange.topology, 0, operation)
-    replicated = {mesh.axis_index(axis, operation) for axis in as_axes(replicate)}
+    replicated = {mesh.axis_index(axis, operation) for axis in replicate}
     other_axes = [axis for axis in range(len(mesh.axes)) if axis not in replicated]
     return group_along(mesh, exchange.rank, other_axes, operation)
-
-
-def spans_subgroup(exchange: Exchange) -> bool:
-    """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
-    context = exchange.endpoint.settings.adapter.context()
-    return context.group is not None and context.size < dist.get_world_size()
-
-
-def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:
-    """Normalize an argument that is one axis or several."""
-    if isinstance(axes, Sequence) and not isinstance(axes, str):
-        return tuple(axes)
-    return (axes,)

@@ -1,0 +1,29 @@
+"""The mesh axes along which a model is split, and the ranks outside of its mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import torch.distributed as dist
+
+from ..extension import binding_of
+
+if TYPE_CHECKING:
+    from .. import Exchange
+
+Axis = str | int | None
+Dims = Mapping[int, Axis]  # The axis along which each dimension of a tensor is split.
+
+
+def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:
+    """Normalize an argument that is one axis or several."""
+    if isinstance(axes, Sequence) and not isinstance(axes, str):
+        return tuple(axes)
+    return (axes,)
+
+
+def spans_subgroup(exchange: Exchange) -> bool:
+    """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
+    context = binding_of(exchange).adapter.context()
+    return context.group is not None and context.size < dist.get_world_size()
