@@ -82,7 +82,7 @@ def inside_checkpoint() -> bool:
 
     Public API can install hooks for saved tensors, but not query them.
     """
-    hooks = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
+    hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
     return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
 
 
