@@ -194,7 +194,7 @@ def gather_integers(
 class Binding(NamedTuple):
     """How an Exchange reaches its ranks. It is valid until the process group changes.
 
-    Attributes:
+    Args:
         adapter: The adapter with which the Exchange was created.
         verify: Its argument ``verify``. A CUDA graph can capture exchanges only if it is false.
         is_alone: Whether there is no process group, so that the Exchange acts as a single rank.
