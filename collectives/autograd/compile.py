@@ -73,7 +73,8 @@ def _encode_value(value: object) -> object:
 @lru_cache(maxsize=4096)
 def _deserialize(text: str) -> _Constants:
     handle, fields, *others = json.loads(text, object_hook=lambda parts: complex(**parts))
-    name, sends, receives, arguments, collective, native, *_ = fields  # Plan.inputs is dropped.
+    # Plan.inputs is dropped.
+    name, sends, receives, arguments, collective, native, ranks, *_ = fields
     plan = Plan(
         name=name,
         sends=tuple(Transfer(*send) for send in sends),
@@ -81,6 +82,7 @@ def _deserialize(text: str) -> _Constants:
         arguments=arguments,
         collective=collective,
         native=native,
+        ranks=tuple(ranks),
     )
     return _Constants(handle, plan, *others)
 
@@ -95,7 +97,8 @@ def _as_tuples(plan: Plan) -> tuple[object, ...]:
     # Dynamo loses the fields of a NamedTuple that it passes to a constant function.
     sends = tuple([tuple(map(specialize, send)) for send in plan.sends])
     receives = tuple([tuple(map(specialize, receive)) for receive in plan.receives])
-    return plan.name, sends, receives, plan.arguments, plan.collective, plan.native
+    ranks = tuple(map(specialize, plan.ranks))
+    return plan.name, sends, receives, plan.arguments, plan.collective, plan.native, ranks
 
 
 def communicate(

@@ -55,6 +55,7 @@ class Call:
 
     Attributes:
         peers: What is sent to each peer and what is received from it, in the order of their ranks.
+        rounds: For a native collective, the peers in each round of envelopes.
         buckets: The messages that follow the envelopes.
         copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
         fills: The indices of the results that have no sender.
@@ -99,6 +100,7 @@ class Call:
         self.is_connected = not self.on_device_backend
 
         self.peers: dict[int, tuple[Payload, Payload]] = {}
+        self.rounds: list[list[int]] = []
         self.buckets: list[Bucket] = []
         self.copies: Sequence[tuple[int, int]] = ()
         self.fills: Sequence[int] = ()
@@ -162,8 +164,11 @@ class Call:
             digest=digest((context, plan, self.sent, self.expected)),
             indices=tuple(range(len(self.sent))),
         )
-        for peers_of_round in dissemination(self.communicator.rank, self.communicator.size):
-            for peer in peers_of_round:
+        ranks = plan.ranks or range(self.communicator.size)
+        for positions in dissemination(ranks.index(self.communicator.rank), len(ranks)):
+            peers = [ranks[position] for position in positions]
+            self.rounds.append(peers)
+            for peer in peers:
                 self.peers[peer] = (payload, payload)
         self.messages_sent = len(self.sent)
         self.bytes_sent = sum(spec.nbytes for spec in self.sent)

@@ -31,7 +31,6 @@ from ..transport import ConnectionLostError, Message, TransportTimeoutError, mem
 from ..transport.device import DeviceTransport, current_stream, take_over_from
 from ..utils.call_site import find_call_site
 from ..utils.capture import is_capturing
-from ..utils.dissemination import dissemination
 from ..utils.memory import allocate, has_own_version
 from ..utils.precision import cat
 from ..utils.reporting import rank_error
@@ -312,7 +311,7 @@ class Request:
             self._call_transport(partial(transport.post, messages, self.label))
 
     def _post_native_collective(self, tensors: Sequence[Tensor | None]) -> None:
-        """Verify in O(log n) rounds that all ranks have reached this collective, and post it."""
+        """Verify in O(log n) rounds that all its ranks have reached a collective, and post it."""
         plan = self._call.plan
         communicator = self._communicator
         root = plan.sends[0].peer or 0
@@ -325,7 +324,7 @@ class Request:
         def post_all() -> list[Work]:
             works: list[Work] = []
             for x, result in zip(self._inputs, self.results, strict=True):
-                works += transport.post_collective(plan.native, x, result, root)
+                works += transport.post_collective(plan.native, x, result, root, plan.ranks)
             return works
 
         self._call_transport(post_all)
@@ -335,7 +334,7 @@ class Request:
         call = self._call
         any_peer = next(iter(call.peers))  # All peers have the same payload.
         bits = self._own_bits(any_peer, tensors)
-        for peers in dissemination(self._communicator.rank, self._communicator.size):
+        for peers in call.rounds:
             for peer in peers:
                 self._send_envelope(peer, bits)
             received = self._receive_envelopes()

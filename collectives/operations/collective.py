@@ -293,7 +293,7 @@ def all_reduce(
         >>> simulate(4, program)
         [(15.0, 2.0), (15.0, 2.0), (15.0, 8.0), (15.0, 8.0)]
 
-    Source: MPI_Allreduce.
+    Source: MPI_Allreduce; small sums over many CPU ranks use recursive doubling.
     """
     call = CollectiveCall(self, "all_reduce", tree, axis, op=op)
     call.check_has_tree()
@@ -349,7 +349,7 @@ def all_to_all(
         >>> simulate(2, program)
         [[0, 1, 10, 11], [2, 3, 12, 13]]
 
-    Source: MPI_Alltoallv.
+    Source: MPI_Alltoallv; the sizes travel by the algorithm of Bruck et al. (1997).
     """
     if cat_dim is None:
         cat_dim = dim
@@ -360,19 +360,19 @@ def all_to_all(
 
     is_even = all(algorithms.all_equal(parts) for parts in lengths)
     if cat_sizes is None:
-        own_row = []  # _incoming_parts shows an example.
-        for x in call.tensors:
-            own_row += [x.shape[dim], x.shape[cat_dim]]
-        arguments = ""
-        if sizes is not None and call.tensors:
-            own_row += lengths[0]  # These are the checked sizes, which all tensors share.
-            arguments = "sizes=[...]"
-        rows = call.gather_rows(own_row, shapes, arguments)
+        own_rows = []  # _incoming_parts shows an example.
+        for position in range(call.size):
+            row = []
+            for x, parts in zip(call.tensors, lengths, strict=True):
+                row += [parts[position], x.shape[cat_dim]]
+            own_rows.append([*row, int(is_even)])
+        arguments = "" if sizes is None else "sizes=[...]"
+        rows = call.transpose_rows(own_rows, shapes, arguments)
         incoming = _incoming_parts(call, rows, dim, cat_dim)
         if shapes == "discover":
             results = [_concatenated(specs, cat_dim) for specs in incoming]
             call.check_results(results)
-        # All ranks have the same rows, so they choose the same algorithm.
+        # An even split gives all ranks the same row, so they choose the same algorithm.
         equal_shapes = is_even and algorithms.all_equal(rows)
     else:
         incoming = _known_parts(call, lengths, dim, cat_dim, cat_sizes)
@@ -440,24 +440,18 @@ def _incoming_parts(
 ) -> list[list[Spec]]:
     """Return, for each tensor of ``all_to_all``, the spec of the part from each participant.
 
-    A participant's row holds the sizes of ``dim`` and ``cat_dim`` of each tensor, followed by its
-    ``sizes`` if it has passed any. With ``dim=0``, ``cat_dim=1`` and ``sizes=[1, 3]``, a tensor of
-    shape ``(4, 5)`` gives the row ``[4, 5, 1, 3]``. Participant 1 then expects ``(3, 5)`` from it.
+    For each tensor, a participant's row holds the size of the part along ``dim``, and that of the
+    tensor along ``cat_dim``. It ends with whether all parts are equal. With ``dim=0``,
+    ``cat_dim=1`` and ``sizes=[1, 3]``, a tensor of shape ``(4, 5)`` gives participant 1 the row
+    ``[3, 5, 0]``, so that it expects ``(3, 5)``.
     """
-    sizes_start = 2 * len(call.tensors)
     incoming = []
     for index, x in enumerate(call.tensors):
         specs = []
         for row in rows:
-            split_length = row[2 * index]
-            cat_length = row[2 * index + 1]
-            sizes = row[sizes_start:]
             shape = list(x.shape)
-            shape[cat_dim] = cat_length
-            if sizes:
-                shape[dim] = sizes[call.position]
-            else:
-                shape[dim] = algorithms.part_length(split_length, call.size, call.position)
+            shape[cat_dim] = row[2 * index + 1]
+            shape[dim] = row[2 * index]
             specs.append(Spec(tuple(shape), x.dtype))
         incoming.append(specs)
     return incoming

@@ -71,6 +71,7 @@ class Plan(NamedTuple):
         native: If set, each input goes through this collective of the backend, and the peer of its
             transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
             "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
+        ranks: The ranks of a native collective along a mesh axis. It is empty for the whole group.
         inputs: The shapes and dtypes that the user passed, if the transfers carry parts or
             converted copies of them. They appear in messages, and are not compared.
     """
@@ -81,6 +82,7 @@ class Plan(NamedTuple):
     arguments: str = ""
     collective: bool = False
     native: str = ""
+    ranks: tuple[int, ...] = ()
     inputs: tuple[Spec, ...] = ()
 
     @property
@@ -97,6 +99,7 @@ class Plan(NamedTuple):
             arguments=self.arguments,
             collective=self.collective,
             native=self.native,
+            ranks=self.ranks,
             inputs=self.inputs,
         )
 
@@ -109,6 +112,7 @@ class Plan(NamedTuple):
             arguments=self.arguments,
             collective=self.collective,
             native=_ADJOINTS.get(self.native, self.native),
+            ranks=self.ranks,
             inputs=self.inputs,
         )
 

@@ -1,9 +1,9 @@
-"""Carries accelerator tensors, over a private process group.
+"""Carries accelerator tensors, over private process groups.
 
 NCCL ignores tags, and a size mismatch is undefined behavior. The engine therefore compares
 envelopes on the host before it posts anything here. Nothing in this module aborts a process group.
 
-:class:`DeviceTransport` hands the tensors to that group's backend. Waiting for them blocks the
+:class:`DeviceTransport` hands the tensors to their backend. Waiting for them blocks the
 current stream, but not the host. If the user's group has no backend for the device, as with gloo,
 :class:`StagedTransport` copies the tensors through the host instead.
 """
@@ -15,6 +15,7 @@ import weakref
 from collections import Counter, defaultdict
 from contextlib import suppress
 from datetime import timedelta
+from hashlib import sha256
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
@@ -45,15 +46,16 @@ class DeviceTransport:
     """Point-to-point batches and native collectives. All ranks must construct it together.
 
     The messages travel on a private group. On the user's, they could meet DDP's all-reduces, which
-    may come before them on one rank and after them on another.
+    may come before them on one rank and after them on another. The ranks along a mesh axis get a
+    further private group in their first native collective.
 
     Args:
         parent: The user's process group.
         backend: The name of its backend for ``device``.
         device: The device of this rank.
         store: The part of the store that is reserved for ``parent``.
-        run: The ID of the rendezvous, which tells the private group from earlier ones.
-        timeout: The timeout of the private group in seconds, enforced by NCCL's watchdog.
+        run: The ID of the rendezvous, which tells the private groups from earlier ones.
+        timeout: The timeout of the private groups in seconds, enforced by NCCL's watchdog.
     """
 
     def __init__(
@@ -69,26 +71,31 @@ class DeviceTransport:
         self._rank = parent.rank()
         self._size = parent.size()
         self._device = device
-        name = f"torch-collectives-{run}"
-        group = new_private_group(parent, backend, store, name, timedelta(seconds=timeout))
-        # A strong reference would keep a destroyed group alive.
-        self._group_reference = weakref.ref(group)
+        self._backend = backend
+        self._store = store
+        self._run = run
+        self._timeout = timedelta(seconds=timeout)
+        # Strong references would keep destroyed groups alive.
+        self._parent = weakref.ref(parent)
+        self._groups: dict[tuple[int, ...], weakref.ref[ProcessGroup]] = {}
         self._last_works: Sequence[_StreamWork] = ()
+        self._create_group(ranks=())
+
+    def _create_group(self, ranks: tuple[int, ...]) -> None:
+        """Create the private group of some ranks, or of all. This blocks until they do the same."""
+        ranks_digest = sha256(repr(ranks).encode()).hexdigest()[:16]
+        name = f"torch-collectives-{self._run}-{ranks_digest}"
+        parent = _dereference(self._parent)
+        group = new_private_group(parent, self._backend, self._store, name, self._timeout, ranks)
+        self._groups[ranks] = weakref.ref(group)
         # The first operation on an NCCL group must involve all of its ranks.
         with errors_of_private_group():
-            dist.all_reduce(torch.zeros(1, device=device), group=group)
-
-    @property
-    def _group(self) -> ProcessGroup:
-        group = self._group_reference()
-        if group is None:  # torch would take this for the default group.
-            raise RuntimeError("the process group has been destroyed")
-        return group
+            dist.all_reduce(torch.zeros(1, device=self._device), group=group)
 
     def post(self, messages: Sequence[Message], label: object) -> Sequence[_StreamWork]:
         """Post the messages with ``batch_isend_irecv``."""
         del label
-        group = self._group
+        group = _dereference(self._groups[()])
         works: list[_StreamWork] = []
         nonempty = [message for message in messages if message.tensor.numel()]
         for batch in split_into_batches(nonempty, self._rank, self._size):
@@ -123,18 +130,25 @@ class DeviceTransport:
                     time.sleep(_EXIT_POLL_INTERVAL)
 
     @errors_of_private_group()
-    def post_collective(self, name: str, source: Tensor, output: Tensor, root: int) -> list[Work]:
+    def post_collective(
+        self, name: str, source: Tensor, output: Tensor, root: int, ranks: tuple[int, ...]
+    ) -> list[Work]:
         """Post a native collective on contiguous tensors, without modifying ``source``.
 
         Args:
             name: One of the collectives in :class:`~collectives.protocol.plan.Plan`.
             source: The input of this rank.
             output: The tensor that receives the result.
-            root: The group rank of the root of ``broadcast`` and ``reduce``.
+            root: The rank of the root of ``broadcast`` and ``reduce``.
+            ranks: The ranks that take part, unless all do. Their first call blocks the host.
         """
+        if ranks not in self._groups:
+            self._create_group(ranks)
         if not output.numel():
             return []
-        group = self._group
+        group = _dereference(self._groups[ranks])
+        if ranks:
+            root = ranks.index(root)
         if name not in ("all_gather", "all_to_all", "broadcast"):
             return _post_sum(name, source, output, root, group)
 
@@ -149,6 +163,13 @@ class DeviceTransport:
             output.copy_(source)
             work = dist.broadcast(output_bytes, group_src=root, group=group, async_op=True)
         return [_StreamWork(work)]
+
+
+def _dereference(reference: weakref.ref[ProcessGroup]) -> ProcessGroup:
+    group = reference()
+    if group is None:  # torch would take this for the default group.
+        raise RuntimeError("the process group has been destroyed")
+    return group
 
 
 def _post_sum(

@@ -1,8 +1,8 @@
 """Builds the collectives from exchanges, for the tensors of a call that are on one device.
 
-On an accelerator, a collective over the whole group with equal shapes calls the backend's native
-collective. Otherwise it is built from point-to-point exchanges: a single direct exchange for small
-inputs, or a ring of n - 1 exchanges for large ones.
+On an accelerator, a collective with equal shapes calls the backend's native collective, and any
+other is a single direct exchange. Through the host, small inputs take a direct exchange, and large
+ones a ring of n - 1 exchanges. A small sum over many ranks takes about log n exchanges of pairs.
 
 Participants are addressed by their position in the group. The names below follow one convention.
 If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::
@@ -45,6 +45,8 @@ PartSpecs = Sequence[Specs]
 
 # The ring algorithm is used when the total size over all ranks exceeds this threshold.
 MAX_DIRECT_BYTES = 512 * 1024
+# Above this number of ranks, a small sum does not connect each rank to all others.
+MAX_DIRECT_RANKS = 8
 
 
 class Steps:
@@ -83,11 +85,11 @@ class Steps:
             self._inputs = tuple(_specs(leaves))
 
         communicator = exchange.endpoint.communicator
+        self.on_device_backend = communicator.has_device_backend and device == communicator.device
         self.supports_native = (
-            communicator.has_device_backend
+            self.on_device_backend
             and len(leaf_indices) > 0
-            and device == communicator.device
-            and self.size == exchange.size
+            and self.size > 1
             # vmap would prepend a dimension.
             and (is_compiling or not transforms_active())
         )
@@ -95,19 +97,20 @@ class Steps:
     def native(self, collective: str, leaves: Leaves, expected: Specs, root: int = 0) -> Leaves:
         """Run one of the native collectives of :class:`Plan` on each leaf."""
         transfers = tuple(self._transfers(root, channel=0))
-        return self._run(transfers, transfers, leaves, expected, native=collective)
+        ranks = self._group.ranks if self.size < self._exchange.size else ()
+        return self._run(transfers, transfers, leaves, expected, native=collective, ranks=ranks)
 
     def direct(self, parts: Parts, expected: PartSpecs) -> Parts:
         """Send ``parts[i]`` to participant i, and return the leaves received from each."""
         outgoing = list(enumerate(parts))
         incoming = list(enumerate(expected))
-        return self._send(outgoing, incoming)
+        return self.send(outgoing, incoming)
 
     def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
         """Send to the next participant, and receive from the previous one."""
         outgoing = [(self.position + 1, leaves)]
         incoming = [(self.position - 1, expected)]
-        (received,) = self._send(outgoing, incoming)
+        (received,) = self.send(outgoing, incoming)
         return received
 
     def to_root(self, root: int, leaves: Leaves, expected: PartSpecs, elsewhere: Specs) -> Parts:
@@ -116,7 +119,7 @@ class Steps:
         incoming: Sequence[tuple[int | None, Specs]] = [(None, elsewhere)] if elsewhere else []
         if self.position == root:
             incoming = list(enumerate(expected))
-        return self._send(outgoing, incoming)
+        return self.send(outgoing, incoming)
 
     def from_root(self, root: int, parts: Parts) -> Leaves:
         """Send ``parts[i]`` from ``root`` to participant i, and return this rank's part."""
@@ -126,10 +129,10 @@ class Steps:
         if self.position == root:
             outgoing = list(enumerate(parts))
         incoming = [(root, _specs(own))]
-        (received,) = self._send(outgoing, incoming)
+        (received,) = self.send(outgoing, incoming)
         return received
 
-    def _send(
+    def send(
         self,
         outgoing: Sequence[tuple[int | None, Leaves]],
         incoming: Sequence[tuple[int | None, Specs]],
@@ -183,6 +186,7 @@ class Steps:
         tensors: Leaves,
         expected: Specs,
         native: str = "",
+        ranks: tuple[int, ...] = (),
     ) -> Leaves:
         subject = self._subject
         plan = Plan(
@@ -192,6 +196,7 @@ class Steps:
             subject.arguments,
             collective=True,
             native=native,
+            ranks=ranks,
             inputs=self._inputs,
         )
         return communicate(self._exchange.endpoint, plan, tensors, expected, device=self._device)
@@ -236,11 +241,15 @@ def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, 
 def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
     """Return the reduction over all participants, in at least float32."""
     leaves = [upcast(x) for x in leaves]
-    if steps.supports_native and op in ("sum", "mean"):
+    is_sum = op in ("sum", "mean")
+    if steps.supports_native and is_sum:
         total = steps.native("all_reduce", leaves, expected=_specs(leaves))
         return _divide_for_mean(steps, total, op)
 
     if not _use_chunks(steps, leaves):
+        if is_sum and steps.size > MAX_DIRECT_RANKS:
+            total = _sum_by_doubling(steps, leaves)
+            return _divide_for_mean(steps, total, op)
         # Every participant receives all inputs, and reduces them by itself.
         copies = _replicate(leaves, steps.size)
         return _reduce(steps, copies, op)
@@ -390,6 +399,53 @@ def _sum_on_ring(steps: Steps, parts: Parts, specs: PartSpecs) -> Leaves:
     return total
 
 
+def _sum_by_doubling(steps: Steps, leaves: Leaves) -> Leaves:
+    """Sum over all participants by recursive doubling (Thakur, Rabenseifner and Gropp, 2005).
+
+    In each round, pairs of participants add up their sums. This takes a power of two of them, so
+    each further one has a partner that acts for it. These are the pairs of 6 participants::
+
+        before     (0, 4)  (1, 5)
+        round 1    (0, 1)  (2, 3)
+        round 2    (0, 2)  (1, 3)
+        after      0 sends the result to 4, and 1 to 5
+    """
+    position = steps.position
+    distances = []
+    count = 1
+    while 2 * count <= steps.size:
+        distances.append(count)
+        count *= 2
+    partner = position ^ count
+    has_partner = partner < steps.size
+
+    total = leaves
+    if has_partner:
+        total = _sum_of_pair(steps, total, partner)
+    if position < count:
+        for distance in distances:
+            total = _sum_of_pair(steps, total, position ^ distance)
+    if not has_partner:
+        return total
+
+    # Both sums pass through this exchange, so that the backward of each result reaches all others.
+    outgoing: list[tuple[int | None, Leaves]] = [(None, total)]
+    if position < count:
+        outgoing = [(position, total), (partner, total)]
+    incoming = [(min(position, partner), _specs(total))]
+    (total,) = steps.send(outgoing, incoming)
+    return total
+
+
+def _sum_of_pair(steps: Steps, leaves: Leaves, other: int) -> Leaves:
+    """Return the sum of the leaves of this participant and another, who gets the same bits."""
+    own, sent = _replicate(leaves, 2)
+    (received,) = steps.send([(other, sent)], [(other, _specs(leaves))])
+    if steps.position < other:  # The order decides which of two NaNs is kept.
+        return _add(own, received)
+    return _add(received, own)
+
+
 def _transpose(steps: Steps, parts: Parts, expected: PartSpecs, *, equal_shapes: bool) -> Parts:
     """Send ``parts[i]`` to participant i, and return what each has sent to this one."""
     if steps.supports_native and equal_shapes:
@@ -421,7 +477,11 @@ def _divide_for_mean(steps: Steps, total: Leaves, op: Op) -> Leaves:
 
 
 def _use_ring(steps: Steps, blocks: PartSpecs) -> bool:
-    """Return whether blocks are large enough for the ring to be faster than a direct exchange."""
+    """Return whether the ring is faster than a direct exchange, which NCCL runs as one kernel."""
+    return not steps.on_device_backend and _are_large(steps, blocks)
+
+
+def _are_large(steps: Steps, blocks: PartSpecs) -> bool:
     nbytes = 0
     for specs in blocks:
         for shape, dtype in specs:
@@ -433,7 +493,7 @@ def _use_ring(steps: Steps, blocks: PartSpecs) -> bool:
 def _use_chunks(steps: Steps, leaves: Leaves) -> bool:
     """Return whether the leaves are too large to send all of them to every participant."""
     copies = [_specs(leaves)] * steps.size
-    return _use_ring(steps, copies)
+    return _are_large(steps, copies)
 
 
 # ---- from leaves to parts and back ---------------------------------------------------------------

@@ -3,8 +3,9 @@
 All of it travels in CPU tensors, outside of autograd, so reading it never synchronizes a device.
 
 The ranks of a group learn each other's data in a logarithmic number of rounds, through
-:func:`all_reduce_max`. These exchanges also carry the operation's ``arguments``, as every plan
-does, so ranks whose options differ raise a mismatch. Neighbors use :func:`send_bytes` instead.
+:func:`all_reduce_max` or :func:`transpose_sizes`. These exchanges also carry the operation's
+``arguments``, as every plan does, so ranks whose options differ raise a mismatch. Neighbors use
+:func:`send_bytes` instead.
 """
 
 from __future__ import annotations
@@ -95,6 +96,45 @@ def gather_sizes(
         problem = "another rank changed this rank's sizes"
         raise reject_metadata(exchange, subject.operation, problem)
     return rows
+
+
+@runs_on_host
+def transpose_sizes(
+    exchange: Exchange, group: Group, subject: Subject, rows: Sequence[Sequence[int]]
+) -> list[list[int]]:
+    """Send the non-negative integers ``rows[i]`` to participant i, and return the row from each.
+
+    In round k, a row moves by 3**k positions in either direction, or stays. For example, an offset
+    of 5 is -1 - 3 + 9. The peers are thus those of :func:`dissemination`.
+
+    Source: Bruck et al. 1997, "Efficient algorithms for all-to-all communications".
+    """
+    exchange.endpoint.communicator.check_ready()
+    size = len(group.ranks)
+    # Wherever a row is, its index in the table tells the offset from its source to its destination.
+    offsets = np.arange(size) - size // 2
+    destinations = (group.position + offsets) % size
+    table = np.array(rows, dtype=np.int64)[destinations]
+
+    distance = 1
+    while distance < size:
+        before = group.ranks[(group.position - distance) % size]
+        after = group.ranks[(group.position + distance) % size]
+        sends = (Transfer(before, 0, tree=subject.tree), Transfer(after, 1, tree=subject.tree))
+        receives = (Transfer(after, 0, tree=subject.tree), Transfer(before, 1, tree=subject.tree))
+        plan = Plan(subject.name, sends, receives, subject.arguments)
+        digits = (offsets + distance // 2) // distance % 3  # In balanced ternary, where 2 is -1.
+        moves_back = digits == 2
+        moves_on = digits == 1
+        arrays = [table[moves_back], table[moves_on]]
+        table[moves_back], table[moves_on] = _exchange_arrays(exchange, plan, arrays, like=arrays)
+        distance *= 3
+
+    if table.min() < 0:
+        raise reject_metadata(exchange, subject.operation, "another rank announced a negative size")
+    sources = (group.position - offsets) % size
+    received: list[list[int]] = table[sources.argsort()].tolist()
+    return received
 
 
 @runs_on_host

@@ -24,7 +24,7 @@ from ..utils.values import format_arguments, join_arguments
 from .algorithms import Steps, part_length, resized, transposed
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .flatten import FlatTree, check_rows, refuse_values, unflatten
-from .metadata import Subject, check_allocation, gather_bytes, gather_sizes
+from .metadata import Subject, check_allocation, gather_bytes, gather_sizes, transpose_sizes
 from .send import check_shapes_option, flatten_checked, posting_order
 
 if TYPE_CHECKING:
@@ -146,15 +146,19 @@ class CollectiveCall:
 
     # ---- metadata --------------------------------------------------------------------------------
 
-    def gather_rows(self, row: list[int], shapes: Shapes, arguments: str = "") -> list[list[int]]:
-        """Return the sizes of each participant, which are ``row`` unless they are discovered."""
+    def _discovers(self, shapes: Shapes) -> bool:
+        """Return whether the participants have sizes to tell each other."""
+        return shapes == "discover" and self.size > 1 and len(self.tensors) > 0
+
+    def transpose_rows(
+        self, rows: list[list[int]], shapes: Shapes, arguments: str
+    ) -> list[list[int]]:
+        """Given a row of sizes for each participant, return the row of each for this one."""
         check_shapes_option(self._exchange, self._operation, shapes)
-        nothing_to_discover = self.size == 1 or not self.tensors
-        if shapes == "same" or nothing_to_discover:
-            return [row] * self.size
-        arguments = join_arguments(arguments, format_arguments(shapes=shapes))
-        subject = self._subject(arguments)
-        return gather_sizes(self._exchange, self._group, subject, row)
+        if not self._discovers(shapes):
+            return [rows[self.position]] * self.size
+        subject = self._subject(join_arguments(arguments, format_arguments(shapes=shapes)))
+        return transpose_sizes(self._exchange, self._group, subject, rows)
 
     def gather_lengths(self, dim: int, sizes: Sizes | None, shapes: Shapes) -> list[list[int]]:
         """Return, for each tensor, its size along ``dim`` on each participant."""
@@ -166,7 +170,10 @@ class CollectiveCall:
             return [given] * len(self.tensors)
 
         own_row = [x.shape[dim] for x in self.tensors]
-        rows = self.gather_rows(own_row, shapes)
+        rows = [own_row] * self.size
+        if self._discovers(shapes):
+            subject = self._subject(format_arguments(shapes=shapes))
+            rows = gather_sizes(self._exchange, self._group, subject, own_row)
         lengths = transposed(rows, len(own_row))
         if shapes == "discover":
             results = []

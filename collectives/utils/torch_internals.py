@@ -601,15 +601,20 @@ def user_and_private_groups() -> Collection[dist.ProcessGroup]:
 
 
 def new_private_group(
-    parent: dist.ProcessGroup, backend: str, store: Any, name: str, timeout: timedelta
+    parent: dist.ProcessGroup,
+    backend: str,
+    store: Any,
+    name: str,
+    timeout: timedelta,
+    ranks: Sequence[int] = (),
 ) -> dist.ProcessGroup:
     """Create a second group of the ranks of ``parent``, without the help of any other rank.
 
     ``new_group`` cannot do that. Even with ``use_local_synchronization``, it changes the numbers
     from which torch derives the names of later groups, so these would differ between ranks.
 
-    The group is shut down when ``parent`` is destroyed, or when it gets its next private group.
-    Those are points that all of its ranks reach, which NCCL requires.
+    The group is shut down when ``parent`` is destroyed, or when it gets its next private group of
+    all ranks. Those are points that all of its ranks reach, which NCCL requires.
 
     Args:
         parent: The user's group.
@@ -617,17 +622,22 @@ def new_private_group(
         store: A store that only these ranks use.
         name: A name that is the same on these ranks, and that no other group has.
         timeout: The timeout of the new group.
+        ranks: Some ranks of ``parent``, if it already has a private group of all of them.
     """
     c10d: Any = dist.distributed_c10d
     tables = c10d._world
-    positions = dict(tables.pg_group_ranks[parent])
-    tables.pg_group_ranks[parent] = positions  # This shuts the previous private group down.
+    if not ranks:
+        ranks = range(parent.size())
+        # This shuts the previous private groups down.
+        tables.pg_group_ranks[parent] = _GroupOwner(tables.pg_group_ranks[parent])
+    global_ranks = dist.get_process_group_ranks(parent)
+    members = [global_ranks[rank] for rank in ranks]
 
     with _default_group_unbound():
         group: dist.ProcessGroup = c10d._new_process_group_helper(
-            parent.size(),
-            parent.rank(),
-            list(positions),
+            len(ranks),
+            ranks.index(parent.rank()),
+            members,
             backend,
             store,
             name,
@@ -637,8 +647,9 @@ def new_private_group(
         )[0]
 
     _unregister_group(group)
-    tables.pg_group_ranks[group] = positions  # P2POp looks its peer up here.
-    tables.pg_group_ranks[parent] = _GroupOwner(positions, group)
+    # P2POp looks its peer up here.
+    tables.pg_group_ranks[group] = {member: position for position, member in enumerate(members)}
+    tables.pg_group_ranks[parent].groups.append(group)
     return group
 
 
@@ -678,14 +689,14 @@ def _unregister_group(group: dist.ProcessGroup) -> None:
 
 
 class _GroupOwner(dict[int, int]):
-    """An equal copy of a group's entry in torch's table of ranks, which owns a private group.
+    """An equal copy of a group's entry in torch's table of ranks, which owns private groups.
 
     ``destroy_process_group`` has no hook, but it drops that entry.
     """
 
-    def __init__(self, positions: Mapping[int, int], group: dist.ProcessGroup) -> None:
+    def __init__(self, positions: Mapping[int, int]) -> None:
         super().__init__(positions)
-        self._group = group
+        self.groups: list[dist.ProcessGroup] = []
 
     def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
         # A shutdown may wait for a lost rank, so torch does not attempt one at exit either.
@@ -693,10 +704,12 @@ class _GroupOwner(dict[int, int]):
         if is_exiting():
             return
         c10d: Any = dist.distributed_c10d
-        c10d._world.pg_group_ranks.pop(self._group, None)
-        self._group.shutdown()
-        if hasattr(c10d, "_remove_flight_recorder_hook"):  # As in torch 2.16.
-            c10d._remove_flight_recorder_hook(self._group)
+        # The ranks have created their groups together, so this order cannot deadlock.
+        for group in self.groups:
+            c10d._world.pg_group_ranks.pop(group, None)
+            group.shutdown()
+            if hasattr(c10d, "_remove_flight_recorder_hook"):  # As in torch 2.16.
+                c10d._remove_flight_recorder_hook(group)
 
 
 def new_gloo_backend(

@@ -224,7 +224,7 @@ def c10d_operators(exchange: Exchange, forward: Forward) -> set[str]:
 
 
 @accelerator.ranks(2, 4)
-def test_whole_group_with_equal_shapes_uses_native_collectives(rank: int, world_size: int) -> None:
+def test_equal_shapes_use_native_collectives(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     native = {
         "all_gather": {"allgather_base", "reduce_scatter_base"},
@@ -234,6 +234,8 @@ def test_whole_group_with_equal_shapes_uses_native_collectives(rank: int, world_
         "broadcast": {"broadcast", "reduce"},
     }
     assert {n: c10d_operators(ring, partial(OPERATIONS[n].call, ring)) for n in native} == native
+    even = [4] * world_size
+    assert c10d_operators(ring, partial(ring.all_to_all, sizes=even)) == {"alltoall_base"}
 
     sizes = [4] * (world_size - 2) + [3, 5]
     point_to_point: list[Forward] = [
@@ -241,12 +243,13 @@ def test_whole_group_with_equal_shapes_uses_native_collectives(rank: int, world_
         lambda x: ring.reduce_scatter(x, sizes=sizes),
         lambda x: ring.all_to_all(x, sizes=sizes),
         # Only the last rank's splits are uneven, which the other ranks cannot all see.
-        lambda x: ring.all_to_all(x, sizes=sizes if rank == world_size - 1 else [4] * world_size),
+        lambda x: ring.all_to_all(x, sizes=sizes if rank == world_size - 1 else even),
     ]
     if world_size == 4:
         mesh = Exchange(Mesh((2, 2)), RawDDPAdapter())
-        methods = (mesh.all_gather, mesh.reduce_scatter, mesh.all_reduce, mesh.all_to_all)
-        point_to_point += [partial(method, axis=1) for method in methods]
-        point_to_point.append(lambda x: mesh.broadcast(x, 0, axis=1))
+        for name, operators in native.items():
+            options = {"source": 0} if name == "broadcast" else {}
+            forward: Forward = partial(getattr(mesh, name), axis=1, **options)
+            assert c10d_operators(ring, forward) == operators
     for forward in point_to_point:
         assert c10d_operators(ring, forward) == {"send", "recv"}

@@ -230,6 +230,7 @@ def test_simulated_ranks(
     """With those of the matrix, these are 2,000 programs."""
     for seed in seeds:
         monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", seed % 2 * 10**6)  # Ring or direct.
+        monkeypatch.setattr(algorithms, "MAX_DIRECT_RANKS", 1 if seed % 4 == 1 else 8)
         program = random_program(seed, size, mode)
         print(program)  # pytest shows it after a failure.
         simulate(size, check_on_rank, program, run_in_one_process(program), seed=seed)

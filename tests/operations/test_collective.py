@@ -26,11 +26,13 @@ LAYOUTS: list[tuple[Topology, str | None]] = [
 ]
 
 
-@pytest.fixture(params=["direct", "ring"])
+@pytest.fixture(params=["direct", "ring", "doubling"])
 def algorithm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Force the algorithm, which normally depends on the input size."""
+    """Force the algorithm, which normally depends on the sizes of the input and the group."""
     if request.param == "ring":
         monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", 0)
+    if request.param == "doubling":
+        monkeypatch.setattr(algorithms, "MAX_DIRECT_RANKS", 1)
     return str(request.param)
 
 
