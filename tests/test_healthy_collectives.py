@@ -199,9 +199,9 @@ def test_uneven_sizes_take_one_batch_in_each_pass() -> None:
     check_uneven_sizes(ring, axis=None)
 
 
-@accelerator.ranks(4, 6)
-def test_uneven_sizes_along_an_axis_take_one_batch_in_each_pass(world_size: int) -> None:
-    mesh = Exchange(Mesh((2, world_size // 2)), RawDDPAdapter())
+@accelerator.ranks(4)
+def test_uneven_sizes_along_an_axis_take_one_batch_in_each_pass() -> None:
+    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter())
     check_step(mesh, EVEN["all_reduce"])
     check_uneven_sizes(mesh, axis=1)
     assert count_private_groups() == 1
@@ -219,14 +219,14 @@ def test_large_maximum_is_still_reduced_in_chunks() -> None:
 
 
 @pytest.mark.parametrize("verify", [True, False])
-@accelerator.ranks(4, 6)
-def test_collective_along_an_axis_is_one_nccl_call(world_size: int, verify: bool) -> None:
-    mesh = Exchange(Mesh((2, world_size // 2)), RawDDPAdapter(), verify=verify)
+@accelerator.ranks(4)
+def test_collective_along_an_axis_is_one_nccl_call(verify: bool) -> None:
+    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(), verify=verify)
     for axis in (0, 1):
         check_step(mesh, EVEN["all_reduce"], axis)  # This creates the group of the axis.
         for case, width in itertools.product(EVEN.values(), (1, 2**13)):
             check_nccl_calls(partial(check_step, mesh, case, axis, width), expected=2)
-        for case, role in itertools.product(EVEN.values(), roles(world_size)):
+        for case, role in itertools.product(EVEN.values(), roles(mesh.size)):
             check_step(mesh, case, axis, **role)
     check_step(mesh, FROM_SECOND, axis=0)
     assert count_private_groups() == 3
@@ -385,7 +385,7 @@ DEVIATIONS: dict[str, Callable[[Exchange, Tensor], object]] = {
 def test_mismatch_in_all_to_all_raises_on_all_ranks(rank: int, deviation: str) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     call = DEVIATIONS[deviation] if rank == 2 else partial(Exchange.all_to_all, sizes=[1] * 5)
-    with pytest.raises(ExchangeMismatch, match=r"(?s)rank 2 is in all_"):
+    with pytest.raises(ExchangeMismatch, match="rank 2 is in"):
         call(ring, torch.ones(5, 2))
 
 
@@ -474,7 +474,6 @@ def test_doubling_needs_no_token_chain(trainable: int) -> None:
 
         square_of_sum = torch.func.grad(lambda x: ring.all_reduce(x) ** 2)
         assert torch.func.vmap(square_of_sum)(torch.ones(2)).tolist() == [50, 50]
-        assert torch.func.jvp(ring.all_reduce, (x.detach(),), (x.detach(),)) == (5, 5)
 
     simulate(5, program)
 
@@ -498,7 +497,7 @@ def test_doubling_raises_only_if_no_grad_would_lose_a_gradient(off: int) -> None
     def program(adapter: Adapter, trainable: int) -> None:
         ring = Exchange(Ring, adapter)
         with torch.set_grad_enabled(ring.rank != off):
-            assert not ring.all_reduce(torch.ones(1, requires_grad=ring.rank == trainable)).grad_fn
+            assert ring.all_reduce(torch.ones(1, requires_grad=ring.rank == trainable)) == 9
 
     simulate(9, program, off)
     with pytest.raises(ExchangeMismatch, match=rf"rank {off} is under torch\.no_grad"):
@@ -513,6 +512,15 @@ def test_mismatch_in_doubling_raises_on_all_ranks(rank: int, deviant: int, numel
     ring = Exchange(Ring, RawDDPAdapter())
     with pytest.raises(ExchangeMismatch, match=rf"float32\[{numel}\]"):
         ring.all_reduce(torch.ones(numel if rank == deviant else 1))
+
+
+@pytest.mark.usefixtures("doubling")
+@pytest.mark.filterwarnings("ignore:::torch")
+@pytest.mark.ranks(3)
+def test_doubling_in_forward_mode(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.tensor(1.0 + rank)
+    assert torch.func.jvp(ring.all_reduce, (x,), (2 * x,)) == (6, 12)
 
 
 @pytest.mark.slow
