@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,9 +19,10 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, functional
-from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.testing import Simulation, simulate
 from collectives.topology import Cartesian
+from collectives.transport import device
 from collectives.trees import algorithms, metadata
 from collectives.utils.torch_internals import process_groups, user_and_private_groups
 from tests.support import accelerator, cuda_emulator
@@ -283,6 +285,21 @@ def test_mismatch_along_an_axis_creates_no_group(rank: int) -> None:
             mesh.all_reduce(torch.ones(1 + rank, device=mesh.device), axis=1)
     dist.barrier()
     assert count_private_groups() == 1
+
+
+@pytest.mark.reports("unmatched")
+@accelerator.ranks(4)
+def test_rank_dies_while_the_group_of_an_axis_is_created(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter())
+    check_step(mesh, EVEN["all_reduce"])
+    dist.barrier()
+    if rank == 1:
+        monkeypatch.setattr(device, "new_private_group", lambda *_: os._exit(0))
+    if rank < 2:
+        with pytest.raises(PeerLost, match="rank 1"):
+            check_step(mesh, EVEN["all_reduce"], axis=1)
 
 
 @pytest.mark.filterwarnings("ignore:The CUDA Graph is empty")
