@@ -487,7 +487,7 @@ def test_doubling_needs_no_token_chain(trainable: int) -> None:
         x = torch.ones((), requires_grad=True)
         (gradient,) = torch.autograd.grad(functional.all_reduce(x) ** 2, x, create_graph=True)
         gradient.backward()
-        assert (gradient, x.grad) == (50, 50)
+        assert gradient == x.grad == 50
 
         square_of_sum = torch.func.grad(lambda x: ring.all_reduce(x) ** 2)
         assert torch.func.vmap(square_of_sum)(torch.ones(2)).tolist() == [50, 50]
