@@ -54,13 +54,14 @@ class Call:
 
     Attributes:
         peers: What is sent to each peer and what is received from it, in the order of their ranks.
+        rounds: For a native collective, the peers in each round of envelopes.
         buckets: The messages that follow the envelopes.
         copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
         fills: The indices of the results that have no sender.
         on_device_backend: Whether the payloads travel over NCCL or its like.
         has_envelopes: False only for tensors on an accelerator with ``verify=False``.
         device_links: What NCCL connects at its first use, whatever the shapes: each peer and
-            direction, or the kind of a native collective.
+            direction, or the kind and the ranks of a native collective.
 
     Raises:
         ArgumentError: The tensors do not fit the plan.
@@ -101,6 +102,7 @@ class Call:
         self.device_links: set[object] = set()
 
         self.peers: dict[int, tuple[Payload, Payload]] = {}
+        self.rounds: list[list[int]] = []
         self.buckets: list[Bucket] = []
         self.copies: Sequence[tuple[int, int]] = ()
         self.fills: Sequence[int] = ()
@@ -164,14 +166,17 @@ class Call:
             digest=digest((context, plan, self.sent, self.expected)),
             indices=tuple(range(len(self.sent))),
         )
-        for peers_of_round in dissemination(self.communicator.rank, self.communicator.size):
-            for peer in peers_of_round:
+        ranks = plan.ranks or range(self.communicator.size)
+        for positions in dissemination(ranks.index(self.communicator.rank), len(ranks)):
+            peers = [ranks[position] for position in positions]
+            self.rounds.append(peers)
+            for peer in peers:
                 self.peers[peer] = (payload, payload)
         self.messages_sent = len(self.sent)
         self.bytes_sent = sum(spec.nbytes for spec in self.sent)
         self.bytes_received = sum(spec.nbytes for spec in self.expected)
-        if self.bytes_received:
-            self.device_links.add(plan.native)
+        # Empty tensors only create the group of these ranks, and connect nothing.
+        self.device_links.add((plan.native, plan.ranks, self.bytes_received > 0))
 
     def _plan_messages(self) -> None:
         """Decide what travels to and from each peer, what is copied, and what is filled."""
