@@ -57,7 +57,8 @@ def _find_key(group_name: str | None, device: str, periodic: bool, rank_key: str
     if hasattr(_Exchanges, key):
         return key
     for old_key, old in list(vars(_Exchanges).items()):
-        if isinstance(old, Exchange) and old.endpoint.bound and not old.endpoint.bound.usable():
+        bound = old.endpoint.bound if isinstance(old, Exchange) else None
+        if bound is not None and not bound.connection.usable():
             delattr(_Exchanges, old_key)
     adapter = simulated_rank.adapter
     if adapter is None:
