@@ -78,7 +78,7 @@ def _deserialize(text: str) -> _Constants:
         name=name,
         sends=tuple(Transfer(*send) for send in sends),
         receives=tuple(Transfer(*receive) for receive in receives),
-        arguments=arguments,
+        arguments=tuple(map(tuple, arguments)),
         collective=collective,
         native=native,
     )

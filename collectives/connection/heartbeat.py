@@ -24,12 +24,12 @@ import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from ..errors import CollectivesError, MalformedRecord
-from ..protocol.diagnosis import LONGER_TIMEOUT, remedy_for_absence
+from ..protocol.diagnosis import LONGER_TIMEOUT
 from ..transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
-from ..utils.records import encode, parse
+from ..utils.records import encode, parse, shorten
 from ..utils.settings import silent_seconds, stall_seconds
 from ..utils.timeouts import patience, start_daemon
-from .progress import Cause, PublishedStatus, Status
+from .progress import Cause, ExitReason, PublishedStatus, Status
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class Notice(NamedTuple):
     """
 
     cause: Cause | None
-    exit_reason: str = ""
+    exit_reason: ExitReason | None = None
 
 
 class _Answer(NamedTuple):
@@ -236,7 +236,7 @@ class Heartbeat:
 
     def _send_answer(self, peer: int, wait: Wait | None, now: float) -> None:
         straggler = self._describe_self(wait, now)
-        text = _shorten(straggler.text, MAX_HEARTBEAT_BYTES)
+        text = shorten(straggler.text, MAX_HEARTBEAT_BYTES - _RECORD_OVERHEAD_BYTES)
         answer = straggler._replace(text=text)
         self._host.links.send_heartbeat(peer, encode(answer))
 
@@ -412,7 +412,7 @@ class Heartbeat:
         if cause is None:
             notice = Notice(cause=None, exit_reason=self._progress.exit_reason)
         else:
-            text = _shorten(cause.text, MAX_NOTICE_BYTES)
+            text = shorten(cause.text, MAX_NOTICE_BYTES - _RECORD_OVERHEAD_BYTES)
             notice = Notice(cause._replace(text=text))
         self._host.links.send_notices(encode(notice))
         if self._notified_at is None:
@@ -449,11 +449,11 @@ class Heartbeat:
                 return notice.cause
         return None
 
-    def exit_reason(self, peer: int) -> str:
-        """Return why a peer has left in an orderly way, or "" if it has not said so."""
+    def exit_reason(self, peer: int) -> ExitReason | None:
+        """Return why a peer has left in an orderly way, if it has said so."""
         notice = self._receive_notices().get(peer)
         if notice is None:
-            return ""
+            return None
         return notice.exit_reason
 
     def wait_for_notice(self, peer: int) -> None:
@@ -492,16 +492,6 @@ def _parse_answer(peer: int, data: bytes) -> Straggler:
         return Straggler("unknown", peer, text)
 
 
-def _shorten(text: str, capacity: int) -> str:
-    """Cut a text so that a record that holds it fits into ``capacity`` bytes."""
-    max_bytes = capacity - _RECORD_OVERHEAD_BYTES
-    # A character takes up to six bytes in JSON, so the length that fits is found by trying.
-    while len(encode(text)) > max_bytes:
-        length = len(text) * 7 // 8
-        text = text[:length] + "..."
-    return text
-
-
 def _first_warning(straggler: Straggler) -> float:
     """Return the seconds after which the first wait for a straggler in this state is logged."""
     if straggler.state == "signaled":  # The job may have only seconds left.
@@ -525,13 +515,13 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
         return "If that handler calls a collective, let it only set a flag that the loop reads."
     if wait.payload:
         return "Check the logs of that rank."
-    description = wait.label.description
-    remedy = remedy_for_absence(description)
-    if description.is_backward:
+    label = wait.label
+    remedy = label.remedy_for_absence()
+    if label.description.is_backward:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # The more likely cause comes first, which is a missing join if there is one.
-        remedy = f"{remedy} {stuck}" if description.unjoined else f"{stuck} {remedy}"
+        remedy = f"{remedy} {stuck}" if label.moment.unjoined else f"{stuck} {remedy}"
     if wait.is_connecting:  # Without a connection, a dead rank looks like a late one.
         remedy = f"Check whether rank {wait.peer} is still running. {remedy}"
     return remedy

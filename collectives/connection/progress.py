@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import CollectivesError, ExchangeError
-from ..protocol.description import Description, Label, describe
+from ..protocol.description import Description, Label, Moment, describe
 from ..protocol.diagnosis import remedy_for_absence
-from ..protocol.envelope import truncate
+from ..protocol.envelope import truncate, truncate_moment
 from ..utils.records import error_class
 
 if TYPE_CHECKING:
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 _MAX_TEXT_LENGTH = 300
 _MAX_CLOSED = 64
-# An exit reason that begins like this explains the error. Advice about the calls would mislead.
-_FAILURES = ("raised", "aborted", "was interrupted", "exited after a failure")
 
 
 class Cause(NamedTuple):
@@ -61,6 +59,24 @@ class Cause(NamedTuple):
         return error
 
 
+class ExitReason(NamedTuple):
+    """Why a rank will post no more exchanges.
+
+    Args:
+        predicate: The predicate of a sentence about the rank, such as "raised ValueError".
+        num_exchanges: The number of its exchanges until then.
+        is_error: Whether this explains the error of a peer. Advice about the calls would mislead.
+    """
+
+    predicate: str
+    num_exchanges: int
+    is_error: bool = False
+
+    def __str__(self) -> str:
+        plural = "" if self.num_exchanges == 1 else "s"
+        return f"{self.predicate} after {self.num_exchanges} exchange{plural}"
+
+
 class Wait(NamedTuple):
     """What a rank is blocked on.
 
@@ -91,10 +107,11 @@ class Status(NamedTuple):
     Args:
         exchange: The exchange that the rank is blocked in or, if it is not, its latest one.
         description: The description of that exchange.
+        moment: When that exchange has run.
         peer: The rank that it waits for, if any. The next four fields are those of ``Wait``.
         in_stream: Whether it is only the rank's stream that waits for the peer.
         blocks: The :meth:`edge` of a rank whose wait cannot end before this rank's does.
-        exit_reason: Why the rank has left the group, or "".
+        exit_reason: Why the rank has left the group, if it has.
         has_closed: Whether the rank has closed an Exchange.
         signal: A signal that the rank has just received. Its handler may be what blocks it.
         broken_link: The same as in :class:`Cause`, if that is what this rank waits for.
@@ -102,6 +119,7 @@ class Status(NamedTuple):
 
     exchange: str = ""
     description: Description = Description()
+    moment: Moment = Moment()
     peer: int | None = None
     sequence_number: int = 0
     payload: bool = False
@@ -109,7 +127,7 @@ class Status(NamedTuple):
     is_connecting: bool = False
     in_stream: bool = False
     blocks: str = ""
-    exit_reason: str = ""
+    exit_reason: ExitReason | None = None
     has_closed: bool = False
     signal: str = ""
     broken_link: tuple[int, int] | None = None
@@ -118,12 +136,12 @@ class Status(NamedTuple):
         """Return a name for this wait of ``rank`` that no other wait has."""
         return f"{rank} {self.peer} {self.sequence_number} {self.payload}"
 
-    def describe_abandonment(self, rank: int, reason: str) -> str:
+    def describe_abandonment(self, rank: int, reason: ExitReason) -> str:
         """Explain why this wait of ``rank`` is in vain, given why its peer has left."""
         text = f"rank {self.peer} {reason}, but rank {rank} waits for it in {self.exchange}"
-        if reason.startswith(_FAILURES):
+        if reason.is_error:
             return text
-        return f"{text}.\n{remedy_for_absence(self.description)}"
+        return f"{text}.\n{remedy_for_absence(self.description, self.moment)}"
 
 
 class PublishedStatus(NamedTuple):
@@ -157,7 +175,7 @@ class Progress:
         closed: The last sequence numbers of each of the most recently closed Exchanges. A peer's
             counterpart of an Exchange is the one that has the same number.
         signal: The name of the last signal that the process has received, and ``count`` then.
-        exit_reason: Why the rank has left the group, or "".
+        exit_reason: Why the rank has left the group, if it has.
         broken_link: See :class:`Status`. The heartbeat writes this.
     """
 
@@ -171,24 +189,19 @@ class Progress:
         self.last_matched: dict[int, int] = {}
         self.closed: deque[Mapping[int, int]] = deque(maxlen=_MAX_CLOSED)
         self.signal = ("", 0)
-        self.exit_reason = ""
+        self.exit_reason: ExitReason | None = None
         self.broken_link: tuple[int, int] | None = None
 
-    def leave(self, reason: str) -> None:
+    def leave(self, reason: str, *, is_error: bool = False) -> None:
         """Record why this rank will post no more exchanges. The first reason is kept."""
         if not self.exit_reason:
-            self.exit_reason = f"{reason[:_MAX_TEXT_LENGTH]} after {self.format_count()}"
+            self.exit_reason = ExitReason(reason[:_MAX_TEXT_LENGTH], self.count, is_error)
 
     def calls_since_exchange(self) -> QuietCalls:
         """Return the counter that belongs to the time between the latest exchange and the next."""
         if self._quiet_calls.after != self.count:
             self._quiet_calls = QuietCalls(after=self.count)
         return self._quiet_calls
-
-    def format_count(self) -> str:
-        """Return a phrase such as ``3 exchanges``."""
-        plural = "" if self.count == 1 else "s"
-        return f"{self.count} exchange{plural}"
 
     def status(self, wait: Wait | None) -> Status:
         """Return the status of this rank in a wait, or outside of one."""
@@ -199,9 +212,10 @@ class Progress:
         label = self.latest if wait is None else wait.label
         if label is not None:
             description = truncate(label.description)
+            moment = truncate_moment(label.moment)
             call_site = str(label.call_site)[-_MAX_TEXT_LENGTH:]
-            short_label = label._replace(description=description, call_site=call_site)
-            status = status._replace(exchange=str(short_label), description=description)
+            exchange = str(Label(label.number, description, call_site, {}, moment))
+            status = status._replace(exchange=exchange, description=description, moment=moment)
         if wait is None:
             return status
         return status._replace(

@@ -36,12 +36,11 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from ..errors import MalformedRecord
 from ..protocol.description import digest, format_ranks
 from ..protocol.diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
-from ..protocol.envelope import truncate
 from ..utils.records import add_to_counter, malformed, parse, write_record, write_record_if_unset
 from ..utils.reporting import RankAndSize, at_rank
 from ..utils.settings import stall_seconds
 from ..utils.timeouts import patience, start_daemon
-from .progress import Cause, PublishedStatus, Status
+from .progress import Cause, ExitReason, PublishedStatus, Status
 from .store import StoreHealth
 
 if TYPE_CHECKING:
@@ -304,7 +303,7 @@ class Watchdog:
         # A payload and the backward pass may still follow after close().
         if waiter.payload or waiter.description.is_backward:
             return None
-        reason = f"closed that Exchange after {self._progress.format_count()}"
+        reason = ExitReason("closed that Exchange", self._progress.count)
         return self._peer_lost(rank, waiter, reason)
 
     def _check_peer(self, status: Status, wait: Wait) -> Cause | None:
@@ -324,7 +323,7 @@ class Watchdog:
             self._write(f"left/{wait.peer}", self._rank)
         return None
 
-    def _peer_lost(self, rank: int, waiter: Status, reason: str) -> Cause:
+    def _peer_lost(self, rank: int, waiter: Status, reason: ExitReason) -> Cause:
         text = waiter.describe_abandonment(rank, reason)
         return Cause("PeerLost", self._rank, text)
 
@@ -388,12 +387,7 @@ class Watchdog:
                 self._published = status
 
     def _get_status(self, rank: int) -> Status:
-        status = self._read(Status, f"status/{rank}")
-        if status is None:
-            return Status()
-        # Anyone may have written this, and diagnose() relies on texts of a bounded length.
-        description = truncate(status.description)
-        return status._replace(description=description)
+        return self._read(Status, f"status/{rank}") or Status()
 
     def _get_holders(self, rank: int) -> list[_Holder]:
         """Return the ranks that hold back payloads from ``rank``, with the latest one first."""
@@ -455,7 +449,7 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     diagnosis = _diagnose_cycle(cycle)
     if diagnosis is None:
         own_status = cycle[0].status
-        remedy = remedy_for_absence(own_status.description)
+        remedy = remedy_for_absence(own_status.description, own_status.moment)
         text = f"{waiting}.\n{remedy}"
     else:
         text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"
@@ -466,11 +460,11 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
 
 def _diagnose_cycle(cycle: list[PublishedStatus]) -> Diagnosis | None:
     """Return the most telling difference between the calls of a rank and of its peer."""
-    sides = [Side(rank, status.description) for rank, status in cycle]
+    sides = [Side(rank, status.description, status.moment) for rank, status in cycle]
     in_same_step = []
     in_different_steps = []
     for waiter, peer in _pairs_around(sides):
-        if waiter.description.step == peer.description.step:
+        if waiter.moment.position == peer.moment.position:
             in_same_step.append((waiter, peer))
         else:
             in_different_steps.append((waiter, peer))

@@ -10,17 +10,18 @@ import weakref
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from ..protocol.description import Description, digest
-from ..protocol.envelope import MAX_GRADIENTS
+from ..protocol.description import Description, Tensors, digest
+from ..protocol.envelope import MAX_GRADIENTS, encode_description
 from ..protocol.messages import (
     Bucket,
     Payload,
     Spec,
     differentiable,
-    format_specs,
     grad_mode,
     local_copies,
     payloads_by_peer,
+    structure_of,
+    summarize,
 )
 from ..transport import eager_limit
 from ..utils.dissemination import dissemination
@@ -54,6 +55,7 @@ class Call:
             "metadata" for sizes, descriptions and Python values.
 
     Attributes:
+        encoded_description: The description as it travels in each envelope.
         peers: What is sent to each peer and what is received from it, in the order of their ranks.
         buckets: The messages that follow the envelopes.
         copies: The (send index, receive index) pairs of tensors that this rank sends to itself.
@@ -89,7 +91,12 @@ class Call:
         self.phase = phase
         # The ranks of a collective may differ in grad mode, as long as no gradient is lost.
         self._compared_grad = None if plan.collective else grad
+        # Two ends may differ in their tensors, so each payload adds its own to the digest of this.
+        self._context = endpoint.description._replace(
+            function=plan.name, arguments=plan.arguments, phase=phase, device=device.type
+        )
         self.description = self._describe()
+        self.encoded_description = encode_description(self.description)
         self.is_backward = self.description.is_backward
         self.differentiable = any(differentiable(spec.dtype) for spec in (*sent, *expected))
         self.statistics = endpoint.statistics[plan.name]
@@ -124,42 +131,27 @@ class Call:
             )
 
     def _describe(self) -> Description:
-        return self.endpoint.description._replace(
-            operation=self.plan.operation,
-            phase=self.phase,
-            grad=grad_mode((*self.sent, *self.expected), grad=self._compared_grad),
-            tensors=self._describe_tensors(),
-        )
-
-    def _describe_tensors(self) -> str:
-        """Return the tensors as error messages show them, such as ``(float32[2, 4]) on cuda``."""
         plan = self.plan
         transfers = (*plan.sends, *plan.receives)
         if self.phase == "metadata":
             # Its buffers are internal, but the structure of the user's pytrees may differ.
-            trees = {transfer.tree for transfer in transfers}
-            return " | ".join(sorted(trees))
-
-        if plan.inputs and transfers:
+            sent = expected = Tensors(structure=structure_of(transfers))
+        elif plan.inputs and transfers:
             # The user knows the tensors that were passed, and not the parts that travel.
             on_first_channel = [transfers[0]] * len(plan.inputs)
-            text = format_specs(on_first_channel, plan.inputs)
+            sent = expected = summarize(on_first_channel, plan.inputs)
         else:
-            text = format_specs(plan.sends, self.sent)
-            outputs = format_specs(plan.receives, self.expected)
-            if outputs != text:
-                text += f" -> {outputs}"
-        if self.device.type != "cpu":
-            text += f" on {self.device.type}"
-        return text
+            sent = summarize(plan.sends, self.sent)
+            expected = summarize(plan.receives, self.expected)
+        grad = grad_mode((*self.sent, *self.expected), grad=self._compared_grad)
+        return self._context._replace(grad=grad, sent=sent, expected=expected)
 
     def _plan_native_collective(self) -> None:
         """Plan the envelopes of a native collective, which moves the tensors itself."""
         # A compiled rank does not know plan.inputs, which must therefore stay out of the digest.
         plan = self.plan._replace(inputs=())
-        context = self.description._replace(tensors=self.device.type)
         payload = Payload(
-            digest=digest((context, plan, self.sent, self.expected)),
+            digest=digest((self._context, plan, self.sent, self.expected)),
             indices=tuple(range(len(self.sent))),
         )
         for peers_of_round in dissemination(self.communicator.rank, self.communicator.size):
@@ -196,8 +188,6 @@ class Call:
     def _payloads(
         self, transfers: Sequence[Transfer], specs: Sequence[Spec], *, receive: bool
     ) -> dict[int, Payload]:
-        # The two ends may send different tensors, so each payload adds its own to the digest.
-        context = self.description._replace(grad="", tensors=self.device.type)
         inline_limit = -1  # An envelope is in host memory, so it can hold only CPU tensors.
         if self.device.type == "cpu":
             inline_limit = eager_limit(self.communicator.size)
@@ -205,7 +195,7 @@ class Call:
             transfers,
             specs,
             rank=self.communicator.rank,
-            context=context,
+            context=self._context,
             inline_limit=inline_limit,
             grad=self._compared_grad,
             receive=receive,
@@ -280,7 +270,8 @@ class Call:
     def profiler_label(self) -> str:
         """The name shown in profilers, such as ``collectives::shift[offset=1,axis=ring] kv``."""
         operation = f"collectives::{self.plan.name}"
-        arguments = self.plan.arguments.replace("'", "").replace(", ", ",")
+        arguments = ",".join(map("=".join, self.plan.arguments))
+        arguments = arguments.replace("'", "").replace(", ", ",")
         if arguments:
             operation = f"{operation}[{arguments}]"
         words = [operation]

@@ -525,12 +525,20 @@ class Communicator:
         if self._heartbeat is not None and self.shared_failure is not None:
             self._heartbeat.wait_for_confirmations(peers, self.shared_failure)
 
-    def leave(self, reason: str, *, failed: bool = False, is_rank_lost: bool = False) -> None:
+    def leave(
+        self,
+        reason: str,
+        *,
+        failed: bool = False,
+        is_error: bool = False,
+        is_rank_lost: bool = False,
+    ) -> None:
         """Stop exchanging, and tell the other ranks why. This may be called from any thread.
 
         Args:
             reason: The predicate of a sentence about this rank, such as "raised ValueError".
             failed: If ``True``, all ranks fail. Otherwise only those that wait for this rank do.
+            is_error: See :class:`ExitReason`. It is implied by ``failed``.
             is_rank_lost: Whether the reason is the loss of a rank, perhaps in another group.
         """
         cause = Cause(
@@ -540,7 +548,7 @@ class Communicator:
         is_before_rendezvous = watchdog is None and self.failure is None
         if is_before_rendezvous and self._host is not None and self.usable():
             announce_exit([self._host.group], reason)
-        self.progress.leave(reason)
+        self.progress.leave(reason, is_error=is_error or failed)
         if failed:
             self._fail(cause)
         self._set_failure(cause)
@@ -613,6 +621,7 @@ class Communicator:
             reason: See :meth:`leave`.
             at_exit: Whether the process is exiting.
             delivers: Whether to wait until the last messages have arrived, if nothing has failed.
+                It is ``False`` if the reason is a failure in another group.
         """
         if at_exit and isinstance(self._device_transport, DeviceTransport):
             self._device_transport.wait_for_last()
@@ -621,7 +630,7 @@ class Communicator:
                 return
             self.state = State.CLOSED
             self._set_failure(Cause("PeerLost", self.rank, f"rank {self.rank} {reason}"))
-            self.progress.leave(reason)
+            self.progress.leave(reason, is_error=not delivers)
             self._say_goodbye(delivers=delivers)
             if self._host is not None:
                 self._host.close()

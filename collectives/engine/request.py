@@ -25,7 +25,7 @@ import torch
 
 from ..connection.progress import Wait
 from ..errors import ArgumentError, CollectivesError
-from ..protocol.description import Label, at_step, describe, in_step
+from ..protocol.description import Label, Moment, describe
 from ..protocol.envelope import NO_FORWARD, REPEATED, Envelopes
 from ..transport import ConnectionLostError, Message, TransportTimeoutError, memory_of
 from ..transport.device import DeviceTransport, current_stream, take_over_from
@@ -182,26 +182,24 @@ class Request:
     def _make_label(self) -> Label:
         """Number the exchange and note its step. A backward inherits both from its forward."""
         communicator = self._communicator
-        description = self._call.description
         forward = self._options.forward_label
         unjoined = communicator.order.has_unjoined
         if forward is None:
             step = communicator.step
             if self._endpoint.read_step is not None:
                 step = self._endpoint.read_step() + step
-            description = at_step(description, step, communicator.iteration, unjoined=unjoined)
+            moment = Moment(step, communicator.iteration, unjoined)
             communicator.progress.count += 1
             number = communicator.progress.count
             call_site: object = find_call_site()
         else:
-            description = in_step(description, forward.description.step, unjoined=unjoined)
             number = forward.number
-            if number in communicator.order.left_behind:
-                description = description._replace(retained="retained")
+            retained = number in communicator.order.left_behind
+            moment = Moment(forward.moment.step, forward.moment.iteration, unjoined, retained)
             # The autograd thread of a device has no frames of the user's code.
             call_site = forward.call_site or find_call_site()
         # Sending an envelope to a peer adds its sequence number.
-        return Label(number, description, call_site, sequence_numbers={})
+        return Label(number, self._call.description, call_site, sequence_numbers={}, moment=moment)
 
     def _make_envelopes(self) -> Envelopes:
         forward = self._options.forward_label
@@ -212,6 +210,7 @@ class Request:
         return Envelopes(
             self._communicator.rank,
             self.label,
+            self._call.encoded_description,
             forward_numbers,
             pass_marker=_pass_marker(self._call),
             compares_step=forward is None,

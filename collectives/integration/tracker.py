@@ -182,7 +182,7 @@ class Tracker:
         failed = not isinstance(exception, SystemExit)
         is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
         for communicator in communicators:
-            communicator.leave(reason, failed=failed, is_rank_lost=is_rank_lost)
+            communicator.leave(reason, failed=failed, is_error=True, is_rank_lost=is_rank_lost)
             if not is_rank_lost:  # Otherwise the next exchange would wait for that rank to connect.
                 communicator.release(reason)
 

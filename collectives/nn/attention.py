@@ -297,7 +297,7 @@ def _gather_document_ids(
     # All blocks on the ring must have one shape.
     missing = max(lengths) - document_ids.size(1)
     padded = pad(document_ids.cpu(), (0, missing))
-    subject = Subject("ring_attention", "document_ids=...")
+    subject = Subject("ring_attention", (("document_ids", "..."),))
     blocks = dict(circulate(exchange, group, subject, padded))
     shards = []
     for rank, length in zip(group.ranks, lengths, strict=True):

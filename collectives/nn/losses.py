@@ -37,7 +37,7 @@ from ..utils.compiler import disable_compile
 from ..utils.precision import upcast
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import forward_ad_active, transforms_active
-from ..utils.values import format_arguments, join_arguments
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -286,8 +286,8 @@ class _ContrastiveLoss(nn.Module, ABC):
             grad_enabled,
             grad_enabled and may_require_grad,
         ]
-        features = format_arguments(dim=inputs.image.size(1), dtype=inputs.image.dtype)
-        arguments = join_arguments(self.extra_repr(), features)
+        image = inputs.image
+        arguments = format_arguments(symmetric=self.symmetric, dim=image.size(1), dtype=image.dtype)
         subject = Subject(self._name, arguments)
         table = gather_sizes(exchange, group, subject, own_row)
         num_pairs, num_negatives, has_labels, grad_modes, wants_grad = zip(*table, strict=True)

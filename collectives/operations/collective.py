@@ -20,6 +20,7 @@ from ..errors import ExchangeMismatch
 from ..protocol.messages import Spec
 from ..trees import algorithms
 from ..trees.participants import CollectiveCall
+from ..utils.values import Arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -363,10 +364,10 @@ def all_to_all(
         own_row = []  # _incoming_parts shows an example.
         for x in call.tensors:
             own_row += [x.shape[dim], x.shape[cat_dim]]
-        arguments = ""
+        arguments: Arguments = ()
         if sizes is not None and call.tensors:
             own_row += lengths[0]  # These are the checked sizes, which all tensors share.
-            arguments = "sizes=[...]"
+            arguments = (("sizes", "[...]"),)
         rows = call.gather_rows(own_row, shapes, arguments)
         incoming = _incoming_parts(call, rows, dim, cat_dim)
         if shapes == "discover":

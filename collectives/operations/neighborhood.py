@@ -38,7 +38,7 @@ from ..utils.compiler import disable_compile, specialize
 from ..utils.precision import cat, fan_out, upcast, with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import assume_constant_result
-from ..utils.values import format_arguments, join_arguments
+from ..utils.values import Arguments, format_arguments
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -479,7 +479,7 @@ def _check_not_averaged(self: Exchange, params: _Params, groups: _Groups) -> Non
                 )
 
 
-def _signature(params: _Params, groups: _Groups) -> str:
+def _signature(params: _Params, groups: _Groups) -> Arguments:
     """Summarize the names, dtypes and shapes of the parameters for comparison between ranks."""
     names = []
     if isinstance(params, Module):
@@ -492,7 +492,7 @@ def _signature(params: _Params, groups: _Groups) -> str:
         elements += x.numel()
     description = repr((names, specs))
     digest = zlib.crc32(description.encode())
-    return f"tensors={len(specs)}, elements={elements}, names_and_shapes={digest:08x}"
+    return format_arguments(tensors=len(specs), elements=elements, names_and_shapes=f"{digest:08x}")
 
 
 @lru_cache(maxsize=64)
@@ -539,7 +539,7 @@ def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _Wei
 
 
 def _plan_step(
-    endpoint: Endpoint, operation: str, step: int | None, signature: str = ""
+    endpoint: Endpoint, operation: str, step: int | None, signature: Arguments = ()
 ) -> _WeightedPlan:
     rank = endpoint.communicator.rank
     topology = endpoint.topology
@@ -547,7 +547,7 @@ def _plan_step(
     arguments = signature
     if isinstance(topology, Schedule):
         step = _check_step(operation, topology, step)
-        arguments = join_arguments(signature, format_arguments(step=step))
+        arguments += format_arguments(step=step)
         topology = topology[step]
     plan, weights = _plan_graph(topology, rank, operation)
     return plan._replace(arguments=arguments), weights

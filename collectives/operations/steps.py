@@ -20,6 +20,7 @@ from ..trees.metadata import Subject, all_reduce_max
 from ..utils.classes import is_instance
 from ..utils.compiler import disable_compile
 from ..utils.reporting import rank_error
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -246,7 +247,7 @@ class _EvenSteps:
         # An earlier failure must not get the advice below.
         exchange.endpoint.communicator.check_ready()
         group = whole_group(exchange.topology, exchange.rank)
-        subject = Subject("even_steps", f"when={self._when!r}, {topic}")
+        subject = Subject("even_steps", format_arguments(when=self._when, topic=topic))
         try:
             # The maximum of the negated counts gives their minimum in the same exchange.
             own = np.array([count, -count, self._inexact], dtype=np.int64)

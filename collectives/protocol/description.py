@@ -1,61 +1,126 @@
 """Describes exchanges, for the digests that ranks compare and for error messages.
 
-A description never includes the values of tensors.
+A :class:`Description` holds what is the same in every run of a call, and a :class:`Moment` holds
+the rest. Each field is one fact, so that a diagnosis compares fields and never parses text. Neither
+includes the values of tensors.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..utils.values import Arguments, format_call
 from .diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_LOOP = "even_steps iteration"
+BARE_TENSOR = "*"  # The structure of a tensor that is not in a container.
 _MAX_LISTED_RANKS = 4
 
 
-class Description(NamedTuple):
-    """The properties of an exchange, as text. Ranks must agree on them, with two exceptions.
+class Tensors(NamedTuple):
+    """Summarizes what a rank sends or expects, without what depends on its number of peers.
 
     Args:
-        operation: The operation and its arguments, such as ``shift(offset=1, axis='ring')``.
+        specs: The first few dtypes and shapes, as in ``(float32[2, 4], int64[2])``. It is empty
+            for metadata, whose buffers are internal.
+        structure: The signatures of the pytrees, as in ``tuple(*, *)``.
+        dtypes: The distinct dtypes of all tensors, from ``format_dtypes``.
+        shapes: A digest of the shapes of all tensors.
+        repeats: The number of channels, if they all carry the same. Only labels show it.
+    """
+
+    specs: str = ""
+    structure: str = BARE_TENSOR
+    dtypes: str = ""
+    shapes: int = 0
+    repeats: int = 1
+
+    def __str__(self) -> str:
+        structure = "" if self.structure == BARE_TENSOR else self.structure
+        return " as ".join(filter(None, [self.specs, structure]))
+
+    def with_repeats(self) -> str:
+        """Return a text such as ``float32[2] 2 times``."""
+        return f"{self} {self.repeats} times" if self.repeats > 1 else str(self)
+
+
+class Description(NamedTuple):
+    """The properties of a call that ranks must agree on.
+
+    Args:
+        function: The name of the operation, such as ``shift``.
+        arguments: Its options.
         name: The name of the Exchange.
         topology: The ``repr`` of the topology, abbreviated with a hash if it is long.
         phase: "metadata", "forward", "tangent", "backward" or "backward of backward".
         grad: "grad", "no grad", or "" in a collective and if no tensor is differentiable.
-        step: The position in the training loop, if known.
-        unjoined: "unjoined" if earlier exchanges still await ``join``. This is not compared.
-            It tells an extra call before the backward pass from a backward pass that was skipped.
-        retained: "retained" if this backward exchange has run before, and ``join`` no longer
-            covers it. This is not compared either.
-        tensors: The dtypes, shapes and device type of the tensors. For metadata, it holds only the
-            signatures of the pytrees.
+        device: The type of the tensors' device.
+        sent: The tensors that the rank sends.
+        expected: The tensors that it receives.
     """
 
-    operation: str = ""
+    function: str = ""
+    arguments: Arguments = ()
     name: str = ""
     topology: str = ""
     phase: str = ""
     grad: str = ""
-    step: str = ""
-    unjoined: str = ""
-    retained: str = ""
-    tensors: str = ""
+    device: str = "cpu"
+    sent: Tensors = Tensors()
+    expected: Tensors = Tensors()
+
+    @property
+    def operation(self) -> str:
+        """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
+        return format_call(self.function, self.arguments)
 
     @property
     def is_backward(self) -> bool:
         """Whether the exchange carries gradients."""
-        return self.phase.startswith("backward")
+        return self.phase in ("backward", "backward of backward")
+
+    def format_tensors(self) -> str:
+        """Return a text such as ``float32[2] -> float32[3] on cuda``."""
+        text = self.sent.with_repeats()
+        if self.expected != self.sent:
+            text += f" -> {self.expected.with_repeats()}"
+        if self.device != "cpu":
+            text += f" on {self.device}"
+        return text
+
+
+class Moment(NamedTuple):
+    """When an exchange runs. Ranks must agree on the first two fields.
+
+    Args:
+        step: The position in the training loop, if known.
+        iteration: The iteration of ``even_steps``, or ``None`` outside of such a loop.
+        unjoined: Whether earlier exchanges still await ``join``. This tells an extra call before
+            the backward pass from a backward pass that was skipped.
+        retained: Whether this backward exchange has run before, and ``join`` no longer covers it.
+    """
+
+    step: tuple[int, ...] = ()
+    iteration: int | None = None
+    unjoined: bool = False
+    retained: bool = False
 
     @property
-    def iteration(self) -> str:
-        """The iteration of ``even_steps``, or "" outside of such a loop."""
-        _, _, iteration = self.step.partition(_LOOP)
-        return iteration.strip()
+    def position(self) -> tuple[tuple[int, ...], int]:
+        """The step and the iteration, in a form that sorts in the order of training."""
+        return self.step, -1 if self.iteration is None else self.iteration
+
+    def __str__(self) -> str:
+        """Return a text such as ``2/99, even_steps iteration 5``, or "" if neither is known."""
+        parts = []
+        if self.step:
+            parts.append("/".join(map(str, self.step)))
+        if self.iteration is not None:
+            parts.append(f"even_steps iteration {self.iteration}")
+        return ", ".join(parts)
 
 
 class Label(NamedTuple):
@@ -67,22 +132,24 @@ class Label(NamedTuple):
         description: The properties that are compared between ranks.
         call_site: The ``file:line`` of the caller.
         sequence_numbers: For each peer, the position among the envelopes sent to that peer.
+        moment: When it runs.
     """
 
     number: int
     description: Description
     call_site: object
     sequence_numbers: dict[int, int]
+    moment: Moment = Moment()
 
     def diagnose(self, rank: int, other: Label, other_rank: int) -> Diagnosis | None:
         """Compare this exchange of ``rank`` with another, for the simulator's deadlock reports."""
-        here = Side(rank, self.description)
-        there = Side(other_rank, other.description)
+        here = Side(rank, self.description, self.moment)
+        there = Side(other_rank, other.description, other.moment)
         return diagnose(here, there)
 
     def remedy_for_absence(self) -> str:
         """Return the remedy if a peer does not come to this exchange."""
-        return remedy_for_absence(self.description)
+        return remedy_for_absence(self.description, self.moment)
 
     def __str__(self) -> str:
         description = self.description
@@ -90,30 +157,11 @@ class Label(NamedTuple):
         if description.name:
             text += f" of {description.name!r}"
         details = [description.phase, description.grad]
-        if description.step:
-            details.append(f"step {description.step}")
-        details += [description.tensors, str(self.call_site)]
+        if str(self.moment):
+            details.append(f"step {self.moment}")
+        details += [description.format_tensors(), str(self.call_site)]
         known_details = ", ".join(filter(None, details))
         return f"{text} ({known_details})"
-
-
-@lru_cache(maxsize=1024)
-def at_step(
-    description: Description, step: tuple[int, ...], iteration: int | None, *, unjoined: bool
-) -> Description:
-    """Return ``description`` at a training step, and at an iteration of ``even_steps``."""
-    parts = []
-    if step:
-        parts.append("/".join(map(str, step)))
-    if iteration is not None:
-        parts.append(f"{_LOOP} {iteration}")
-    return in_step(description, ", ".join(parts), unjoined=unjoined)
-
-
-@lru_cache(maxsize=1024)
-def in_step(description: Description, step: str, *, unjoined: bool) -> Description:
-    """Return ``description`` at a step that has already been formatted."""
-    return description._replace(step=step, unjoined="unjoined" if unjoined else "")
 
 
 def digest(value: object) -> int:

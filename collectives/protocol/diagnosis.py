@@ -9,11 +9,10 @@ Nothing here decides whether exchanges match. It only chooses words, so it may r
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from .description import Description
+    from .description import Description, Moment
 
 FUNCTIONAL = "collectives.functional"  # The name of the Exchange objects behind those functions.
 LONGER_TIMEOUT = (
@@ -26,9 +25,7 @@ _WITH_LIKE = ("shift", "exchange", "permute", "neighbor_allgather", "neighbor_al
 _WITH_ONLY_DISCOVER = ("ring_pass", "broadcast", "scatter")
 _GATHERS = ("all_gather", "gather")
 _WITH_SIZES = {"all_gather": "sizes=", "gather": "sizes=", "all_to_all": "cat_sizes="}
-_SPEC = re.compile(r"(\w+)\[[\d, ]*\]")  # The dtype and the shape of a tensor, as in float32[2, 3].
-_PYTHON_VALUE = re.compile(r"\bvalue\b")  # A leaf of a pytree that is not a tensor.
-_DTYPE_OPTION = re.compile(r"dtype=[\w./]+")
+_WITH_PARAMETERS = ("gossip_", "consensus_distance")
 
 _ON_ALL_RANKS = (
     "Make this call on all ranks or on none; look for a condition on the rank or on the data."
@@ -59,6 +56,7 @@ class Side(NamedTuple):
 
     rank: int
     description: Description
+    moment: Moment
 
     def __str__(self) -> str:
         return f"rank {self.rank}"
@@ -98,7 +96,7 @@ def diagnose_skipped_backward(one: Side, other: Side) -> Diagnosis:
     problem = f"{first} and {second} are in the backward passes of different calls"
     if first.description.operation != second.description.operation:
         problem += f": {first.activity}, but {second.activity}"
-    remedy = _run_backward(first.description, second.description)
+    remedy = _run_backward(first, second)
     return Diagnosis(problem, f"{remedy} {_SAME_ORDER}")
 
 
@@ -114,9 +112,9 @@ def diagnose_recomputation(*, repeating: Side, other: Side) -> Diagnosis:
 
 def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
     """Explain why one rank of the same call does not send what the other one expects."""
-    name = _name(sender.description)
-    ours = _Tensors.parse(sender.description.tensors)
-    theirs = _Tensors.parse(receiver.description.tensors)
+    ours = sender.description
+    theirs = receiver.description
+    name = ours.function
     if ours.device != theirs.device:
         contrast = _contrast({sender.rank: ours.device, receiver.rank: theirs.device})
         remedy = "Move the tensors to the same type of device on all ranks."
@@ -124,26 +122,26 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
 
     sent = ours.sent
     expected = theirs.expected
-    if sent == expected:  # The difference is in a part that the descriptions leave out.
+    if str(sent) == str(expected):  # The difference is in a part that the descriptions leave out.
         return Diagnosis(
-            f"{sender} does not send what {receiver} expects in {sender.description.operation}",
+            f"{sender} does not send what {receiver} expects in {ours.operation}",
             "Pass the same options on all ranks, and pytrees with the same structure, shapes and"
             " dtypes. The difference is in a part that is too long to show.",
         )
-    if ours.is_symmetric and theirs.is_symmetric:
-        contrast = _contrast({sender.rank: sent, receiver.rank: expected})
+    if str(sent) == str(ours.expected) and str(theirs.sent) == str(expected):
+        contrast = _contrast({sender.rank: _sent(sender), receiver.rank: _sent(receiver)})
     else:
         contrast = f"{sender} sends {sent}, but {receiver} expects {expected}"
 
-    is_metadata = sender.description.phase == "metadata"
-    if is_metadata or _structures(sent) != _structures(expected):
+    if sent.structure != expected.structure:
         problem = f"the pytrees differ in structure: {contrast}"
         return Diagnosis(problem, _same_structure(name))
-    if _dtypes_differ(sent, expected):
+    # If the shapes are equal too, the same dtypes belong to different tensors.
+    if sent.dtypes != expected.dtypes or sent.shapes == expected.shapes:
         problem = f"the dtypes differ: {contrast}"
         return Diagnosis(problem, _same_dtypes(name))
     problem = f"the shapes differ: {contrast}"
-    if sender.description.name == FUNCTIONAL and name in _WITH_SIZES:
+    if ours.name == FUNCTIONAL and name in _WITH_SIZES:
         remedy = (
             "Only the size of the dimension that is split or concatenated may differ. In compiled"
             f" code, pass {_DISCOVER} or {_WITH_SIZES[name]} for that."
@@ -152,13 +150,13 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
     return Diagnosis(problem, _same_shapes(name))
 
 
-def remedy_for_absence(waiting: Description) -> str:
+def remedy_for_absence(waiting: Description, moment: Moment) -> str:
     """Return the remedy if a peer does not come to this exchange."""
     if waiting.name == FUNCTIONAL and not waiting.is_backward:  # This may be a backward of split.
         return f"{_ON_ALL_RANKS} {_USE_RESULT}"
     if not waiting.is_backward:
         return f"{_ON_ALL_RANKS} {_EVEN_STEPS}"
-    return _run_backward(waiting)
+    return _run_backward(Side(0, waiting, moment))
 
 
 # ---- which calls the ranks are in ----------------------------------------------------------------
@@ -185,30 +183,31 @@ def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosi
     contrast = f"{forward.activity}, but {backward.activity}"
     # If the peer has called join and the forward rank has not, that rank is behind and makes an
     # extra call. The exception is a rank that has abandoned the step and begun the next one.
-    is_before_join = bool(call.unjoined) and not gradient.unjoined
-    is_next_step = call.step != gradient.step
-    if not call.step and call.operation == gradient.operation:
+    is_before_join = forward.moment.unjoined and not backward.moment.unjoined
+    is_same_step = forward.moment.position == backward.moment.position
+    is_next_step = not is_same_step
+    if not str(forward.moment) and call.operation == gradient.operation:
         is_next_step = True  # Without step numbers, a repeated call suggests a new step.
-    is_certain = not gradient.retained and gradient.name != FUNCTIONAL
+    is_certain = not backward.moment.retained and gradient.name != FUNCTIONAL
     if is_before_join and not is_next_step and is_certain:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
-    remedy = _run_backward(gradient)
-    if call.step == gradient.step:
+    remedy = _run_backward(backward)
+    if is_same_step:
         remedy += f" If only some ranks make the call of {forward}, make it on all or on none."
     return Diagnosis(f"{forward} has skipped a backward exchange: {contrast}", remedy)
 
 
-def _run_backward(*gradients: Description) -> str:
+def _run_backward(*sides: Side) -> str:
     """Return the remedies for a backward exchange that one rank does not run."""
-    if any(gradient.name == FUNCTIONAL for gradient in gradients):
+    if any(side.description.name == FUNCTIONAL for side in sides):
         return _USE_RESULT
-    if any(gradient.retained for gradient in gradients):
+    if any(side.moment.retained for side in sides):
         return _JOIN_FIRST
-    if any(gradient.unjoined for gradient in gradients):
+    if any(side.moment.unjoined for side in sides):
         remedies = ["Call backward() on every rank, after loss = exchange.join(loss).", _USE_GRAD]
     else:  # The program already calls join.
         remedies = [_USE_GRAD, "Every rank must call exchange.join(loss).backward()."]
-    if any(gradient.grad for gradient in gradients):  # Only neighbor operations have a grad mode.
+    if any(side.description.grad for side in sides):  # Only neighbor operations have a grad mode.
         remedies.append(_USE_NO_GRAD)
     return " ".join(remedies)
 
@@ -216,9 +215,9 @@ def _run_backward(*gradients: Description) -> str:
 def _compare_calls(first: Side, second: Side) -> Diagnosis | None:
     ours = first.description
     theirs = second.description
-    if ours.step != theirs.step:
+    if first.moment.position != second.moment.position:
         return _diagnose_steps(first, second)
-    if _name(ours) != _name(theirs):
+    if ours.function != theirs.function:
         return Diagnosis(
             f"the operations differ: {first.activity}, but {second.activity}",
             "If only some ranks make one of these calls, make it on all ranks or on none."
@@ -243,10 +242,9 @@ def _compare_calls(first: Side, second: Side) -> Diagnosis | None:
 
 
 def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
-    behind, ahead = sorted([first, second], key=_step_numbers)
-    earlier = behind.description
+    behind, ahead = sorted([first, second], key=lambda side: side.moment.position)
     later = ahead.description
-    if _name(earlier) == _name(later):
+    if behind.description.function == later.function:
         steps = {first.rank: _format_step(first), second.rank: _format_step(second)}
         problem = f"the steps differ: {_contrast(steps)}"
         remedy = (
@@ -260,18 +258,13 @@ def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
             f" {ahead} has gone on to {later.operation} in {_format_step(ahead)}"
         )
         remedy = _ON_ALL_RANKS
-    if earlier.iteration != later.iteration:
+    if behind.moment.iteration != ahead.moment.iteration:
         return Diagnosis(problem, f"{remedy} {_LEFT_LOOP}")
     return Diagnosis(problem, f"{remedy} {_EVEN_STEPS}")
 
 
-def _step_numbers(side: Side) -> list[int]:
-    numbers = re.findall(r"-?\d{1,20}", side.description.step)
-    return [int(number) for number in numbers]
-
-
 def _format_step(side: Side) -> str:
-    return f"step {side.description.step or '(none)'}"
+    return f"step {str(side.moment) or '(none)'}"
 
 
 # ---- the arguments of the same call --------------------------------------------------------------
@@ -280,9 +273,9 @@ def _format_step(side: Side) -> str:
 def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     ours = first.description
     theirs = second.description
-    name = _name(ours)
-    first_discovers = _DISCOVER in ours.operation
-    second_discovers = _DISCOVER in theirs.operation
+    name = ours.function
+    first_discovers = _discovers(ours)
+    second_discovers = _discovers(theirs)
     value_mismatch = _compare_values(first, second)
     if first_discovers != second_discovers:
         # A gather discovers only the sizes of tensors, so a rank that has only values skips that.
@@ -291,16 +284,16 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
         if first_discovers:
             return _diagnose_discovery(name, discovering=first, other=second)
         return _diagnose_discovery(name, discovering=second, other=first)
-    if ours.operation == theirs.operation:
+    if ours.arguments == theirs.arguments:
         return value_mismatch
 
     if _options_except_dtype(ours) == _options_except_dtype(theirs):
         if value_mismatch:
             return value_mismatch
-        problem = f"the dtypes differ: {_contrast_dtypes(first, second)}"
-        return Diagnosis(problem, _same_dtypes(name))
+        contrast = _contrast({first.rank: _dtypes(first), second.rank: _dtypes(second)})
+        return Diagnosis(f"the dtypes differ: {contrast}", _same_dtypes(name))
     contrast = f"{first.activity}, but {second.activity}"
-    if "names_and_shapes=" in ours.operation:
+    if name in _WITH_PARAMETERS:
         remedy = "Pass parameters with the same names, order, shapes and dtypes on all ranks."
         return Diagnosis(f"the parameters or the steps differ: {contrast}", remedy)
     return Diagnosis(
@@ -330,42 +323,42 @@ def _compare_values(first: Side, second: Side) -> Diagnosis | None:
     else:
         has_value = second
         other = first
-    pytrees = {first.rank: _sent(first.description), second.rank: _sent(second.description)}
-    if _PYTHON_VALUE.search(pytrees[other.rank]):
+    if first.description.sent.structure == second.description.sent.structure:
         return None
+    pytrees = {first.rank: _sent(first), second.rank: _sent(second)}
     return Diagnosis(
         f"{has_value} has a Python value where {other} has a tensor: {_contrast(pytrees)}",
         "Pass a tensor on all ranks, as in torch.tensor(value), or a Python value on all ranks.",
     )
 
 
+def _discovers(description: Description) -> bool:
+    return ("shapes", "'discover'") in description.arguments
+
+
 def _sends_values(description: Description) -> bool:
-    if description.phase != "metadata":
-        return False
-    return _PYTHON_VALUE.search(description.tensors) is not None
+    """Return whether the rank sends Python values, which is the other metadata of a pytree."""
+    has_pytree = str(description.sent) != ""
+    return description.phase == "metadata" and has_pytree and not _discovers(description)
 
 
-def _options_except_dtype(description: Description) -> list[str]:
-    """Return the words of the operation and its options, without the option ``dtype=``.
+def _options_except_dtype(description: Description) -> dict[str, str]:
+    """Return the options without ``dtype=``.
 
     A reduction sends half-precision tensors as float32, so it names their dtype in that option.
     """
-    operation = _DTYPE_OPTION.sub("", description.operation)
-    return re.findall(r"[^(), ]+", operation)
+    options = dict(description.arguments)
+    options.pop("dtype", None)
+    return options
 
 
-def _contrast_dtypes(first: Side, second: Side) -> str:
-    """Contrast what the ranks send or, where that hides the user's dtypes, those dtypes."""
-    texts = {}
-    for rank, description in (first, second):
-        text = _sent(description)
-        option = _DTYPE_OPTION.search(description.operation)
-        if option:
-            dtypes = option[0].removeprefix("dtype=").replace("torch.", "")
-            if dtypes not in text:
-                text = dtypes
-        texts[rank] = text
-    return _contrast(texts)
+def _dtypes(side: Side) -> str:
+    """Return what a rank sends or, where that hides the user's dtypes, those dtypes."""
+    shown = side.description.sent.dtypes
+    dtypes = dict(side.description.arguments).get("dtype", shown)
+    if dtypes == shown:
+        return _sent(side)
+    return dtypes.replace("torch.", "")
 
 
 def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
@@ -388,8 +381,8 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
             return Diagnosis(f"only some ranks expect a gradient: {contrast}", remedy)
         return Diagnosis(
             f"the grad modes differ: {contrast}",
-            f"Call {_name(ours)} under torch.no_grad() on all ranks or on none. Detaching its input"
-            " is not enough, because a tensor from a neighbor always requires grad.",
+            f"Call {ours.function} under torch.no_grad() on all ranks or on none. Detaching its"
+            " input is not enough, because a tensor from a neighbor always requires grad.",
         )
     return None
 
@@ -397,63 +390,9 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
 # ---- tensors -------------------------------------------------------------------------------------
 
 
-class _Tensors(NamedTuple):
-    """The parts of ``Description.tensors``.
-
-    For example, ``(float32[2]) 2 times -> (float32[3], int64[]) as tuple(*, *) on cuda`` has the
-    parts ``float32[2]``, ``(float32[3], int64[]) as tuple(*, *)`` and ``cuda``.
-    """
-
-    sent: str
-    expected: str
-    device: str
-
-    @property
-    def is_symmetric(self) -> bool:
-        """Whether the rank expects the same as it sends."""
-        return self.sent == self.expected
-
-    @classmethod
-    def parse(cls, text: str) -> _Tensors:
-        """Split the text, and remove what depends only on the number of peers."""
-        device = "cpu"
-        suffix = re.search(r" on (\w+)$", text)
-        if suffix:
-            device = suffix[1]
-            text = text[: suffix.start()]
-        sent, _, expected = text.partition(" -> ")
-        expected = expected or sent
-        return cls(sent=_simplify(sent), expected=_simplify(expected), device=device)
-
-
-def _sent(description: Description) -> str:
-    return _Tensors.parse(description.tensors).sent
-
-
-def _simplify(text: str) -> str:
-    text = re.sub(r" \d+ times$", "", text)
-    text = re.sub(rf"(?<!\w)\(({_SPEC.pattern})\)", r"\1", text)  # One tensor needs no parentheses.
-    # Metadata is described only by the signature of its pytree, which is empty for a tensor.
-    return text or "a single tensor"
-
-
-def _structures(text: str) -> set[str]:
-    """Return the signatures of the pytrees. That of a single tensor is empty."""
-    signatures = set()
-    for channel in text.split(" | "):
-        if channel.startswith("..."):  # This stands for the channels that were left out.
-            continue
-        _, _, signature = channel.partition(" as ")
-        signatures.add(signature.rstrip(")"))
-    return signatures
-
-
-def _dtypes_differ(sent: str, expected: str) -> bool:
-    ours = _SPEC.findall(sent)
-    theirs = _SPEC.findall(expected)
-    if len(ours) == len(theirs):
-        return ours != theirs
-    return set(ours) != set(theirs)
+def _sent(side: Side) -> str:
+    # Metadata is described only by the structure of its pytree, which a tensor does not have.
+    return str(side.description.sent) or "a single tensor"
 
 
 def _same_structure(name: str) -> str:
@@ -490,18 +429,12 @@ def _same_shapes(name: str) -> str:
             f"In {name}, only the size of {dims} may differ between ranks, so pad the other"
             " dimensions. With shapes='same', none may differ, so omit that option."
         )
-    if name.startswith("halo_"):
+    if name in ("halo_exchange", "halo_reduce"):
         return (
             "These are the edges that the ranks exchange. Neighboring shards may differ in size"
             " only along the dimension in which they are neighbors."
         )
     return f"{name} needs the same shapes on all ranks, so pad the tensors or reduce them first."
-
-
-def _name(description: Description) -> str:
-    """Return the name of the operation without its options, such as ``shift``."""
-    name, _, _ = description.operation.partition("(")
-    return name
 
 
 def _contrast(by_rank: dict[int, str]) -> str:

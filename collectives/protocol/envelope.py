@@ -17,7 +17,7 @@ receives  The same for the tensors that the rank expects from this peer.
 ========= =========================================================================================
 
 The first three must be equal, and the ``sends`` of each rank must equal the other's ``receives``.
-The description has the same facts as text. Only an error message uses it.
+The description has the same facts as JSON. It is read only to explain a mismatch.
 
 In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
 it marks a tensor that requires grad (see ``flow.py``).
@@ -34,8 +34,8 @@ from typing import TYPE_CHECKING
 
 from ..errors import ExchangeMismatch, MalformedRecord
 from ..transport import MAX_HEADER_BYTES
-from ..utils.records import malformed
-from .description import Description, Label, digest
+from ..utils.records import encode, malformed, parse, shorten
+from .description import Description, Label, Moment, Tensors, digest
 from .diagnosis import (
     Side,
     diagnose,
@@ -51,12 +51,16 @@ _KEY = struct.Struct("<5Q")
 # The sender's number for the exchange, and the lengths of the description and of the bits.
 _LENGTHS = struct.Struct("<QHH")
 _TEXT_START = _KEY.size + _LENGTHS.size
+_MAX_BIT_BYTES = MAX_HEADER_BYTES // 2
+# The other half has room for the limits below with five options, the most that a call has.
+_MAX_TEXT_BYTES = MAX_HEADER_BYTES - _TEXT_START - _MAX_BIT_BYTES
 _MAX_FIELD_BYTES = 80
-_NUM_SEPARATORS = len(Description._fields) - 1
-# Only the last field, which has no limit of its own, is cut off at this length.
-_MAX_TEXT_BYTES = _NUM_SEPARATORS * (_MAX_FIELD_BYTES + 1)
+_MAX_VALUE_BYTES = 64  # For the function, the value of each option, and the dtypes.
+_MAX_SPECS_BYTES = 192
+_MAX_STRUCTURE_BYTES = 256
+_MAX_STEP_NUMBERS = 8
+_MAX_STEP = 2**63
 NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
-_MAX_BIT_BYTES = MAX_HEADER_BYTES - _TEXT_START - _MAX_TEXT_BYTES
 MAX_GRADIENTS = 8 * _MAX_BIT_BYTES - NUM_FLAGS
 
 # The pass markers, which are special values of the key's first number.
@@ -71,6 +75,7 @@ class Envelopes:
     Args:
         rank: The rank of this process.
         label: The exchange.
+        encoded_description: The result of :func:`encode_description` for it.
         forward_numbers: In a backward pass, the sequence number that the forward exchange had with
             each peer.
         pass_marker: What takes the place of such a number otherwise.
@@ -83,6 +88,7 @@ class Envelopes:
         self,
         rank: int,
         label: Label,
+        encoded_description: bytes,
         forward_numbers: Mapping[int, int],
         *,
         pass_marker: int = NO_FORWARD,
@@ -92,7 +98,9 @@ class Envelopes:
         self._label = label
         self._forward_numbers = forward_numbers
         self._pass_marker = pass_marker
-        self._text, step = _encode(label.description)
+        encoded_moment, step = _encode_moment(label.moment)
+        # The cut only guards the receiver's buffer. Matching envelopes do not depend on the text.
+        self._text = (b"[%b,%b]" % (encoded_description, encoded_moment))[:_MAX_TEXT_BYTES]
         self._step = step if compares_step else 0
 
     def header(self, peer: int, send_digest: int, receive_digest: int, bits: int) -> bytes:
@@ -132,10 +140,6 @@ class Envelopes:
         except struct.error:
             raise self._malformed(peer, envelope, "it ends within its header") from None
         text_end = _TEXT_START + text_bytes
-        separators = envelope.count(b"\0", _TEXT_START, text_end)
-        if separators != _NUM_SEPARATORS or text_bytes > _MAX_TEXT_BYTES:
-            problem = f"its description has {separators + 1} fields in {text_bytes} bytes"
-            raise self._malformed(peer, envelope, problem)
 
         # Compare the keys.
         peer_key = _KEY.unpack_from(envelope)
@@ -150,10 +154,10 @@ class Envelopes:
             and peer_receives == send_digest
         )
         if not is_match:
-            description = _decode(envelope[_TEXT_START:text_end])
+            description, moment = self._decode(peer, envelope[_TEXT_START:text_end])
             raise self._mismatch(
                 peer,
-                Label(number, description, call_site="", sequence_numbers={}),
+                Label(number, description, call_site="", sequence_numbers={}, moment=moment),
                 remote_forward=peer_forward,
                 same_forward=same_forward,
                 peer_sends_wrongly=peer_sends != incoming.digest,
@@ -174,11 +178,16 @@ class Envelopes:
             raise self._malformed(peer, envelope, problem)
         return bits
 
-    def _malformed(self, peer: int, envelope: bytes, problem: str) -> MalformedRecord:
+    def _name(self, peer: int) -> str:
         operation = self._label.description.operation
-        what = f"the envelope from rank {peer} to rank {self._rank} in {operation}"
+        return f"the envelope from rank {peer} to rank {self._rank} in {operation}"
+
+    def _decode(self, peer: int, text: bytes) -> tuple[Description, Moment]:
+        return parse(tuple[Description, Moment], text, self._name(peer), max_bytes=_MAX_TEXT_BYTES)
+
+    def _malformed(self, peer: int, envelope: bytes, problem: str) -> MalformedRecord:
         # The excerpt omits the payload, because error messages never contain tensor values.
-        return malformed(what, envelope[:_TEXT_START], problem)
+        return malformed(self._name(peer), envelope[:_TEXT_START], problem)
 
     def _mismatch(
         self,
@@ -189,10 +198,10 @@ class Envelopes:
         same_forward: bool,
         peer_sends_wrongly: bool,
     ) -> ExchangeMismatch:
-        local = _decode(self._text)  # Both descriptions must be truncated in the same way.
+        local = self._decode(peer, self._text)  # Both must be truncated in the same way.
         own_forward = self._forward_numbers.get(peer, self._pass_marker)
-        here = _side(self._rank, local, own_forward)
-        there = _side(peer, remote.description, remote_forward)
+        here = _side(self._rank, *local, own_forward)
+        there = _side(peer, remote.description, remote.moment, remote_forward)
         both_in_backward = here.description.is_backward and there.description.is_backward
         if (own_forward, remote_forward) == (REPEATED, NO_FORWARD):
             diagnosis = diagnose_recomputation(repeating=here, other=there)
@@ -211,30 +220,48 @@ class Envelopes:
         )
 
 
-def _side(rank: int, description: Description, forward: int) -> Side:
+def _side(rank: int, description: Description, moment: Moment, forward: int) -> Side:
     """Return what a rank was doing, for a diagnosis."""
     # A hand-written backward pass calls ordinary operations, so only their key shows the phase.
     if forward not in (NO_FORWARD, REPEATED) and not description.is_backward:
         description = description._replace(phase="backward")
-    return Side(rank, description)
+    return Side(rank, description, moment)
+
+
+def encode_description(description: Description) -> bytes:
+    """Return a description as it travels in an envelope."""
+    return encode(truncate(description))
+
+
+@lru_cache(maxsize=64)  # The exchanges of a step share a few moments.
+def _encode_moment(moment: Moment) -> tuple[bytes, int]:
+    """Return a moment as it travels in an envelope, and the digest of its position."""
+    return encode(truncate_moment(moment)), digest(str(moment))
 
 
 def truncate(description: Description) -> Description:
-    """Return ``description`` as it fits into an envelope."""
-    text, _ = _encode(description)
-    return _decode(text)
+    """Cut each field on its own, so that the fields in which two ranks agree remain equal."""
+    arguments = [(name, shorten(value, _MAX_VALUE_BYTES)) for name, value in description.arguments]
+    return description._replace(
+        function=shorten(description.function, _MAX_VALUE_BYTES),
+        arguments=tuple(arguments),
+        name=shorten(description.name, _MAX_FIELD_BYTES),
+        topology=shorten(description.topology, _MAX_FIELD_BYTES),
+        sent=_truncate_tensors(description.sent),
+        expected=_truncate_tensors(description.expected),
+    )
 
 
-@lru_cache(maxsize=1024)
-def _encode(description: Description) -> tuple[bytes, int]:
-    """Return the truncated text of a description, and the digest of its step."""
-    encoded = [field.replace("\0", "").encode() for field in description]
-    *fields, tensors = encoded
-    truncated = [field[:_MAX_FIELD_BYTES] for field in fields]
-    text = b"\0".join([*truncated, tensors])
-    return text[:_MAX_TEXT_BYTES], digest(description.step)
+def _truncate_tensors(tensors: Tensors) -> Tensors:
+    return tensors._replace(
+        specs=shorten(tensors.specs, _MAX_SPECS_BYTES),
+        structure=shorten(tensors.structure, _MAX_STRUCTURE_BYTES),
+        dtypes=shorten(tensors.dtypes, _MAX_VALUE_BYTES),
+    )
 
 
-def _decode(text: bytes) -> Description:
-    fields = text.decode(errors="ignore").split("\0")
-    return Description(*fields)
+def truncate_moment(moment: Moment) -> Moment:
+    """Limit the step to a few built-in integers of 64 bits. The user can pass any to mark_step."""
+    numbers = moment.step[:_MAX_STEP_NUMBERS]
+    step = [max(-_MAX_STEP, min(int(number), _MAX_STEP)) for number in numbers]
+    return moment._replace(step=tuple(step))

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from .description import digest
+from ..utils.values import format_dtypes
+from .description import BARE_TENSOR, Tensors, digest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -203,32 +204,35 @@ def grad_mode(specs: Sequence[Spec], *, grad: bool | None) -> str:
     return "grad" if grad else "no grad"
 
 
-def format_specs(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> str:
-    """Format the tensors of each channel, as in ``(float32[2, 4], int64[2]) 2 times``."""
-    leaves: dict[int, list[str]] = defaultdict(list)
-    trees: dict[int, str] = {}
+def summarize(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> Tensors:
+    """Describe the sends or the receives of a plan, which have these specs."""
+    if not transfers:
+        return Tensors("nothing")
+    by_channel: dict[int, list[Spec]] = defaultdict(list)
     for transfer, spec in zip(transfers, specs, strict=True):
-        leaves[transfer.channel].append(str(spec))
-        trees[transfer.channel] = transfer.tree
+        by_channel[transfer.channel].append(spec)
 
-    channels = []
-    for channel, tree in trees.items():
-        text = _abbreviate(leaves[channel], separator=", ")
-        if tree:
-            text += f" as {tree}"
-        channels.append(text)
-
-    if not channels:
-        return "nothing"
-    if len(channels) == 1:
-        return channels[0]
-    if len(set(channels)) == 1:
-        return f"{channels[0]} {len(channels)} times"
-    return _abbreviate(channels, separator=" | ")
+    channels = list(dict.fromkeys(map(tuple, by_channel.values())))  # Without repetitions.
+    texts = [_abbreviate(leaves, separator=", ") for leaves in channels]
+    return Tensors(
+        specs=_abbreviate(texts, separator=" | "),
+        structure=structure_of(transfers),
+        dtypes=format_dtypes(spec.dtype for spec in specs),
+        shapes=digest([spec.shape for leaves in channels for spec in leaves]),
+        repeats=len(by_channel) if len(channels) == 1 else 1,
+    )
 
 
-def _abbreviate(items: Sequence[str], separator: str) -> str:
-    listed = list(items[:_MAX_LISTED_ITEMS])
+def structure_of(transfers: Sequence[Transfer]) -> str:
+    """Return the distinct signatures of the pytrees that these transfers belong to."""
+    trees = {transfer.tree or BARE_TENSOR for transfer in transfers}
+    return " | ".join(sorted(trees))
+
+
+def _abbreviate(items: Sequence[object], separator: str) -> str:
+    listed = list(map(str, items[:_MAX_LISTED_ITEMS]))
+    if len(items) == 1:
+        return listed[0]
     if len(items) > _MAX_LISTED_ITEMS:
         listed.append(f"... {len(items)} in total")
     return f"({separator.join(listed)})"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from ..topology.group import Group, group_along
 from ..utils.compiler import cached_unless_compiling
-from ..utils.values import format_arguments
+from ..utils.values import Arguments, format_arguments, format_call
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,7 +65,7 @@ class Plan(NamedTuple):
         name: The name of the operation.
         sends: One transfer per input tensor.
         receives: One transfer per output tensor.
-        arguments: The formatted arguments that all ranks must agree on.
+        arguments: The options that all ranks must agree on, from ``format_arguments``.
         collective: Whether the plan is a step of a collective. Its results then require grad only
             if some rank's input does (see ``flow.py``).
         native: If set, each input goes through this collective of the backend, and the peer of its
@@ -78,7 +78,7 @@ class Plan(NamedTuple):
     name: str
     sends: tuple[Transfer, ...]
     receives: tuple[Transfer, ...]
-    arguments: str = ""
+    arguments: Arguments = ()
     collective: bool = False
     native: str = ""
     inputs: tuple[Spec, ...] = ()
@@ -86,7 +86,7 @@ class Plan(NamedTuple):
     @property
     def operation(self) -> str:
         """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
-        return f"{self.name}({self.arguments})" if self.arguments else self.name
+        return format_call(self.name, self.arguments)
 
     def select(self, sends: Sequence[int], receives: Sequence[int]) -> Plan:
         """Return the plan that has only the sends and the receives with these indices."""
@@ -172,7 +172,7 @@ def plan_permute(rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
         name="permute",
         sends=(Transfer(own_destination),),
         receives=(Transfer(own_source),),
-        arguments=", ".join(arrows),
+        arguments=(("pairs", ", ".join(arrows)),),
     )
 
 

@@ -23,7 +23,7 @@ from ..utils.records import parse
 from ..utils.reporting import at_rank
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping
 
     from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
@@ -91,11 +91,14 @@ def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bo
     return all(other == [checksum] for other in gather_integers(exchange, operation, checksum))
 
 
-def missing_somewhere(exchange: Exchange, operation: str, names: Sequence[str]) -> list[str]:
-    """Return the names that some ranks pass and others do not."""
-    if is_equal_everywhere(exchange, operation, sorted(names)):
+def missing_somewhere(
+    exchange: Exchange, operation: str, items: Mapping[str, str]
+) -> list[tuple[str, str]]:
+    """Return the pairs of a name and a text that some ranks pass and others do not."""
+    pairs = sorted(items.items())
+    if is_equal_everywhere(exchange, operation, pairs):
         return []
-    by_rank = [set(own) for own in gather_json(exchange, operation, list(names), list[str])]
+    by_rank = [set(own) for own in gather_json(exchange, operation, pairs, list[tuple[str, str]])]
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
 

@@ -57,15 +57,13 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
 
     DDP compares only the shapes, so it would take one rank's stage for a copy of another's.
     """
-    described = []
+    shapes = {}
     for name, x in tensors.items():
-        if nn.parameter.is_lazy(x):
-            described.append(name)
-        else:
-            described.append(f"{name} of shape {tuple(x.shape)}")
-    differing = missing_somewhere(exchange, "compare_models", described)
-    if differing:
-        name = differing[0].partition(" of shape")[0]
+        shapes[name] = "" if nn.parameter.is_lazy(x) else f" of shape {tuple(x.shape)}"
+    missing = missing_somewhere(exchange, "compare_models", shapes)
+    if missing:
+        differing = [name + shape for name, shape in missing]
+        name, _ = missing[0]
         owner = name.rpartition(".")[0] or name
         raise rank_error(
             exchange,

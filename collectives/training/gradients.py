@@ -17,6 +17,7 @@ from ..protocol.messages import differentiable
 from ..trees.metadata import Subject, all_reduce_max
 from ..utils.overrides import override, restore
 from ..utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
+from ..utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -96,7 +97,7 @@ def average_gradients(
     ``model`` tells the calls for different models apart.
     """
     own_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
-    subject = Subject("average_gradients", f"model={model}")
+    subject = Subject("average_gradients", format_arguments(model=model))
     kinds = all_reduce_max(exchange, copies, subject, own_kinds)
     gradients = {}
     for (name, parameter), kind in zip(parameters.items(), kinds, strict=True):

@@ -393,10 +393,9 @@ def _find_differing(tensors: Mapping[str, Tensor], exchange: Exchange) -> list[s
     """Return the names of the tensors whose values are not the same on all ranks."""
     dense = {name: x for name, x in tensors.items() if _has_dense_values(x)}
     checksums = gradients.checksums(dense.values())
-    # A label such as "bias=42" is missing on the ranks whose bias has another checksum.
-    labeled = [f"{name}={checksum}" for name, checksum in zip(dense, checksums, strict=True)]
+    labeled = dict(zip(dense, map(str, checksums), strict=True))
     differing = missing_somewhere(exchange, "rank_local", labeled)
-    return sorted({label.rpartition("=")[0] for label in differing})
+    return sorted({name for name, _ in differing})
 
 
 def _has_dense_values(x: Tensor) -> bool:

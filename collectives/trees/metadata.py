@@ -24,6 +24,7 @@ from ..utils.dissemination import dissemination
 from ..utils.memory import total_memory
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import disable_transforms
+from ..utils.values import Arguments, format_call
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,13 +54,13 @@ class Subject(NamedTuple):
     """
 
     name: str
-    arguments: str = ""
+    arguments: Arguments = ()
     tree: str = ""
 
     @property
     def operation(self) -> str:
         """The call as it appears in messages."""
-        return Plan(self.name, (), (), self.arguments).operation
+        return format_call(self.name, self.arguments)
 
 
 @runs_on_host

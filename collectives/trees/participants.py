@@ -20,7 +20,7 @@ from ..utils.memory import in_format_of
 from ..utils.precision import with_dtypes
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import inside_backward
-from ..utils.values import format_arguments, join_arguments
+from ..utils.values import Arguments, format_arguments, format_call
 from .algorithms import Steps, part_length, resized, transposed
 from .discovery import copy_values, decode_tree, decode_values, encode_tree, encode_values
 from .flatten import FlatTree, check_rows, refuse_values, unflatten
@@ -68,7 +68,7 @@ class CollectiveCall:
             self._group = find_group(exchange.topology, exchange.rank, axis, name)
             self._options["axis"] = self._group.axis_name
         arguments = format_arguments(**self._options)
-        self._operation = f"{name}({arguments})"
+        self._operation = format_call(name, arguments)
         self.size = len(self._group.ranks)
         self.position = self._group.position
         flat = flatten_checked(exchange, self._operation, tree)
@@ -124,13 +124,13 @@ class CollectiveCall:
         if torch.is_grad_enabled() and not inside_backward():
             self._exchange.endpoint.communicator.order.expects_backward = True
 
-    def _subject(self, extra_arguments: str = "") -> Subject:
+    def _subject(self, extra_arguments: Arguments = ()) -> Subject:
         """Return what the ranks compare about this call."""
         options = dict(self._options)
         for key in ("dim", "cat_dim"):
             if key in options:
                 options[key] = self._canonical_dim(options[key])
-        arguments = join_arguments(format_arguments(**options), extra_arguments)
+        arguments = format_arguments(**options) + extra_arguments
         if "op" in options:
             arguments = with_dtypes(arguments, self.tensors)
         return Subject(self._name, arguments, self._spec.signature)
@@ -146,13 +146,15 @@ class CollectiveCall:
 
     # ---- metadata --------------------------------------------------------------------------------
 
-    def gather_rows(self, row: list[int], shapes: Shapes, arguments: str = "") -> list[list[int]]:
+    def gather_rows(
+        self, row: list[int], shapes: Shapes, arguments: Arguments = ()
+    ) -> list[list[int]]:
         """Return the sizes of each participant, which are ``row`` unless they are discovered."""
         check_shapes_option(self._exchange, self._operation, shapes)
         nothing_to_discover = self.size == 1 or not self.tensors
         if shapes == "same" or nothing_to_discover:
             return [row] * self.size
-        arguments = join_arguments(arguments, format_arguments(shapes=shapes))
+        arguments += format_arguments(shapes=shapes)
         subject = self._subject(arguments)
         return gather_sizes(self._exchange, self._group, subject, row)
 
@@ -223,7 +225,7 @@ class CollectiveCall:
     @runs_on_host
     def _receive_values(self, root: int, sizes: Sizes | None) -> None:
         """Replace the Python values by those of ``root``."""
-        arguments = ""
+        arguments: Arguments = ()
         if sizes is not None:
             # Each rank cuts its own part out of a list, so no tensor would reveal different sizes.
             arguments = format_arguments(sizes=self.check_sizes(sizes))

@@ -24,7 +24,7 @@ from ..utils.capture import is_capturing
 from ..utils.compiler import cached_unless_compiling, disable_compile, runs_on_host
 from ..utils.memory import in_format_of
 from ..utils.reporting import rank_error
-from ..utils.values import format_arguments, join_arguments
+from ..utils.values import format_arguments
 from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
 from .flatten import FlatTree, TreeSpec, flatten, unflatten
 from .metadata import send_bytes
@@ -270,7 +270,7 @@ def _discover(
     templates: Sequence[IncomingTree],
 ) -> list[IncomingTree]:
     """Exchange descriptions. A result without a sender resembles its template."""
-    arguments = join_arguments(plan.arguments, format_arguments(shapes="discover"))
+    arguments = plan.arguments + format_arguments(shapes="discover")
     descriptions = [encode_tree(tree, flat) for tree, flat in zip(trees, outgoing, strict=True)]
     messages = send_bytes(exchange, plan._replace(arguments=arguments), descriptions)
     incoming = list(templates)

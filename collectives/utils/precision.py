@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from .values import join_arguments
+from .values import Arguments, format_dtypes
 
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 
@@ -17,12 +17,12 @@ def upcast(x: Tensor) -> Tensor:
     return x.float() if x.dtype in HALF_DTYPES else x
 
 
-def with_dtypes(arguments: str, tensors: Sequence[Tensor]) -> str:
+def with_dtypes(arguments: Arguments, tensors: Sequence[Tensor]) -> Arguments:
     """Add the dtypes to the arguments that ranks compare, if :func:`upcast` would hide them."""
     if not any(x.dtype in HALF_DTYPES for x in tensors):
         return arguments
-    dtypes = "/".join(sorted({str(x.dtype) for x in tensors}))
-    return join_arguments(arguments, f"dtype={dtypes}")
+    dtypes = format_dtypes([x.dtype for x in tensors])
+    return (*arguments, ("dtype", dtypes))
 
 
 def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:

@@ -40,6 +40,7 @@ MAX_RECORD_BYTES = 1 << 20
 _MAX_INTEGER = 1 << 64
 _MAX_COUNTER = 1 << 62  # The store adds signed integers of 64 bits.
 _EXCERPT_BYTES = 60
+_ENCODER = json.JSONEncoder(ensure_ascii=False)  # json.dumps would create one in every call.
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NOT_IN_PATH = re.compile(r"[\0\ud800-\udc7f\udd00-\udfff]")
 
@@ -67,7 +68,17 @@ def encode(record: object) -> bytes:
 
     Python represents the undecodable bytes of a path as lone surrogates. They become ``?``.
     """
-    return json.dumps(record, ensure_ascii=False).encode(errors="replace")
+    return _ENCODER.encode(record).encode(errors="replace")
+
+
+def shorten(text: str, max_bytes: int) -> str:
+    """Cut a text so that it takes at most ``max_bytes`` in a record."""
+    length = min(len(text), max_bytes)
+    # A character takes up to six bytes in JSON, so the length that fits is found by trying.
+    while len(encode(text)) > max_bytes:
+        length = length * 7 // 8
+        text = text[:length] + "..."
+    return text
 
 
 @overload

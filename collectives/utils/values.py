@@ -15,22 +15,32 @@ from torch import Tensor
 from .compiler import specialize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
+
+Arguments = tuple[tuple[str, str], ...]  # The name of each option, and its value as text.
 
 
-def format_arguments(**arguments: object) -> str:
+def format_arguments(**arguments: object) -> Arguments:
     """Format the options that all ranks must agree on, for the ``arguments`` of a plan.
 
     Example:
         >>> format_arguments(dim=np.int64(0), op="sum")
-        "dim=0, op='sum'"
+        (('dim', '0'), ('op', "'sum'"))
     """
-    return ", ".join([f"{name}={to_builtin(value)!r}" for name, value in arguments.items()])
+    return tuple([(name, f"{to_builtin(value)!r}") for name, value in arguments.items()])
 
 
-def join_arguments(*parts: str) -> str:
-    """Combine results of :func:`format_arguments`, some of which may be empty."""
-    return ", ".join([part for part in parts if part])
+def format_call(function: str, arguments: Arguments) -> str:
+    """Return a call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
+    if not arguments:
+        return function
+    options = ", ".join([f"{name}={value}" for name, value in arguments])
+    return f"{function}({options})"
+
+
+def format_dtypes(dtypes: Iterable[torch.dtype]) -> str:
+    """Return the distinct dtypes, as in ``torch.float16/torch.int64``."""
+    return "/".join(sorted({str(dtype) for dtype in dtypes}))
 
 
 def to_builtin(value: object) -> object:

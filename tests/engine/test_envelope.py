@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -19,13 +20,14 @@ from collectives import Context, Exchange, Mesh, Ring, even_steps
 from collectives.engine import request
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import ClipLoss, ring_attention
-from collectives.protocol.description import Description, Label
-from collectives.protocol.envelope import MAX_GRADIENTS, Envelopes
+from collectives.protocol import envelope
+from collectives.protocol.envelope import MAX_GRADIENTS, Envelopes, encode_description
 from collectives.protocol.messages import Payload
 from collectives.testing import SimulatedAdapter, Simulation, simulate
 from collectives.transport import MAX_EAGER_BYTES, MAX_HEADER_BYTES
 from collectives.transport.host import HostTransport
 from collectives.utils.dissemination import dissemination
+from tests.support.descriptions import long_label
 
 
 def test_mismatch_is_reported_before_any_separate_payload() -> None:
@@ -61,14 +63,37 @@ def test_autocast_does_not_affect_buckets() -> None:
     simulate(2, program)
 
 
-def test_longest_header_fits_into_the_posted_receive() -> None:
+@pytest.mark.parametrize("character", ["a", "键", "\0"])
+def test_longest_header_fits_into_the_posted_receive(character: str) -> None:
     """A message that is longer than its buffer would kill the receiver over gloo."""
-    label = Label(1, Description(*["键" * 1000] * len(Description._fields)), "", {1: 1})
-    envelopes, absent = Envelopes(0, label, {}), 2**MAX_GRADIENTS - 1
+    label = long_label(character * 1000)
+    envelopes = Envelopes(0, label, encode_description(label.description), {})
+    absent = 2**MAX_GRADIENTS - 1
     header = envelopes.header(1, 0, 0, absent)
-    assert len(header) == MAX_HEADER_BYTES
+    assert len(header) <= MAX_HEADER_BYTES
     incoming = Payload(indices=tuple(range(MAX_GRADIENTS)))
     assert envelopes.verify(1, 0, incoming, header) == absent
+    with pytest.raises(ExchangeMismatch):  # The description is still complete.
+        envelopes.verify(1, 1, incoming, header)
+
+
+def test_header_fits_whatever_the_number_of_options() -> None:
+    label = long_label("a")
+    description = label.description._replace(arguments=(("dim", "0"),) * 1000)
+    envelopes = Envelopes(0, label, encode_description(description), {})
+    assert len(envelopes.header(1, 0, 0, 2**MAX_GRADIENTS - 1)) == MAX_HEADER_BYTES
+
+
+def test_description_is_encoded_once_for_all_steps() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        for step in range(5):
+            exchange.mark_step(step)
+            exchange.shift(torch.ones(1))
+
+    with mock.patch.object(envelope, "truncate", wraps=envelope.truncate) as truncate:
+        simulate(2, program)
+    assert truncate.call_count == 2
 
 
 def test_more_gradients_than_a_header_can_describe_are_rejected() -> None:

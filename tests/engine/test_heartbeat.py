@@ -19,9 +19,10 @@ from collectives.connection.heartbeat import Heartbeat, Notice, Straggler
 from collectives.connection.progress import Cause, Progress, Status, Wait
 from collectives.connection.watchdog import Watchdog
 from collectives.errors import CollectivesError
-from collectives.protocol.description import Description, Label
+from collectives.protocol.description import Description, Label, Moment
 from collectives.transport.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from collectives.utils.records import encode
+from tests.support.descriptions import long_label
 from tests.support.fuzz import GARBAGE, corruptions
 
 TICK = 0.05
@@ -90,11 +91,11 @@ class Job:
             )
             self.watchdogs.append(watchdog)
             self.heartbeats.append(Heartbeat(host, progress, watchdog, fail))
-            progress.latest = Label(1, Description("shift()"), "train.py:1", {})
+            progress.latest = Label(1, Description("shift"), "train.py:1", {})
 
     def block(self, rank: int, peer: int, **fields: Any) -> None:
         """Let ``rank`` wait for the envelope of ``peer``, which has got that of ``rank``."""
-        label = Label(2, Description("shift()"), "train.py:2", {peer: 1})
+        label = Label(2, Description("shift"), "train.py:2", {peer: 1})
         progress = self.progress[rank]
         progress.last_sent[peer] = 1
         progress.latest = label
@@ -282,7 +283,7 @@ def test_notice_fails_only_a_rank_that_has_stalled() -> None:
 def test_long_texts_are_cut_to_fit() -> None:
     job = chain(2)
     text = '键"\n' * 10_000
-    job.progress[1].latest = Label(1, Description(*[text] * len(Description._fields)), text, {})
+    job.progress[1].latest = long_label(text)
     job.run(2)
     assert job.straggler(0).state == "elsewhere"
     job.heartbeats[1].notify(Cause("ExchangeMismatch", 1, text, (2**31, 2**31)))
@@ -294,7 +295,7 @@ def test_long_texts_are_cut_to_fit() -> None:
 # ---- untrusted bytes -----------------------------------------------------------------------------
 
 CAUSE = Cause("PeerLost", 1, "rank 1 raised ValueError", (1, 2))
-STATUS = Status("exchange #2", Description("shift()", step="1"), 0, 1, blocks="0 1 1 False")
+STATUS = Status("exchange #2", Description("shift"), Moment((1,)), 0, 1, blocks="0 1 1 False")
 WATCHDOG_KEYS = {
     "status/1": STATUS,
     "left/0": 1,

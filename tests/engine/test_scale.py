@@ -14,7 +14,9 @@ from collectives import Exchange, Ring
 from collectives.connection.progress import Cause, Progress, Wait
 from collectives.connection.watchdog import Watchdog
 from collectives.engine import communicator
-from collectives.protocol.description import Description, Label
+from collectives.protocol.description import Description, Label, Tensors
+from collectives.utils.values import format_arguments
+from tests.support.descriptions import long_label
 from tests.support.stores import CountingStore
 
 POLL_INTERVAL = 0.25
@@ -33,9 +35,12 @@ class Job:
             for rank, progress in enumerate(self.progress)
         ]
 
-    def block(self, rank: int, peer: int, operation: str = "shift()", number: int = 1) -> None:
+    def block(self, rank: int, peer: int, offset: int = 1, number: int = 1) -> None:
         """Let ``rank`` send its envelope to ``peer``, and wait for the one from that peer."""
-        label = Label(1, Description(operation, tensors="float32[8]"), "train.py:1", {peer: number})
+        tensors = Tensors("float32[8]")
+        arguments = format_arguments(offset=offset)
+        description = Description("shift", arguments, sent=tensors, expected=tensors)
+        label = Label(1, description, "train.py:1", {peer: number})
         progress = self.progress[rank]
         progress.last_sent[peer] = number
         progress.latest, progress.wait = label, Wait(label, self.now, peer, number)
@@ -80,8 +85,7 @@ def test_store_is_not_used_while_exchanges_complete() -> None:
 
 def test_status_has_a_fixed_size() -> None:
     job, long = Job(4096), "键" * 100_000
-    description = Description(*[long] * len(Description._fields))
-    label = Label(1, description, long, dict.fromkeys(range(4096), 64))
+    label = long_label(long)._replace(sequence_numbers=dict.fromkeys(range(4096), 64))
     progress = job.progress[0]
     progress.last_sent.update(label.sequence_numbers)
     progress.closed.extend([label.sequence_numbers] * 1000)
@@ -95,9 +99,9 @@ def test_status_has_a_fixed_size() -> None:
 @pytest.mark.parametrize("length", [3, 10, 64])
 def test_cycle_is_named_within_seconds_among_4096_ranks(length: int) -> None:
     job = Job(4096)
-    job.block(0, length - 1, f"shift(offset={length - 1})")
+    job.block(0, length - 1, offset=length - 1)
     for rank in range(1, 4096):
-        job.block(rank, rank - 1, "shift(offset=1)")
+        job.block(rank, rank - 1, offset=1)
     job.run(2.25)
     assert len(job.causes) == 4096
     (cause,) = set(job.causes.values())

@@ -18,9 +18,9 @@ from hypothesis import strategies as st
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives.errors import CollectivesError, ExchangeError, ExchangeMismatch, MalformedRecord
-from collectives.protocol.description import Description, Label
+from collectives.protocol.description import Description, Label, Moment, Tensors
 from collectives.protocol.diagnosis import Side, diagnose, diagnose_tensors, remedy_for_absence
-from collectives.protocol.envelope import ANY_FORWARD, REPEATED, Envelopes, truncate
+from collectives.protocol.envelope import ANY_FORWARD, REPEATED, Envelopes, encode_description
 from collectives.protocol.messages import Payload
 from collectives.testing import simulate
 from collectives.transport import memory_of
@@ -62,9 +62,8 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
     "short text": lambda envelope: with_lengths(envelope, text=-1),
     "long bits": lambda envelope: with_lengths(envelope, bits=4),
     "extra bits": with_extra_bits,
-    "too few fields": lambda envelope: with_text(envelope, b"\0", b" "),
-    "too many fields": lambda envelope: with_text(envelope, b"s", b"\0"),
-    "other key and fields": lambda envelope: b"\1" + with_text(envelope, b"s", b"\0")[1:],
+    "other key and no JSON": lambda envelope: b"\1" + with_text(envelope, b"[", b" ")[1:],
+    "other key and a wrong field": lambda envelope: b"\1" + with_text(envelope, b'""', b"[]")[1:],
 }
 
 
@@ -114,12 +113,19 @@ def test_damaged_envelope_between_processes(
         shift_until_it_fails(Exchange(Ring, RawDDPAdapter(), timeout=20))
 
 
-OWN = Description("shift(offset=1)", "kv", "Ring(2)", "forward", "grad", "3", tensors="(int8[4])")
+INT8 = Tensors("int8[4]", dtypes="torch.int8")
+OWN = Description(
+    "shift", (("offset", "1"),), "kv", "Ring(2)", "forward", "grad", "cpu", INT8, INT8
+)
+STEP = Moment((3,))
 INCOMING = Payload(digest=7, indices=(0,), nbytes=4, inline=(0,))
 
 
-def envelopes_of(rank: int, description: Description, forward: int = 0) -> Envelopes:
-    return Envelopes(rank, Label(1, description, "", {1 - rank: 1}), {1 - rank: forward})
+def envelopes_of(
+    rank: int, description: Description, forward: int = 0, moment: Moment = STEP
+) -> Envelopes:
+    label = Label(1, description, "", {1 - rank: 1}, moment)
+    return Envelopes(rank, label, encode_description(description), {1 - rank: forward})
 
 
 @settings(max_examples=300)
@@ -154,47 +160,50 @@ def test_error_does_not_show_the_payload() -> None:
 # What the diagnosis looks for.
 WORDS = st.sampled_from(
     [
-        *("shift", "all_gather", "halo_", "shapes='discover'", "dtype=", "names_and_shapes="),
-        *("backward", "metadata", "tangent", "value", "even_steps iteration", "float32[2]"),
-        *(
-            "(",
-            ")",
-            "[",
-            ", ",
-            " -> ",
-            " | ",
-            " as ",
-            " on ",
-            " 2 times",
-            "...",
-            "-",
-            "7",
-            "²",
-            "\0",
-        ),
+        *("shift", "all_gather", "gossip_", "shapes", "'discover'", "dtype", "*", "value", "\0"),
+        *("backward", "metadata", "tangent", "collectives.functional", "键" * 1000),
     ]
 )
-TEXTS = st.lists(WORDS | st.text(max_size=2), max_size=4).map("".join)
-CHANGES = st.dictionaries(st.sampled_from(Description._fields), TEXTS, max_size=3)
+TEXTS = WORDS | st.text(max_size=2)
+TENSORS = st.builds(Tensors, TEXTS, TEXTS, TEXTS, st.integers(0, 1), st.integers(0, 2))
+FIELDS: dict[str, st.SearchStrategy[Any]] = {
+    **dict.fromkeys(["function", "name", "topology"], TEXTS),
+    "phase": st.sampled_from(["forward", "backward", "metadata", "tangent", ""]),
+    "grad": st.sampled_from(["grad", "no grad", ""]),
+    "device": st.sampled_from(["cpu", "cuda"]),
+    "arguments": st.lists(st.tuples(st.sampled_from(["shapes", "dtype"]), TEXTS), max_size=3).map(
+        tuple
+    ),
+    "sent": TENSORS,
+    "expected": TENSORS,
+}
+CHANGE = st.one_of([st.tuples(st.just(name), values) for name, values in FIELDS.items()])
+CHANGES = st.lists(CHANGE, max_size=3).map(dict)
+STEPS = st.lists(st.integers(), max_size=10).map(tuple)
+FLAGS = st.booleans()
+MOMENTS = st.just(STEP) | st.builds(Moment, STEPS, st.none() | st.integers(0, 2), FLAGS, FLAGS)
 FORWARDS = st.sampled_from([0, 1, 2, REPEATED, ANY_FORWARD])
 
 
 @settings(max_examples=200)
-@given(CHANGES, CHANGES, FORWARDS, FORWARDS)
-@example({}, {"step": "9" * 5000}, 0, 0)
-@example({}, dict.fromkeys(Description._fields, "键" * 1000), 0, 0)
+@given(CHANGES, CHANGES, MOMENTS, FORWARDS, FORWARDS)
+@example({}, {}, Moment((10**100,)), 0, 0)
 def test_any_description_is_worded_as_a_mismatch(
-    both: dict[str, str], only_theirs: dict[str, str], our_forward: int, their_forward: int
+    both: dict[str, Any],
+    only_theirs: dict[str, Any],
+    moment: Moment,
+    our_forward: int,
+    their_forward: int,
 ) -> None:
     ours = OWN._replace(**both)
     theirs = ours._replace(**only_theirs)
-    envelope = envelopes_of(1, theirs, their_forward).header(0, 8, 0, 0)
+    envelope = envelopes_of(1, theirs, their_forward, moment).header(0, 8, 0, 0)
     with pytest.raises(ExchangeMismatch, match=r"rank 1 is in exchange #1"):
         envelopes_of(0, ours, our_forward).verify(1, 0, INCOMING, envelope)
     # The watchdog passes on descriptions from the store, which have not been in an envelope.
-    diagnose(Side(0, ours), Side(1, theirs))
-    diagnose_tensors(Side(0, ours), Side(1, truncate(theirs)))
-    assert remedy_for_absence(theirs)
+    diagnose(Side(0, ours, STEP), Side(1, theirs, moment))
+    diagnose_tensors(Side(0, ours, STEP), Side(1, theirs, moment))
+    assert remedy_for_absence(theirs, moment)
 
 
 # ---- the descriptions of pytrees, and Python values ----------------------------------------------

@@ -404,8 +404,10 @@ def test_roll_call_of_the_trainers_checks_its_counter() -> None:
 @pytest.mark.parametrize("message", [*GARBAGE[:5], b"7", b'[["a"]]'], ids=repr)
 def test_gathered_json_is_checked(message: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     def program(adapter: Adapter) -> None:
-        agreement.missing_somewhere(Exchange(Ring, adapter), "fit", [str(adapter.context().rank)])
+        agreement.missing_somewhere(
+            Exchange(Ring, adapter), "fit", {"rank": str(adapter.context().rank)}
+        )
 
-    monkeypatch.setattr(agreement, "gather_bytes", lambda *_: [b'["a"]', message])
+    monkeypatch.setattr(agreement, "gather_bytes", lambda *_: [b'[["a", ""]]', message])
     with pytest.raises(MalformedRecord, match=r"fit \(rank . of 2\): the message of rank 1"):
         simulate(2, program)

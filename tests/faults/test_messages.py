@@ -79,6 +79,22 @@ CASES: dict[str, tuple[Callable[[Exchange, bool], Any], str]] = {
         lambda e, odd: e.all_reduce(X.half() if odd else X),
         r"the dtypes differ: float16\[2, 4\] on rank 0, but float32",
     ),
+    "dtypes of swapped leaves": (
+        lambda e, odd: e.shift([X, X.double()] if odd else [X.double(), X]),
+        "the dtypes differ",
+    ),
+    "key that looks like a value": (
+        lambda e, odd: e.all_gather({"value" if odd else "x": X}),
+        "the pytrees differ in structure",
+    ),
+    "key that looks like a tensor": (
+        lambda e, odd: e.shift({"a -> b | c": X if odd else Y}),
+        r"the shapes differ: float32\[2, 4\] as .* on rank 0",
+    ),
+    "shapes of many tensors": (
+        lambda e, odd: e.shift([X if odd else Y] * 3000),
+        r"the shapes differ: \(float32\[2, 4\], .* 3000 in total",
+    ),
     "keys": (lambda e, odd: e.shift({odd: X}), "the pytrees differ in structure"),
     "keys in metadata": (lambda e, odd: e.all_gather({odd: X}), "the pytrees differ in structure"),
     "discovery": (

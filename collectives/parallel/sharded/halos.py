@@ -119,7 +119,7 @@ def plan_halo(
         name="halo_exchange",
         sends=tuple(sent),
         receives=tuple(received),
-        arguments=f"dim={dim}, size={split.size}",
+        arguments=(("dim", str(dim)), ("size", str(split.size))),
     )
     return HaloGeometry(
         dim=dim,

@@ -1,0 +1,22 @@
+"""Labels of exchanges for the tests of size limits."""
+
+from __future__ import annotations
+
+from collectives.protocol.description import Description, Label, Moment, Tensors
+
+
+def long_label(text: str) -> Label:
+    """Return the label of an exchange with rank 1 that has ``text`` wherever a text can be long."""
+    tensors = Tensors(text, text, text, shapes=2**64 - 1, repeats=10**6)
+    description = Description(
+        function=text,
+        arguments=(("window_size", text),) * 5,
+        name=text,
+        topology=text,
+        phase="backward of backward",
+        grad="no grad",
+        device="cuda",
+        sent=tensors,
+        expected=tensors,
+    )
+    return Label(1, description, text, {1: 1}, Moment((-(2**200),) * 100, iteration=2**40))
