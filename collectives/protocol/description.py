@@ -28,7 +28,7 @@ class Tensors(NamedTuple):
             for metadata, whose buffers are internal.
         structure: The signatures of the pytrees, as in ``tuple(*, *)``.
         dtypes: The distinct dtypes of all tensors, from ``format_dtypes``.
-        shapes: A digest of the shapes of all tensors.
+        shapes: A hash of the shapes of all tensors.
         repeats: The number of channels, if they all carry the same. Only labels show it.
     """
 

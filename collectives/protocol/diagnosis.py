@@ -12,6 +12,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from .description import Description, Moment
 
 FUNCTIONAL = "collectives.functional"  # The name of the Exchange objects behind those functions.
@@ -116,7 +118,7 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
     theirs = receiver.description
     name = ours.function
     if ours.device != theirs.device:
-        contrast = _contrast({sender.rank: ours.device, receiver.rank: theirs.device})
+        contrast = _contrast(sender, receiver, lambda side: side.description.device)
         remedy = "Move the tensors to the same type of device on all ranks."
         return Diagnosis(f"the devices differ: {contrast}", remedy)
 
@@ -129,7 +131,7 @@ def diagnose_tensors(sender: Side, receiver: Side) -> Diagnosis:
             " dtypes. The difference is in a part that is too long to show.",
         )
     if str(sent) == str(ours.expected) and str(theirs.sent) == str(expected):
-        contrast = _contrast({sender.rank: _sent(sender), receiver.rank: _sent(receiver)})
+        contrast = _contrast(sender, receiver, _sent)
     else:
         contrast = f"{sender} sends {sent}, but {receiver} expects {expected}"
 
@@ -185,11 +187,10 @@ def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosi
     # extra call. The exception is a rank that has abandoned the step and begun the next one.
     is_before_join = forward.moment.unjoined and not backward.moment.unjoined
     is_same_step = forward.moment.position == backward.moment.position
-    is_next_step = not is_same_step
-    if not str(forward.moment) and call.operation == gradient.operation:
-        is_next_step = True  # Without step numbers, a repeated call suggests a new step.
+    # Without step numbers, a repeated call suggests a new step.
+    is_repeated = not str(forward.moment) and call.operation == gradient.operation
     is_certain = not backward.moment.retained and gradient.name != FUNCTIONAL
-    if is_before_join and not is_next_step and is_certain:
+    if is_before_join and is_same_step and not is_repeated and is_certain:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
     remedy = _run_backward(backward)
     if is_same_step:
@@ -224,15 +225,14 @@ def _compare_calls(first: Side, second: Side) -> Diagnosis | None:
             " Otherwise, make the calls in the same order on all ranks.",
         )
     if ours.name != theirs.name:
-        names = {first.rank: repr(ours.name), second.rank: repr(theirs.name)}
-        contrast = _contrast(names)
+        contrast = _contrast(first, second, lambda side: repr(side.description.name))
         return Diagnosis(
             f"the names of the Exchanges differ: {contrast}",
             "Use the Exchanges in the same order on all ranks, and give each the same name= on all"
             " of them.",
         )
     if ours.topology != theirs.topology:
-        contrast = _contrast({first.rank: ours.topology, second.rank: theirs.topology})
+        contrast = _contrast(first, second, lambda side: side.description.topology)
         return Diagnosis(
             f"the topologies differ: {contrast}",
             "Create the Exchange with the same topology on all ranks. If there are several"
@@ -243,10 +243,8 @@ def _compare_calls(first: Side, second: Side) -> Diagnosis | None:
 
 def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
     behind, ahead = sorted([first, second], key=lambda side: side.moment.position)
-    later = ahead.description
-    if behind.description.function == later.function:
-        steps = {first.rank: _format_step(first), second.rank: _format_step(second)}
-        problem = f"the steps differ: {_contrast(steps)}"
+    if behind.description.function == ahead.description.function:
+        problem = f"the steps differ: {_contrast(first, second, _format_step)}"
         remedy = (
             f"Make this call equally often in each step on all ranks: {ahead} has skipped one, or"
             f" {behind} makes an extra one. If you call mark_step, pass the same numbers on all"
@@ -255,7 +253,7 @@ def _diagnose_steps(first: Side, second: Side) -> Diagnosis:
     else:
         problem = (
             f"only some ranks make this call: {behind.activity} in {_format_step(behind)}, but"
-            f" {ahead} has gone on to {later.operation} in {_format_step(ahead)}"
+            f" {ahead} has gone on to {ahead.description.operation} in {_format_step(ahead)}"
         )
         remedy = _ON_ALL_RANKS
     if behind.moment.iteration != ahead.moment.iteration:
@@ -275,9 +273,8 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     theirs = second.description
     name = ours.function
     first_discovers = _discovers(ours)
-    second_discovers = _discovers(theirs)
     value_mismatch = _compare_values(first, second)
-    if first_discovers != second_discovers:
+    if first_discovers != _discovers(theirs):
         # A gather discovers only the sizes of tensors, so a rank that has only values skips that.
         if value_mismatch and name in _GATHERS:
             return value_mismatch
@@ -290,7 +287,7 @@ def _compare_arguments(first: Side, second: Side) -> Diagnosis | None:
     if _options_except_dtype(ours) == _options_except_dtype(theirs):
         if value_mismatch:
             return value_mismatch
-        contrast = _contrast({first.rank: _dtypes(first), second.rank: _dtypes(second)})
+        contrast = _contrast(first, second, _dtypes)
         return Diagnosis(f"the dtypes differ: {contrast}", _same_dtypes(name))
     contrast = f"{first.activity}, but {second.activity}"
     if name in _WITH_PARAMETERS:
@@ -314,20 +311,15 @@ def _diagnose_discovery(name: str, *, discovering: Side, other: Side) -> Diagnos
 def _compare_values(first: Side, second: Side) -> Diagnosis | None:
     """Recognize a rank that sends its Python values, which go first, to one that has none."""
     first_sends_values = _sends_values(first.description)
-    second_sends_values = _sends_values(second.description)
-    if first_sends_values == second_sends_values:
+    if first_sends_values == _sends_values(second.description):
         return None
-    if first_sends_values:
-        has_value = first
-        other = second
-    else:
-        has_value = second
-        other = first
     if first.description.sent.structure == second.description.sent.structure:
         return None
-    pytrees = {first.rank: _sent(first), second.rank: _sent(second)}
+    has_value = first if first_sends_values else second
+    other = second if first_sends_values else first
+    contrast = _contrast(first, second, _sent)
     return Diagnosis(
-        f"{has_value} has a Python value where {other} has a tensor: {_contrast(pytrees)}",
+        f"{has_value} has a Python value where {other} has a tensor: {contrast}",
         "Pass a tensor on all ranks, as in torch.tensor(value), or a Python value on all ranks.",
     )
 
@@ -365,7 +357,7 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
     ours = first.description
     theirs = second.description
     if ours.phase != theirs.phase:
-        contrast = _contrast({first.rank: ours.phase, second.rank: theirs.phase})
+        contrast = _contrast(first, second, lambda side: side.description.phase)
         remedy = "Make the same calls on all ranks, with the same shapes=."
         if "tangent" in (ours.phase, theirs.phase):
             remedy = "Use forward-mode AD, such as torch.func.jvp, on all ranks or on none."
@@ -373,7 +365,7 @@ def _compare_modes(first: Side, second: Side) -> Diagnosis | None:
     # Grad mode is irrelevant to a rank without differentiable tensors.
     both_are_differentiable = ours.grad and theirs.grad
     if both_are_differentiable and ours.grad != theirs.grad:
-        contrast = _contrast({first.rank: ours.grad, second.rank: theirs.grad})
+        contrast = _contrast(first, second, lambda side: side.description.grad)
         if ours.name == FUNCTIONAL:
             remedy = (
                 "Pass inputs that require grad on all ranks or on none, as in x.requires_grad_()."
@@ -437,7 +429,7 @@ def _same_shapes(name: str) -> str:
     return f"{name} needs the same shapes on all ranks, so pad the tensors or reduce them first."
 
 
-def _contrast(by_rank: dict[int, str]) -> str:
-    """Format the values of two ranks, as in ``float32[2] on rank 0, but float32[3] on rank 1``."""
-    parts = [f"{by_rank[rank]} on rank {rank}" for rank in sorted(by_rank)]
+def _contrast(one: Side, other: Side, show: Callable[[Side], object]) -> str:
+    """Show a property of two ranks, as in ``float32[2] on rank 0, but float32[3] on rank 1``."""
+    parts = [f"{show(side)} on {side}" for side in sorted([one, other])]
     return ", but ".join(parts)

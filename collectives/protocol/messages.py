@@ -214,11 +214,12 @@ def summarize(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> Tensors:
 
     channels = list(dict.fromkeys(map(tuple, by_channel.values())))  # Without repetitions.
     texts = [_abbreviate(leaves, separator=", ") for leaves in channels]
+    shapes = tuple(spec.shape for leaves in channels for spec in leaves)
     return Tensors(
         specs=_abbreviate(texts, separator=" | "),
         structure=structure_of(transfers),
         dtypes=format_dtypes(spec.dtype for spec in specs),
-        shapes=digest([spec.shape for leaves in channels for spec in leaves]),
+        shapes=hash(shapes),  # A hash of integers is the same in every process.
         repeats=len(by_channel) if len(channels) == 1 else 1,
     )
 

@@ -73,8 +73,9 @@ def encode(record: object) -> bytes:
 
 def shorten(text: str, max_bytes: int) -> str:
     """Cut a text so that it takes at most ``max_bytes`` in a record."""
+    if 6 * len(text) + 2 <= max_bytes:  # A character takes up to six bytes in JSON.
+        return text
     length = min(len(text), max_bytes)
-    # A character takes up to six bytes in JSON, so the length that fits is found by trying.
     while len(encode(text)) > max_bytes:
         length = length * 7 // 8
         text = text[:length] + "..."

@@ -45,8 +45,8 @@ class Job:
         progress.last_sent[peer] = number
         progress.latest, progress.wait = label, Wait(label, self.now, peer, number)
 
-    def leave(self, rank: int, reason: str) -> None:
-        self.progress[rank].leave(reason)
+    def leave(self, rank: int, reason: str, *, is_error: bool = False) -> None:
+        self.progress[rank].leave(reason, is_error=is_error)
         self.watchdogs[rank].announce_exit()
 
     def run(self, seconds: float, frozen: int | None = None) -> None:
@@ -81,6 +81,18 @@ def test_store_is_not_used_while_exchanges_complete() -> None:
         job.block(1, 0, number=number)
         job.run(0.5)
     assert job.store.operations == 0
+
+
+@pytest.mark.parametrize("is_error", [False, True])
+@pytest.mark.parametrize("reason", ["finished", "raised the learning rate and finished"])
+def test_advice_about_calls_does_not_depend_on_the_words_of_an_exit(
+    reason: str, is_error: bool
+) -> None:
+    job = Job(2)
+    job.block(0, 1)
+    job.leave(1, reason, is_error=is_error)
+    job.run(5)
+    assert ("Make this call on all ranks" in job.causes[0].text) != is_error
 
 
 def test_status_has_a_fixed_size() -> None:

@@ -7,7 +7,7 @@ from collectives.protocol.description import Description, Label, Moment, Tensors
 
 def long_label(text: str) -> Label:
     """Return the label of an exchange with rank 1 that has ``text`` wherever a text can be long."""
-    tensors = Tensors(text, text, text, shapes=2**64 - 1, repeats=10**6)
+    tensors = Tensors(text, text, text, shapes=-(2**63), repeats=10**6)
     description = Description(
         function=text,
         arguments=(("window_size", text),) * 5,
