@@ -21,7 +21,7 @@ from ..topology.group import group_along
 from ..trees.metadata import Subject, gather_sizes
 from ..utils.capture import captured_generator
 from ..utils.reporting import rank_error
-from ..utils.values import checksum, format_arguments, leaves
+from ..utils.values import Arguments, checksum, format_arguments, leaves
 from .data import SUBGROUP_REMEDY, spans_subgroup
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def is_replicated(
     exchange: Exchange,
     axes: Sequence[Axis],
     operation: str,
-    options: str = "",
+    options: Arguments = (),
 ) -> bool:
     """Return whether all ranks along ``axes`` hold bitwise identical tensors.
 
@@ -73,7 +73,7 @@ def check_same_sample(
     exchange: Exchange,
     axes: Sequence[Axis],
     operation: str,
-    options: str = "",
+    options: Arguments = (),
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
     if is_replicated(tensors, exchange, axes, operation, options):

@@ -24,7 +24,7 @@ from ..utils.compiler import disable_compile
 from ..utils.memory import storage_address
 from ..utils.reporting import rank_error
 from ..utils.torch_internals import active_ddp, disable_subclass_functions, ignored_by_ddp
-from ..utils.values import format_arguments
+from ..utils.values import Arguments, format_arguments
 from .consistency import check_same_sample, share_random_state
 from .metrics import guard_metrics
 from .sharded import ShardedTensor, full_tensor
@@ -262,9 +262,9 @@ def to_local(x: Tensor, *, reduction: Reduction | None = None) -> Tensor:
         return rows
 
 
-def describe_dims(dims: Dims) -> str:
+def describe_dims(dims: Dims) -> Arguments:
     """Return ``dims`` as the ranks compare it, and as it appears in a mismatch."""
-    return f"dims={dict(sorted(dims.items()))}"
+    return format_arguments(dims=dict(sorted(dims.items())))
 
 
 def _find_groups(exchange: Exchange, operation: str, x: Tensor, dims: Dims) -> dict[int, Group]:

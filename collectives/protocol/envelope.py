@@ -52,12 +52,14 @@ _KEY = struct.Struct("<5Q")
 _LENGTHS = struct.Struct("<QHH")
 _TEXT_START = _KEY.size + _LENGTHS.size
 _MAX_BIT_BYTES = MAX_HEADER_BYTES // 2
-# The other half has room for the limits below with five options, the most that a call has.
+# The other half has room for a description and a moment that reach all of the limits below.
 _MAX_TEXT_BYTES = MAX_HEADER_BYTES - _TEXT_START - _MAX_BIT_BYTES
 _MAX_FIELD_BYTES = 80
 _MAX_VALUE_BYTES = 64  # For the function, the value of each option, and the dtypes.
 _MAX_SPECS_BYTES = 192
-_MAX_STRUCTURE_BYTES = 256
+_MAX_STRUCTURE_BYTES = 208
+_MAX_OPTIONS = 5
+_MAX_KEYWORD_BYTES = 24
 _MAX_STEP_NUMBERS = 8
 _MAX_STEP = 2**63
 NUM_FLAGS = 2  # In the forward pass, these precede the bits of the tensors.
@@ -99,8 +101,7 @@ class Envelopes:
         self._forward_numbers = forward_numbers
         self._pass_marker = pass_marker
         encoded_moment, step = _encode_moment(label.moment)
-        # The cut only guards the receiver's buffer. Matching envelopes do not depend on the text.
-        self._text = (b"[%b,%b]" % (encoded_description, encoded_moment))[:_MAX_TEXT_BYTES]
+        self._text = b"[%b,%b]" % (encoded_description, encoded_moment)
         self._step = step if compares_step else 0
 
     def header(self, peer: int, send_digest: int, receive_digest: int, bits: int) -> bytes:
@@ -241,7 +242,10 @@ def _encode_moment(moment: Moment) -> tuple[bytes, int]:
 
 def truncate(description: Description) -> Description:
     """Cut each field on its own, so that the fields in which two ranks agree remain equal."""
-    arguments = [(name, shorten(value, _MAX_VALUE_BYTES)) for name, value in description.arguments]
+    arguments = [
+        (shorten(keyword, _MAX_KEYWORD_BYTES), shorten(value, _MAX_VALUE_BYTES))
+        for keyword, value in description.arguments[:_MAX_OPTIONS]
+    ]
     return description._replace(
         function=shorten(description.function, _MAX_VALUE_BYTES),
         arguments=tuple(arguments),

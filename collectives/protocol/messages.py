@@ -226,8 +226,8 @@ def summarize(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> Tensors:
 
 def structure_of(transfers: Sequence[Transfer]) -> str:
     """Return the distinct signatures of the pytrees that these transfers belong to."""
-    trees = {transfer.tree or BARE_TENSOR for transfer in transfers}
-    return " | ".join(sorted(trees))
+    trees = dict.fromkeys(transfer.tree or BARE_TENSOR for transfer in transfers)
+    return " | ".join(trees)
 
 
 def _abbreviate(items: Sequence[object], separator: str) -> str:

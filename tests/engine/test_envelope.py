@@ -77,13 +77,6 @@ def test_longest_header_fits_into_the_posted_receive(character: str) -> None:
         envelopes.verify(1, 1, incoming, header)
 
 
-def test_header_fits_whatever_the_number_of_options() -> None:
-    label = long_label("a")
-    description = label.description._replace(arguments=(("dim", "0"),) * 1000)
-    envelopes = Envelopes(0, label, encode_description(description), {})
-    assert len(envelopes.header(1, 0, 0, 2**MAX_GRADIENTS - 1)) == MAX_HEADER_BYTES
-
-
 def test_description_is_encoded_once_for_all_steps() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         exchange = Exchange(Ring, adapter)

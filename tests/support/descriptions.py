@@ -10,7 +10,7 @@ def long_label(text: str) -> Label:
     tensors = Tensors(text, text, text, shapes=-(2**63), repeats=10**6)
     description = Description(
         function=text,
-        arguments=(("window_size", text),) * 5,
+        arguments=((text, text),) * 100,
         name=text,
         topology=text,
         phase="backward of backward",

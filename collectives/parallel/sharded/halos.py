@@ -23,6 +23,7 @@ from torch import Tensor
 
 from ...protocol.plan import Plan, Transfer
 from ...utils.compiler import disable_compile
+from ...utils.values import format_arguments
 from .saving import call_without_saving
 from .transfer import concatenate_rows, memory_format_of, run_plan, spec_with_rows
 
@@ -119,7 +120,7 @@ def plan_halo(
         name="halo_exchange",
         sends=tuple(sent),
         receives=tuple(received),
-        arguments=(("dim", str(dim)), ("size", str(split.size))),
+        arguments=format_arguments(dim=dim, size=split.size),
     )
     return HaloGeometry(
         dim=dim,

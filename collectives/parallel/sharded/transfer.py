@@ -19,6 +19,7 @@ from ...protocol.messages import Spec
 from ...protocol.plan import Plan, Transfer
 from ...utils.capture import upload
 from ...utils.precision import upcast
+from ...utils.values import format_arguments
 from .layout import Integers, Layout, Split, overlay
 
 if TYPE_CHECKING:
@@ -176,7 +177,7 @@ def _all_to_all(
             name="redistribute",
             sends=transfers,
             receives=transfers,
-            arguments=f"dim={dim}, new_dim={new_dim}",
+            arguments=format_arguments(dim=dim, new_dim=new_dim),
         )
         received = run_plan(exchange, plan, blocks, expected, local.device)
         by_sender = torch.cat(list(received), dim)
@@ -225,7 +226,7 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
         name="redistribute",
         sends=tuple(Transfer(ranks[receiver]) for receiver in sent),
         receives=tuple(Transfer(ranks[sender]) for sender in expected),
-        arguments=f"dim={dim}, size={old.size}",
+        arguments=format_arguments(dim=dim, size=old.size),
     )
     tensors = list(sent.values())
     specs = list(expected.values())
