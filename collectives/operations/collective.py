@@ -20,6 +20,7 @@ from ..errors import ExchangeMismatch
 from ..protocol.messages import Spec
 from ..trees import algorithms
 from ..trees.participants import CollectiveCall
+from ..utils.values import Arguments
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -366,7 +367,7 @@ def all_to_all(
             for x, parts in zip(call.tensors, lengths, strict=True):
                 row += [parts[position], x.shape[cat_dim]]
             own_rows.append([*row, int(is_even)])
-        arguments = "" if sizes is None else "sizes=[...]"
+        arguments: Arguments = () if sizes is None else (("sizes", "[...]"),)
         rows = call.transpose_rows(own_rows, shapes, arguments)
         incoming = _incoming_parts(call, rows, dim, cat_dim)
         if shapes == "discover":
