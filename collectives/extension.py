@@ -97,8 +97,9 @@ def send_and_receive(
     """Send tensors to some ranks, and receive tensors of known shapes from some ranks.
 
     The k-th send to a rank meets that rank's k-th receive from this one. A rank may name itself.
-    Only the ranks that send or receive something need to call this. The gradient of each result
-    flows back to its sender, so call :meth:`~collectives.Exchange.join` on the loss.
+    After the first exchange of the group, which connects all its ranks, only those that send or
+    receive something need to call this. The gradient of each result flows back to its sender, so
+    call :meth:`~collectives.Exchange.join` on the loss.
 
     Args:
         exchange: The Exchange to communicate over.

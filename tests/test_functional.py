@@ -752,3 +752,16 @@ def test_beside_an_exchange_on_gpus(rank: int) -> None:
     loss = 10 * fn.shift(on_gpu) + fn.all_reduce(on_cpu)
     ring.join(loss if rank else loss + received).backward()
     exact([on_gpu.grad, on_cpu.grad], [torch.tensor(11.0), torch.tensor(2.0)])
+
+
+def test_extra_call_before_the_backward_of_a_function_is_named() -> None:
+    def program(adapter: Any) -> None:
+        exchange = Exchange(Ring, adapter)
+        exchange.mark_step(1)
+        loss = F.all_gather(torch.ones(1, requires_grad=True)).sum()
+        if exchange.rank == 0:
+            exchange.all_reduce(loss.detach())
+        loss.backward()
+
+    with pytest.raises(ExchangeMismatch, match="If only some ranks make the call of rank 0"):
+        simulate(2, program)

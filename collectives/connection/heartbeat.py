@@ -210,15 +210,16 @@ class Heartbeat:
             first_question = min(silent_seconds(), wait.timeout / 4)
             waited = now - wait.since
             if waited > first_question:
-                self._ask(wait, now)
+                # The streams of the others may wait too, so their watchdogs must wake up.
+                for peer in (wait.peer, *self._progress.held_back(wait)):
+                    self._ask(peer, wait, now)
             return self._find_straggler(wait, now)
 
-    def _ask(self, wait: Wait, now: float) -> None:
-        """Send a question to the peer, unless one is open or the last answer is recent."""
-        peer = wait.peer
+    def _ask(self, peer: int | None, wait: Wait, now: float) -> None:
+        """Send a question to a peer, unless one is open or the last answer is recent."""
         if peer is None or peer in self._open_questions:
             return
-        answer = self._answer_about(wait)
+        answer = self._answer_of(peer, wait)
         waited = now - wait.since
         interval = max(_MIN_QUESTION_INTERVAL, poll_interval(waited))
         if answer is not None and now < answer.asked + interval:
@@ -281,12 +282,10 @@ class Heartbeat:
                 return Straggler("held up", self._rank, text, is_lost=found.is_lost)
         return None
 
-    def _answer_about(self, wait: Wait) -> _Answer | None:
-        """Return the peer's latest answer, unless it is about an earlier wait."""
-        if wait.peer not in self._answers:
-            return None
-        answer = self._answers[wait.peer]
-        if answer.asked < wait.since:
+    def _answer_of(self, peer: int, wait: Wait) -> _Answer | None:
+        """Return a peer's latest answer, unless it is about an earlier wait."""
+        answer = self._answers.get(peer)
+        if answer is None or answer.asked < wait.since:
             return None
         return answer
 
@@ -322,7 +321,7 @@ class Heartbeat:
         if silence > allowed_silence:
             return self._describe_silence(wait, published, silence)
 
-        answer = self._answer_about(wait)
+        answer = self._answer_of(peer, wait)
         if answer is None:
             return None
         return answer.straggler
@@ -391,7 +390,7 @@ class Heartbeat:
             now = time.monotonic()
             with self._lock:
                 self._receive_heartbeats(wait, now)
-                self._ask(wait, now)
+                self._ask(peer, wait, now)
                 straggler = self._find_straggler(wait, now)
                 asked = self._open_questions.get(peer)
             if straggler is not None:

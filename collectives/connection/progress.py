@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _MAX_TEXT_LENGTH = 300
 _MAX_CLOSED = 64
+_MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
 
 
 class Cause(NamedTuple):
@@ -198,6 +199,16 @@ class Progress:
         """Record why this rank will post no more exchanges. The first reason is kept."""
         if not self.exit_reason:
             self.exit_reason = ExitReason(reason[:_MAX_TEXT_LENGTH], self.count, is_error)
+
+    def held_back(self, wait: Wait) -> dict[int, int]:
+        """Return the sequence numbers of a few peers whose streams may wait for this wait to end.
+
+        A rank posts its payloads only after it has all envelopes, but each peer may already have.
+        """
+        if not self.has_streams or wait.peer is None or wait.payload:
+            return {}
+        sequence_numbers = list(wait.label.sequence_numbers.items())
+        return dict(sequence_numbers[:_MAX_HELD_BACK])
 
     def calls_since_exchange(self) -> QuietCalls:
         """Return the counter that belongs to the time between the latest exchange and the next."""

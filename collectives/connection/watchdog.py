@@ -59,7 +59,6 @@ _log = logging.getLogger("collectives")
 
 _READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
 _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
-_MAX_HELD_BACK = 8  # The most peers that a stalled rank tells of payloads that it holds back.
 _MAX_HOLDERS = 8  # The most ranks that are remembered to hold back payloads from one rank.
 _MAX_LISTED = 8  # The most ranks of a cycle whose exchanges an error shows.
 
@@ -152,7 +151,7 @@ class Watchdog:
     # ---- called by other threads -----------------------------------------------------------------
 
     def note_question(self) -> None:
-        """Take part in proofs from now on, because a peer has stalled in a wait for this rank."""
+        """Take part in proofs from now on, because a peer has stalled."""
         self._is_awaited = True
 
     def share(self, cause: Cause) -> Cause:
@@ -266,14 +265,12 @@ class Watchdog:
         """
         if wait is None or wait.peer is None:
             return self._add_stream_wait(status)
-        if not wait.payload:
-            self._announce_held_payloads(wait)
+        self._announce_held_payloads(wait)
         return status
 
     def _announce_held_payloads(self, wait: Wait) -> None:
         """Tell the peers of this exchange that its payloads have not been posted."""
-        sequence_numbers = list(wait.label.sequence_numbers.items())
-        for peer, number in sequence_numbers[:_MAX_HELD_BACK]:
+        for peer, number in self._progress.held_back(wait).items():
             # Several stalled ranks may write this key. Keep their entries, because only the key's
             # owner knows which of them its stream waits for. If a concurrent update drops an entry,
             # the next poll writes it again.

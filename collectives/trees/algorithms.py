@@ -1,8 +1,9 @@
 """Builds the collectives from exchanges, for the tensors of a call that are on one device.
 
-On an accelerator, a collective with equal shapes calls the backend's native collective, and any
-other is a single direct exchange. Through the host, small inputs take a direct exchange, and large
-ones a ring of n - 1 exchanges. A small sum over many ranks takes about log n exchanges of pairs.
+On an accelerator, a collective with equal shapes calls the backend's native collective, if there is
+a differentiable one. Any other is a direct exchange. Through the host, small inputs take a direct
+exchange, and large ones a ring of n - 1 exchanges. A small sum over many ranks takes about log n
+exchanges of pairs.
 
 Participants are addressed by their position in the group. The names below follow one convention.
 If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::

@@ -20,7 +20,7 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
-from collectives.transport import device
+from collectives.transport import device, host
 from tests.support import accelerator
 
 
@@ -44,6 +44,24 @@ def check_default_group_works() -> None:
     total = torch.ones(1, device=accelerator.device())
     dist.all_reduce(total)
     assert total.item() == dist.get_world_size()
+
+
+@accelerator.ranks(3)
+def test_cycle_through_a_stream_of_a_rank_that_is_not_connected(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 1 holds back the payload of rank 0, for which rank 2 waits without a connection."""
+    monkeypatch.setenv("COLLECTIVES_STALL", "0.3")
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
+    exchange = Exchange(Ring, RawDDPAdapter(), timeout=30)
+    pairs = [(1, 0), (2, 1)]
+    exchange.permute(data(), pairs).sum().item()
+    if rank == 0:
+        exchange.permute(data(), pairs).sum().item()
+    else:
+        with pytest.raises(ExchangeMismatch, match="are waiting for each other"):
+            exchange.permute(data(), pairs if rank == 1 else [(0, 2)])
+    dist.barrier()
 
 
 def skip_backward(a: Exchange, _: Exchange, deviate: bool) -> None:

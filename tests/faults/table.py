@@ -211,6 +211,8 @@ MISMATCHES = (
 
 # ---- Loss of a rank or of the store --------------------------------------------------------------
 
+ASKED = 5 * STALL  # A rank that is not waiting notices a stall only when a heartbeat asks it.
+
 
 def peer_lost(*mentions: str, latency: float = STALL + 1) -> Expected:
     return Expected((errors.PeerLost,), latency, mentions)
@@ -357,12 +359,12 @@ LOSSES = (
     Fault("abort", loop(chain(lambda worker: worker.exchange.abort("the disk is full"), idle)),
           peer_lost("rank 2", "the disk is full"), EXCEPT_2),
     Fault("early close", loop(chain(lambda worker: worker.exchange.close(), idle)),
-          peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
+          peer_lost("rank 2", "after 4 exchanges", latency=ASKED + 1), EXCEPT_2),
     # When rank 3 wakes up, rank 0 has exited and taken the store with it.
     Fault("early close while a neighbor is suspended",
           loop(chain(sleep(1.0), suspend(3, 2.5), sleep(0.1),
                      lambda worker: worker.exchange.close(), idle)),
-          peer_lost("rank 2", "after 4 exchanges"), EXCEPT_2),
+          peer_lost("rank 2", "after 4 exchanges", latency=ASKED + 1), EXCEPT_2),
     Fault("SIGKILL at startup", at_startup(die), peer_lost("rank 2", latency=3), EXCEPT_2,
           not_applicable={ACCELERATOR: "No gloo connection exists yet, so the peers time out."}),
     Fault("SIGKILL of the store's host at startup", at_startup(die, rank=0),
