@@ -755,10 +755,10 @@ def test_beside_an_exchange_on_gpus(rank: int) -> None:
 
 
 def test_extra_call_before_the_backward_of_a_function_is_named() -> None:
-    def program(adapter: Any) -> None:
+    def program(adapter: SimulatedAdapter) -> None:
         exchange = Exchange(Ring, adapter)
         exchange.mark_step(1)
-        loss = F.all_gather(torch.ones(1, requires_grad=True)).sum()
+        loss = fn.all_gather(torch.ones(1, requires_grad=True)).sum()
         if exchange.rank == 0:
             exchange.all_reduce(loss.detach())
         loss.backward()

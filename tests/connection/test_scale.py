@@ -232,4 +232,5 @@ def test_late_rank_in_real_processes(rank: int, monkeypatch: pytest.MonkeyPatch)
     for step in range(70):
         time.sleep(1.0 if step == 69 and rank == 0 else 0)
         exchange.all_gather(torch.ones(8))
-    assert 0 < store.bytes < 20_000
+    assert store.bytes < 20_000
+    assert store.bytes > 0 or rank == 0  # The late rank joins in only once a peer has asked it.
