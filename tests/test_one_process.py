@@ -47,6 +47,8 @@ pytestmark = [
 legacy_exporter = pytest.mark.filterwarnings(
     "ignore::torch.jit.TracerWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"
 )
+HAS_TORCHSCRIPT = hasattr(torch.jit, "trace")  # torch 2.16 has removed it.
+needs_torchscript = pytest.mark.skipif(not HAS_TORCHSCRIPT, reason="torch has no TorchScript")
 
 
 class Apply(nn.Module):
@@ -134,6 +136,7 @@ def test_export_has_only_operators_of_torch_and_any_length(name: str, grad: bool
 
 
 @legacy_exporter
+@needs_torchscript
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_trace_holds_for_other_values_and_lengths(name: str) -> None:
     model = Apply(lambda e, x: OPERATIONS[name].call(e, weight * x))
@@ -201,8 +204,9 @@ def test_export_between_ranks_is_refused_until_the_group_is_gone(
         model(X)
     with pytest.raises(ArgumentError, match="destroy_process_group"):
         torch.export.export(model, (X,))
-    with pytest.raises(ArgumentError, match="destroy_process_group"):
-        torch.jit.trace(Apply(lambda e, x: e.shift(x)), X)
+    if HAS_TORCHSCRIPT:
+        with pytest.raises(ArgumentError, match="destroy_process_group"):
+            torch.jit.trace(Apply(lambda e, x: e.shift(x)), X)
     dist.barrier()
     dist.destroy_process_group()
     torch.testing.assert_close(torch.export.export(model, (X,)).module()(X), model.expected(X))
@@ -342,6 +346,7 @@ def test_adapter_of_a_subgroup_is_one_rank_after_its_job() -> None:
 
 
 @legacy_exporter
+@needs_torchscript
 @pytest.mark.parametrize("loss", [ClipLoss, SigLipLoss])
 def test_torchscript_ignores_a_loss_that_forward_does_not_call(loss: Any) -> None:
     class Encoder(pl.LightningModule):

@@ -36,7 +36,8 @@ def shift(way: str, x: torch.Tensor, group: Any = None) -> torch.Tensor:
 def test_wait_ends_at_the_timeout_of_the_group(rank: int, way: str) -> None:
     group = dist.new_group(timeout=TWO_HOURS)
     shift(way, torch.ones(1), group)
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1), group)
+    set_timeout = getattr(dist, "set_timeout", None) or dist.distributed_c10d._set_pg_timeout
+    set_timeout(timedelta(seconds=1), group)
     if rank == 0:
         with pytest.raises(ExchangeTimeout, match=r"(?s)rank 1 within 1 s.*DDPStrategy\(timeout="):
             shift(way, torch.ones(1), group)

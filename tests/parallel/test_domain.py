@@ -119,9 +119,12 @@ def test_export_and_trace_in_one_process(is_bound_again: bool) -> None:
         model.forward = MethodType(model.forward.__func__, model)
     zeros = torch.zeros_like(EXAMPLE)
     exported = torch.export.export(model, (zeros,)).module()
-    traced = torch.jit.trace(model, zeros)
-    torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
-    for run in (model, exported, traced):
+    runs = [model, exported]
+    if hasattr(torch.jit, "trace"):  # torch 2.16 has removed it.
+        traced = torch.jit.trace(model, zeros)
+        torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
+        runs.append(traced)
+    for run in runs:
         torch.testing.assert_close(run(EXAMPLE), original(EXAMPLE))
 
 
