@@ -86,7 +86,9 @@ class DeviceTransport:
         ranks_digest = sha256(repr(ranks).encode()).hexdigest()[:16]
         name = f"torch-collectives-{self._run}-{ranks_digest}"
         parent = _dereference(self._parent)
-        group = new_private_group(parent, self._backend, self._store, name, self._timeout, ranks)
+        group = new_private_group(
+            parent, self._backend, self._store, name, self._timeout, ranks, self._device
+        )
         self._groups[ranks] = weakref.ref(group)
         # The first operation on an NCCL group must involve all of its ranks.
         with errors_of_private_group():

@@ -373,6 +373,7 @@ def new_private_group(
     name: str,
     timeout: timedelta,
     ranks: Sequence[int] = (),
+    device: torch.device | None = None,
 ) -> dist.ProcessGroup:
     """Create a second group of the ranks of ``parent``, without the help of any other rank.
 
@@ -389,6 +390,7 @@ def new_private_group(
         name: A name that is the same on these ranks, and that no other group has.
         timeout: The timeout of the new group.
         ranks: Some ranks of ``parent``, if it already has a private group of all of them.
+        device: The accelerator of this rank, which torch 2.16 would otherwise guess from the rank.
     """
     c10d: Any = dist.distributed_c10d
     tables = c10d._world
@@ -408,7 +410,7 @@ def new_private_group(
             store,
             name,
             timeout=timeout,
-            device_id=parent.bound_device_id,  # Otherwise, torch 2.16 guesses it from the rank.
+            device_id=device,
             group_desc="torch-collectives",
         )[0]
 
