@@ -33,7 +33,7 @@ GROWING: dict[str, Call] = {
     "all_reduce": lambda e, x: e.all_reduce(x),
     "reduce_scatter": lambda e, x: e.reduce_scatter(x),
     "all_to_all": lambda e, x: e.all_to_all(x, shapes="same"),
-    "broadcast": lambda e, x: e.broadcast(x, 0),
+    "broadcast": lambda e, x: e.broadcast(x, 0, shapes="same"),
 }
 
 
@@ -68,7 +68,8 @@ def report() -> str:
             sizes, flat = list(counts[operations[0]]), operations[0] in FLAT
             ax.plot(sizes, values, "o-", color=BLUE if flat else ORANGE, markersize=3)
             text, end = fill(", ".join(operations), 50 if flat else 25), (sizes[-1], values[-1])
-            label = ax.annotate(text, end, (0, 3 if flat else -3), textcoords="offset points")
+            offset = (0, 3) if flat else (4, -3 if "\n" in text else 5)
+            label = ax.annotate(text, end, offset, textcoords="offset points")
             label.set(ha="right" if flat else "left", va="bottom" if flat else "top", size=9)
         ax.set_xscale("log", base=2)
         ax.set_yscale("log", base=2)
