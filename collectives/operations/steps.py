@@ -179,13 +179,10 @@ class _EvenSteps:
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = iter(self.__wrapped__)
+        step = self._exchange.endpoint.communicator.step
         if self._num_steps == _UNSIZED or self._inexact:
-            return self._track_steps(self._iterate_unsized(batches))
-        return self._track_steps(self._iterate_sized(batches, self._num_steps))
-
-    def _track_steps(self, batches: Iterator[Any]) -> Iterator[Any]:
-        # The Exchange binds at the first batch, and not when the iterator is created.
-        yield from self._exchange.endpoint.communicator.step.iterate(batches)
+            return step.iterate(self._iterate_unsized(batches))
+        return step.iterate(self._iterate_sized(batches, self._num_steps))
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)
