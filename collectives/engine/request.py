@@ -378,9 +378,8 @@ class Request:
         raise lost_gradient(debtor=here, creditor=there)
 
     def _send_envelope(self, peer: int, bits: int) -> None:
-        communicator = self._communicator
         label = self.label
-        progress = communicator.progress
+        progress = self._progress
         outgoing, incoming = self._call.peers[peer]
         self._sent_bits[peer] = bits
         sequence_number = progress.last_sent.get(peer, 0) + 1
@@ -410,7 +409,7 @@ class Request:
             waited_by_peer[global_ranks[peer]] += time.monotonic() - since
 
         # The watchdog needs these numbers to prove that a wait can never end.
-        progress = self._communicator.progress
+        progress = self._progress
         progress.wait = None
         progress.last_matched.update(self.label.sequence_numbers)
         if not self._call.is_backward:
