@@ -3,11 +3,11 @@
 1. The core and ``parallel`` use private PyTorch API only in their ``torch_internals.py``.
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
    except for the test hosts and the CUDA emulator.
-3. Only ``collectives/utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
+3. Only ``collectives/_utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 4. Adapters import only the names of the documented interface, even for type checking, and use no
    private member of the library's objects.
 5. So does ``parallel``, which is an extension. It also reads no endpoint and no communicator.
-6. Only ``adapters/hf_trainer.py`` imports ``parallel``, even for type checking.
+6. Only ``collectives/parallel/hf_trainer.py`` imports ``parallel``, even for type checking.
 7. Only their own classes assign to a communicator, its connection and the state of its step.
 """
 
@@ -20,14 +20,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PARALLEL = Path("collectives/parallel")
-TORCH_INTERNALS = Path("collectives/utils/torch_internals.py")
+TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
-REPORTING = Path("collectives/utils/reporting.py")
+REPORTING = Path("collectives/_utils/reporting.py")
 EMULATORS = (["tests", "support", "hosts"], ["tests", "support", "cuda_emulator"])
 ADAPTER_INTERFACE = ("collectives", "collectives.errors", "collectives.integration")
 EXTENSION_INTERFACE = (
     *ADAPTER_INTERFACE,
-    "collectives.extension",
+    "collectives.parallel._core",
     "collectives.functional",
     "collectives.nn",
     "collectives.topology",
@@ -36,7 +36,7 @@ EXTENSION_INTERFACE = (
 CORE_STATE = ("endpoint", "communicator")
 # Importing this module loads all of collectives.parallel, which only one adapter needs.
 PARALLEL_INTERFACE = "collectives.parallel.integration"
-HF_TRAINER_ADAPTER = Path("adapters/hf_trainer.py")
+HF_TRAINER_ADAPTER = Path("collectives/parallel/hf_trainer.py")
 # The rank in an f-string whose replacement fields are written as {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
@@ -153,7 +153,7 @@ def extension_violations(path: Path, library: dict[Path, ast.Module]) -> Iterato
     yield from undocumented_imports(path, library, EXTENSION_INTERFACE)
     for node, _, name in attributes(library[path]):
         if name in CORE_STATE:
-            yield f"{path}:{node.lineno}: {name} is internal; use collectives.extension instead"
+            yield f"{path}:{node.lineno}: {name} is internal; use collectives.parallel._core instead"
 
 
 def core_violations(path: Path, tree: ast.Module) -> Iterator[str]:

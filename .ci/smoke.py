@@ -8,14 +8,14 @@ import tempfile
 import zipfile
 from pathlib import Path
 
+import collectives.adapters.raw_ddp
 import torch
 
 import adapters.fabric
-import adapters.hf_trainer
 import adapters.lightning
 import adapters.raw_ddp
 import collectives
-import collectives.adapters.raw_ddp
+import collectives.parallel.hf_trainer
 
 FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning"}
 

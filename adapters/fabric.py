@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from collectives._runtime.bind import GroupChoice, find_context
+from collectives._utils.classes import has_attributes
 from collectives.errors import ArgumentError, ContextError
-from collectives.integration import GroupChoice, find_context
 
-from .duck_typing import check_lightning_version, has_attributes
-from .lightning_state import read_context
-from .lightning_strategy import extend_fabric
+from ._lightning.state import check_lightning_version, read_context
+from ._lightning.strategy import extend_fabric
 
 if TYPE_CHECKING:
     from collections.abc import Callable

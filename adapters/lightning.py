@@ -4,16 +4,16 @@ It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports ne
 
 An Exchange calls the methods of :class:`LightningAdapter` (see :class:`~collectives.Adapter`):
 ``context`` and ``attach`` when it is first used, and ``step`` in every exchange. The other
-direction, in which the Trainer's events reach the Exchange, starts in ``lightning_callback.py``::
+direction, in which the Trainer's events reach the Exchange, starts in ``_lightning/callback.py``::
 
-    lightning_callback     the callback that joins the loss, and drives the next four modules
-    lightning_safeguards   keeps fit from hanging when the ranks differ
-    lightning_batches      compares the ranks' numbers of batches
-    lightning_signals      defers SIGTERM and SLURM's requeue signal to the end of a batch
-    lightning_figures      logs the traffic
-    lightning_strategy     wraps, clips and saves a model with rank-local parts
-    lightning_state        reads the ranks and the data loaders of a Trainer
-    lightning_internals    has all private names of Lightning, and the feature that needs each
+    _lightning/callback     the callback that joins the loss, and drives the next four modules
+    _lightning/safeguards   keeps fit from hanging when the ranks differ
+    _lightning/batches      compares the ranks' numbers of batches
+    _lightning/signals      defers SIGTERM and SLURM's requeue signal to the end of a batch
+    _lightning/traffic      logs the traffic
+    _lightning/strategy     wraps, clips and saves a model with rank-local parts
+    _lightning/state        reads the ranks and the data loaders of a Trainer
+    _lightning/internals    has all private names of Lightning, and the feature that needs each
 """
 
 from __future__ import annotations
@@ -25,26 +25,23 @@ from weakref import WeakSet, ref
 from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from collectives._runtime.bind import GroupChoice, find_context
+from collectives._training.overrides import override
+from collectives._training.parts.local_parts import find_parts
+from collectives._training.tracker import start_run
+from collectives._utils.classes import has_attributes, is_instance
 from collectives.errors import ArgumentError, ContextError
-from collectives.integration import (
-    GroupChoice,
-    find_context,
-    find_parts,
-    is_instance,
-    override,
-    start_run,
-)
 
-from . import lightning_internals as internals
-from .duck_typing import check_lightning_version, has_attributes
-from .lightning_callback import (
-    configure_callbacks,
-    connect,
-    find_trainer,
-    install_callback,
+from ._lightning import internals
+from ._lightning.callback import configure_callbacks, connect, find_trainer, install_callback
+from ._lightning.state import (
+    check_lightning_version,
+    count_evaluation_batches,
+    is_running,
+    read_context,
+    running_loaders,
 )
-from .lightning_state import count_evaluation_batches, is_running, read_context, running_loaders
-from .lightning_strategy import extend_trainer
+from ._lightning.strategy import extend_trainer
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,15 +13,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import distributed as dist
 
+from collectives._runtime.bind import GroupChoice, check_not_in_dataloader_worker, find_context
+from collectives._training.job import Job, leave_groups
+from collectives._utils.classes import is_instance
 from collectives.errors import ArgumentError, ContextError
-from collectives.integration import (
-    GroupChoice,
-    Job,
-    check_not_in_dataloader_worker,
-    find_context,
-    is_instance,
-    leave_groups,
-)
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,9 +18,9 @@ import torch
 from datasets import Dataset
 from trl import SFTConfig, SFTTrainer
 
-from adapters.hf_trainer import HFTrainerAdapter
 from collectives import Exchange, Mesh
 from collectives.parallel import context_parallel
+from collectives.parallel.hf_trainer import HFTrainerAdapter
 
 
 def main() -> None:

@@ -7,7 +7,7 @@
 The model learns with flow matching to restore a clip of a rolling ball from a coarse copy. The
 clips are so small that it works on their pixels, without a VAE, and nothing is downloaded. Rank 0
 then repeats the training and the generation in one process, compares the results, and saves the
-frames to video.png. docs/howto/diffusion.md shows a whole pipeline with a VAE.
+frames to video.png. docs/parallel/diffusion.md shows a whole pipeline with a VAE.
 """
 
 from __future__ import annotations

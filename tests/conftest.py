@@ -19,8 +19,8 @@ import torch.distributed.checkpoint.state_dict
 from hypothesis import settings
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
-from collectives import transport
-from collectives.runtime import bind
+from collectives._protocol import transport
+from collectives._runtime import bind
 
 pytest_plugins = [
     "tests.support.plugin",

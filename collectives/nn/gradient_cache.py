@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
+from .._utils.capture import is_capturing
+from .._utils.compiler import disable_compile
+from .._utils.torch_internals import pytree
 from ..errors import ArgumentError
-from ..utils.capture import is_capturing
-from ..utils.compiler import disable_compile
-from ..utils.torch_internals import pytree
-from .gradient_cache_checks import EncoderWatch, cache_error, reporting_modules_to
+from ._gradient_cache_checks import EncoderWatch, cache_error, reporting_modules_to
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ..protocol.plan import Plan, Transfer, find_group
-from ..trees.send import send_trees
-from ..utils.precision import upcast, with_dtypes
-from ..utils.values import format_arguments
+from .._operations.pytrees.send import send_trees
+from .._protocol.plan import Plan, Transfer, find_group
+from .._utils.precision import upcast, with_dtypes
+from .._utils.values import format_arguments
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from .._protocol.plan import Axis
     from ..exchange import Exchange
-    from ..protocol.plan import Axis
 
 
 def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis = None) -> Tensor:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
+from .._utils.classes import is_instance
 from ..errors import ArgumentError
-from ..utils.classes import is_instance
 
 if TYPE_CHECKING:
     from torch import Tensor

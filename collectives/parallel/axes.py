@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from ..extension import binding_of
+from ._core import binding_of
 
 if TYPE_CHECKING:
     from .. import Exchange

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from ..extension import rank_error
+from ._core import rank_error
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

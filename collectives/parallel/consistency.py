@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from ..errors import ExchangeError, ExchangeMismatch
-from ..extension import checksum, gather_integers, group_along, leaves, rank_error
+from ._core import checksum, gather_integers, group_along, leaves, rank_error
 from .axes import spans_subgroup
 from .capture import captured_generator
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..extension import disable_compile, rank_error
+from ._core import disable_compile, rank_error
 from .axes import as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
-from ..extension import binding_of, disable_compile, inline_or_skip
+from ._core import binding_of, disable_compile, inline_or_skip
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle

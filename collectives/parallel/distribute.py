@@ -16,7 +16,7 @@ from torch.utils.data import (
 )
 
 from ..errors import ArgumentError, ExchangeMismatch
-from ..extension import (
+from ._core import (
     binding_of,
     disable_compile,
     gather_integers,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from .. import Exchange
-    from ..extension import Group
+    from ._core import Group
     from .axes import Dims
 
 Reduction = Literal["mean", "sum"]

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..extension import binding_of, check_capturable, disable_compile, is_capturing, rank_error
+from ._core import binding_of, check_capturable, disable_compile, is_capturing, rank_error
 from .capture import outside_of_capture
 from .consistency import (
     check_fsdp_mesh,

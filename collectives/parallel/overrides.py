@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from ..errors import ArgumentError
-from ..extension import disable_compile, inline_or_skip
+from ._core import disable_compile, inline_or_skip
 from .arguments import CallArguments, Parameters
 
 # This attribute of a module is pickled and deep-copied with it.

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..extension import Group, RankAndSize, group_along, is_capturing, rank_error
+from ._core import Group, RankAndSize, group_along, is_capturing, rank_error
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,

@@ -4,7 +4,7 @@
 Neither needs a test framework.
 """
 
-from ..transport.simulator import Traffic
+from ._world import Traffic
 from .adjoint import check_adjoint
 from .simulate import SimulatedAdapter, Simulation, simulate
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from ..protocol.messages import differentiable
-from ..trees.flatten import flatten, unflatten
-from ..utils.reporting import at_rank, rank_error
+from .._operations.pytrees.flatten import flatten, unflatten
+from .._protocol.messages import differentiable
+from .._utils.reporting import at_rank, rank_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
+from .._runtime.context import Context, simulated_rank
 from ..errors import ArgumentError
-from ..runtime.context import Context, simulated_rank
-from ..transport.simulator import SimulatedTransport, Traffic, World
+from ._world import SimulatedTransport, Traffic, World
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack

@@ -12,8 +12,7 @@ rank + 1, and a positive offset along an axis increases the coordinate.
     Shift(source=3, destination=5)
 """
 
-from .base import Topology
-from .graph import Graph
+from .graph import Graph, Topology
 from .mesh import Cartesian, Mesh, Ring, Shift
 from .schedule import Schedule
 

@@ -23,8 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, SupportsIndex
 
 from ..errors import TopologyError
-from .base import Topology, check_int, check_sequence
-from .graph import make_graph
+from .graph import Topology, check_int, check_sequence, make_graph
 
 if TYPE_CHECKING:
     from .graph import Graph

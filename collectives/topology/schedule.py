@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING, NoReturn, SupportsIndex
 import numpy as np
 
 from ..errors import TopologyError
-from .base import Topology, check_int, check_sequence
-from .graph import Graph, make_graph, powers_of_two, shifted_edges
+from .graph import (
+    Graph,
+    Topology,
+    check_int,
+    check_sequence,
+    make_graph,
+    powers_of_two,
+    shifted_edges,
+)
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

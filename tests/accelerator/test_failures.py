@@ -19,8 +19,8 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives._network.transports import device, host
 from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
-from collectives.transport import device, host
 from tests.support import accelerator
 
 

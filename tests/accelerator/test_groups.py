@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives.utils.torch_internals import process_groups
+from collectives._utils.torch_internals import process_groups
 from tests.support import accelerator
 
 

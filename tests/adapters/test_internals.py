@@ -18,7 +18,7 @@ import torch
 from lightning.pytorch.loggers.logger import DummyLogger
 from torch import nn
 
-from adapters import lightning_internals as internals
+from adapters._lightning import internals
 from adapters.fabric import FabricAdapter
 from collectives import Exchange, Ring, rank_local
 from tests.support.lightnings import make_runtime
@@ -34,7 +34,7 @@ from tests.support.parts import (
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
-ADAPTERS = Path(internals.__file__).parent
+ADAPTERS = Path(internals.__file__).parents[1]
 FEATURES = [x for x in vars(internals).values() if isinstance(x, internals.Feature)]
 TRAINER_FEATURES = [x for x in FEATURES if x is not internals.FABRIC_CHECKPOINTS]
 NAMES = sorted({name for x in TRAINER_FEATURES for name in x.names + x.package_names})
@@ -48,7 +48,7 @@ def hidden(root: object, path: str) -> Iterator[None]:
     look_up: Any = type(owner).__getattribute__
 
     def get(self: object, attribute: str) -> Any:
-        if attribute == name and Path(sys._getframe(1).f_code.co_filename).parent == ADAPTERS:
+        if attribute == name and Path(sys._getframe(1).f_code.co_filename).is_relative_to(ADAPTERS):
             raise AttributeError(name)
         return look_up(self, attribute)
 
@@ -119,8 +119,8 @@ def test_private_names_are_in_one_module_and_belong_to_a_feature() -> None:
     """A name that is read with a default needs neither."""
     paths = [*NAMES, *internals.FABRIC_CHECKPOINTS.names]
     declared = {name for path in paths for name in path.split(".")}
-    for file in ADAPTERS.glob("*.py"):
+    for file in ADAPTERS.rglob("*.py"):
         lines = [x for x in file.read_text().splitlines() if "# private Lightning API" in x]
         names = set(re.findall(r"(?<!self)\.(_[a-z]\w+)", "\n".join(lines)))
-        allowed = declared if file.name == "lightning_internals.py" else set()
+        allowed = declared if file.name == "internals.py" else set()
         assert names <= allowed, file.name

@@ -18,13 +18,13 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     TCPStore,
 )
 
-from collectives.connection.store import StoreHealth, read_key
+from collectives._network.store_health import StoreHealth, read_key
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """
 import contextlib, datetime, functools, sys
 import torch.distributed as dist
-from collectives.utils.timeouts import CallTimeoutError, call_with_timeout
+from collectives._runtime.timeouts import CallTimeoutError, call_with_timeout
 
 store = dist.HashStore()
 for number in range(200):

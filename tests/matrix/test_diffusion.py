@@ -1,6 +1,6 @@
 """Unmodified models and pipelines of diffusers train and generate as they do in one process.
 
-The LightningModule under test is the one in docs/howto/diffusion.md.
+The LightningModule under test is the one in docs/parallel/diffusion.md.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ EPOCHS = 2
 
 def guide_module(transformer: nn.Module, videos: object, *, replicas: int, shards: int) -> Any:
     """Return the guide's module. SGD replaces AdamW, which would hide a gradient's scale."""
-    _language, code = blocks("docs/howto/diffusion.md")[0]
+    _language, code = blocks("docs/parallel/diffusion.md")[0]
     names: dict[str, Any] = {"__name__": "guide"}
     exec(code, names)
     mesh = Mesh((replicas, shards), axes=("data", "context"), periodic=True)

@@ -22,14 +22,15 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
+from collectives._utils.torch_internals import sdpa_operators
 from collectives.errors import ArgumentError, KernelWarning
-from collectives.nn import attention_kernels, ring_attention, zigzag
-from collectives.nn.attention_calls import plan_calls
-from collectives.nn.attention_kernels import select_kernel
-from collectives.nn.attention_tiles import MaskPattern, Tile, find_documents, plan_tiles
+from collectives.nn import _attention_kernels as attention_kernels
+from collectives.nn import _self_check as self_check
+from collectives.nn import ring_attention, zigzag
+from collectives.nn._attention_calls import plan_calls
+from collectives.nn._attention_kernels import select_kernel
+from collectives.nn._attention_tiles import MaskPattern, Tile, find_documents, plan_tiles
 from collectives.testing import simulate
-from collectives.utils import self_check
-from collectives.utils.torch_internals import sdpa_operators
 from tests.support import accelerator
 from tests.support.live_memory import LiveMemory
 

@@ -31,9 +31,9 @@ from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives._utils.torch_internals import inside_checkpoint, set_ignored_by_ddp
 from collectives.errors import ArgumentError
 from collectives.nn import ClipLoss, gradient_cache
-from collectives.utils.torch_internals import inside_checkpoint, set_ignored_by_ddp
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment
 from tests.support.live_memory import LiveMemory

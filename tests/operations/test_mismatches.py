@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from collectives import Adapter, Exchange, Ring, Schedule
+from collectives._utils.torch_internals import pytree
 from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, ring_attention
 from collectives.parallel import domain_parallel, shard
 from collectives.testing import simulate
-from collectives.utils.torch_internals import pytree
 from tests.support.operations import OPERATIONS, example
 
 X = torch.ones(1, 1, 6, 6)

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from collectives import Adapter, Exchange, Graph, Mesh, Received, Ring, Schedule
+from collectives._operations import neighborhood
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
-from collectives.operations import neighborhood
 from collectives.testing import Simulation, check_adjoint, simulate
 from collectives.topology import Cartesian, Topology
 from tests.support.graphs import hypercube, star

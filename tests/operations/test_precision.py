@@ -11,10 +11,10 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
+from collectives._operations.algorithms import MAX_DIRECT_BYTES
+from collectives._operations.halo import Mode
 from collectives.nn import scan_states
-from collectives.operations.halo import Mode
 from collectives.testing import simulate
-from collectives.trees.algorithms import MAX_DIRECT_BYTES
 from tests.support import accelerator
 from tests.support.operations import OPERATIONS, Operation
 

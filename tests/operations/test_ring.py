@@ -16,8 +16,8 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives.engine import request
-from collectives.engine.request import Request
+from collectives._engine import request
+from collectives._engine.request import Request
 from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
 from collectives.testing import simulate
 

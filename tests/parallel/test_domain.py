@@ -68,7 +68,7 @@ def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
     check_model(UNet(ndim).double(), x.double(), shape)
 
 
-# docs/howto/fields.md lists these architectures.
+# docs/parallel/fields.md lists these architectures.
 TIMM_MODELS = [
     "resnet18",
     "resnet26d",

@@ -13,7 +13,7 @@ from collectives.parallel import from_local, to_local
 from collectives.parallel.sequence import SequenceConversion, split_tokens
 from collectives.parallel.sharded.layout import Split
 from collectives.testing import simulate
-from collectives.topology.group import group_along
+from collectives.topology._group import group_along
 
 
 def test_the_example_of_the_docstring() -> None:

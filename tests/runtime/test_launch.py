@@ -7,9 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from collectives.errors import ContextError
-from collectives.runtime import device
-from collectives.runtime.launch import (
+from collectives._runtime import device
+from collectives._runtime.launch import (
     Launch,
     address_of,
     find_launch,
@@ -17,6 +16,7 @@ from collectives.runtime.launch import (
     local_and_node_rank,
     unfinished_launch,
 )
+from collectives.errors import ContextError
 
 
 def env(text: str) -> dict[str, str]:

@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 
-from collectives.runtime import store
-from collectives.runtime.launch import Launch
+from collectives._runtime import store
+from collectives._runtime.launch import Launch
 
 
 def test_a_single_process_needs_no_hash_store(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collectives.protocol.description import Description, Label, Moment, Tensors
+from collectives._protocol.description import Description, Label, Moment, Tensors
 
 
 def long_label(text: str) -> Label:

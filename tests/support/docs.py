@@ -22,7 +22,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md"))]
 # Only the environment of the `third_party` tests has the libraries that these pages import.
-THIRD_PARTY_PAGES = ["docs/howto/diffusion.md"]
+THIRD_PARTY_PAGES = ["docs/parallel/diffusion.md"]
 FILE_NAME = re.compile(r"# (\w+\.py)\n")
 _BLOCK = re.compile(r"^```(python|console|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")

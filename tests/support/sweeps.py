@@ -26,7 +26,7 @@ from collectives import Adapter, Exchange, Mesh
 from collectives.errors import GatherWarning
 from collectives.parallel import full_tensor, set_gather_debug_mode, shard
 from collectives.testing import simulate
-from collectives.transport.simulator import World
+from collectives.testing._world import World
 
 T = TypeVar("T")
 Observations = dict[str, Any]

@@ -14,10 +14,10 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from collectives import Exchange, Ring
+from collectives._protocol.transport import Message, Work
+from collectives._utils.torch_internals import dispatch_mode_flags
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeMismatch, PeerLost
 from collectives.testing import SimulatedAdapter, Simulation, Traffic, check_adjoint, simulate
-from collectives.transport import Message, Work
-from collectives.utils.torch_internals import dispatch_mode_flags
 
 
 @pytest.fixture(autouse=True)

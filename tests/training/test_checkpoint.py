@@ -34,9 +34,9 @@ from collectives import (
     rank_local,
     read_checkpoint,
 )
+from collectives._training.parts import checkpoint as checkpoints
 from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
-from collectives.training import checkpoint as checkpoints
 from tests.support import accelerator
 from tests.support.lightnings import make_runtime
 from tests.support.parts import (

@@ -15,8 +15,8 @@ from lightning.pytorch import callbacks, strategies
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
 
+from adapters._lightning.strategy import is_plain_ddp
 from adapters.lightning import LightningAdapter
-from adapters.lightning_strategy import is_plain_ddp
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Exchange,

@@ -12,9 +12,9 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
-from collectives.integration import Tracker
+from collectives._training.report import Usage, find_straggler, format_table
+from collectives._training.tracker import Tracker
 from collectives.testing import simulate
-from collectives.training.report import Usage, find_straggler, format_table
 
 Waits = dict[int, dict[str, tuple[float, int | None]]]
 

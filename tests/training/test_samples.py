@@ -37,10 +37,10 @@ from collectives import (
     even_steps,
     gather_samples,
 )
+from collectives._operations.pytrees.metadata import MAX_MESSAGE_BYTES
 from collectives.errors import ArgumentError
 from collectives.parallel import full_tensor, shard
 from collectives.testing import simulate
-from collectives.trees.metadata import MAX_MESSAGE_BYTES
 from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment, GroupRanks
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor, nn
 
-from ...extension import RingSequence, autocast_inputs, rank_error
+from .._core import RingSequence, autocast_inputs, rank_error
 from ..sharded import ShardedTensor
 from ..sharded.layout import Layout, Split, overlay
 from ..sharded.local import assemble, localize

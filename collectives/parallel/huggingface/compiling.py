@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeGuard, TypeVar, cast
 
 import torch
 
-from ...extension import disable_compile, inline_or_skip
+from .._core import disable_compile, inline_or_skip
 from ..torch_internals import active_compiler, call_with_compiler
 from .stock import is_trusted
 

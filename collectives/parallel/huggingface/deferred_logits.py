@@ -23,8 +23,8 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor, nn
 
-from ...extension import disable_compile, rank_error, upcast
 from .. import torch_internals as internals
+from .._core import disable_compile, rank_error, upcast
 from ..sharded import full_tensor, local_map
 
 if TYPE_CHECKING:

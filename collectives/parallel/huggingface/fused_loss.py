@@ -17,8 +17,8 @@ from torch.distributed.fsdp import FSDPModule
 from torch.overrides import TorchFunctionMode
 
 from ...errors import ArgumentError
-from ...extension import RankAndSize, disable_compile, inline_or_skip, rank_error
 from .. import torch_internals as internals
+from .._core import RankAndSize, disable_compile, inline_or_skip, rank_error
 from ..overrides import Override
 from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear

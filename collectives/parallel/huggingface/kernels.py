@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...extension import disable_compile, inline_or_skip
+from .._core import disable_compile, inline_or_skip
 from ..sharded import ShardedTensor, full_tensor, local_map
 from ..sharded.dispatch import Function
 from ..sharded.layout import Split

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...extension import disable_compile, inline_or_skip, rank_error, upcast
 from .. import torch_internals as internals
+from .._core import disable_compile, inline_or_skip, rank_error, upcast
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from ...extension import disable_compile, find_documents, rank_error
+from .._core import disable_compile, find_documents, rank_error
 from ..sharded import full_tensor
 from ..torch_internals import make_wrapper_subclass, pytree, tensor_version
 from .kernels import intercepted

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import GatherWarning
-from ...extension import disable_compile, inline_or_skip, rank_error
+from .._core import disable_compile, inline_or_skip, rank_error
 from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...extension import rank_error
+from .._core import rank_error
 from ..sharded.layout import Layout
 
 if TYPE_CHECKING:

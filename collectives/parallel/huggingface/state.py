@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Literal, cast
 
-from ...extension import disable_compile
+from .._core import disable_compile
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
 from .trl_head import intercept_trl_head

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from ...extension import Group, RankAndSize, find_replicas, group_along, rank_error
+from .._core import Group, RankAndSize, find_replicas, group_along, rank_error
 from ..conversion import find_conversions
 from ..sharded import full_tensor
 from ..torch_internals import pytree

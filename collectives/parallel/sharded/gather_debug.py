@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
 from ...errors import ArgumentError, GatherWarning
-from ...extension import at_rank, find_call_site
+from .._core import at_rank, find_call_site
 from ..torch_internals import Operator
 
 if TYPE_CHECKING:

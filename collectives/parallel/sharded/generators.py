@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ...extension import disable_compile, is_capturing, rank_error
+from .._core import disable_compile, is_capturing, rank_error
 from ..capture import captured_generator
 
 if TYPE_CHECKING:

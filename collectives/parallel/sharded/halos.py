@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from ...extension import disable_compile, send_and_receive
+from .._core import disable_compile, send_and_receive
 from .saving import call_without_saving
 from .transfer import communicating, concatenate_rows, memory_format_of, shape_with_rows
 

@@ -12,7 +12,7 @@ Take 10 rows on 2 ranks, in zigzag order::
 These are three runs. A rank stores its rows in their global order, so rank 0 holds the rows 0, 1,
 2, 8 and 9, at the local indices 0 to 4.
 
->>> from collectives.topology.group import group_along
+>>> from collectives.topology._group import group_along
 >>> group = group_along(Ring(2), rank=0, axes=["ring"])
 >>> split = Split.even(group, 10, zigzag=True)
 >>> split
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from ... import Exchange
-    from ...extension import Group
+    from .._core import Group
 
 Integers = NDArray[np.int64]
 
@@ -216,7 +216,7 @@ def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
         The lengths of the pieces, and for each split the owners of these pieces.
 
     Example:
-        >>> from collectives.topology.group import group_along
+        >>> from collectives.topology._group import group_along
         >>> group = group_along(Ring(2), rank=0, axes=["ring"])
         >>> old, new = Split.consecutive(group, [7, 3]), Split.consecutive(group, [5, 5])
         >>> overlay([old, new])  # Two rows belong to rank 0 in the old split, but 1 in the new.

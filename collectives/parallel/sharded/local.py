@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 from torch import Tensor
 
-from ...extension import disable_compile, rank_error
 from .. import torch_internals as internals
+from .._core import disable_compile, rank_error
 from .dispatch import require
 from .gather_debug import report_gather
 from .layout import Layout

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from ...extension import disable_compile, rank_error
+from .._core import disable_compile, rank_error
 from ..torch_internals import disable_subclass_functions, pytree, tensor_version
 from .dispatch import Function
 from .gather_debug import current_operation
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from ... import Exchange
     from ...errors import CollectivesError
-    from ...extension import Group
+    from .._core import Group
 
 InDims = int | tuple[int | None, ...]
 OutDim = int | Literal["sum"]

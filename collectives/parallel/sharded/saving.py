@@ -11,8 +11,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from ...extension import disable_compile
 from .. import torch_internals as internals
+from .._core import disable_compile
 from .tensor import Geometry, geometry_of
 
 # Returns a saved tensor in the backward pass.

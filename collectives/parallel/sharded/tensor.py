@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...extension import disable_compile, rank_error
 from .. import torch_internals as internals
+from .._core import disable_compile, rank_error
 from .dispatch import Function, NoRuleError, call_function, call_operator
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ...errors import ExchangeError
-from ...extension import binding_of, send_and_receive, upcast, upload
+from .._core import binding_of, send_and_receive, upcast, upload
 from .layout import Integers, Layout, Split, overlay
 
 if TYPE_CHECKING:

@@ -40,7 +40,7 @@ from tests.support.language_models import (
 )
 from tests.support.sharded import gather_debug_mode
 
-HOW_TO = Path(__file__).parents[3] / "docs/context_parallel_details.md"
+HOW_TO = Path(__file__).parents[3] / "docs/parallel/context_parallel_details.md"
 ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
 BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
 

@@ -25,8 +25,6 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from adapters import hf_trainer
-from adapters.hf_trainer import HFTrainerAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError, ExchangeMismatch, TopologyError
@@ -35,10 +33,12 @@ from collectives.parallel import (
     context_parallel,
     domain_parallel,
     full_tensor,
+    hf_trainer,
     remove_parallelism,
     to_local,
 )
 from collectives.parallel.conversion import find_conversions
+from collectives.parallel.hf_trainer import HFTrainerAdapter
 from tests.support import accelerator
 from tests.support.docs import blocks, run_command
 from tests.support.language_models import relative_error, small_model
@@ -884,7 +884,7 @@ def test_smollm2(name: str, rank: int, tmp_path: Path) -> None:
 @pytest.mark.matrix
 @pytest.mark.parametrize("launcher", ["torchrun --standalone", "accelerate"])
 def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
-    code, _ = (code for _, code in blocks("docs/howto/hf_trainer.md"))
+    code, _ = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
     report = "print('replicas', trainer.accelerator.num_processes, 'of', config.world_size)"
     (tmp_path / "finetune.py").write_text(f"{code}{report}")
     if launcher == "accelerate":
@@ -898,7 +898,7 @@ def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
 
 @pytest.mark.matrix
 def test_loop_of_the_documentation(tmp_path: Path) -> None:
-    _, code = (code for _, code in blocks("docs/howto/hf_trainer.md"))
+    _, code = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
     report = "print('replicas', accelerator.num_processes, 'batches', len(loader))"
     (tmp_path / "loop.py").write_text(f"{code}{report}")
     command = "torchrun --standalone --nproc-per-node 2 loop.py"

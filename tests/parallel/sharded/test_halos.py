@@ -10,7 +10,7 @@ from collectives import Adapter, Exchange, Ring
 from collectives.parallel.sharded.halos import apply_with_halos, plan_halo
 from collectives.parallel.sharded.layout import Split
 from collectives.testing import simulate
-from collectives.topology.group import group_along
+from collectives.topology._group import group_along
 
 COUNTS = [4, 0, 1, 3]
 NEEDED = {

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from collectives import Mesh, Ring
 from collectives.nn import zigzag
 from collectives.parallel.sharded.layout import Layout, Split, concatenate, merge, overlay
-from collectives.topology.group import group_along
+from collectives.topology._group import group_along
 
 RING = group_along(Ring(3), rank=1, axes=[0])
 GRID = group_along(Mesh((2, 3)), rank=4, axes=[0, 1])

@@ -13,7 +13,7 @@ from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.parallel.sharded.layout import Layout, Split
 from collectives.parallel.sharded.transfer import redistribute
 from collectives.testing import simulate
-from collectives.topology.group import group_along
+from collectives.topology._group import group_along
 
 FULL = torch.arange(60.0 * 7).view(60, 7)
 # Each maps dimensions to the mesh axes that share them.

@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....extension import RingSequence, autocast_inputs
+from ..._core import RingSequence, autocast_inputs
 from ..dispatch import Function, function_rule, require
 from ..generators import seed_shard
 from ..layout import Split

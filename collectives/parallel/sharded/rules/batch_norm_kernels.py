@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ....extension import passes_self_check
+from ..._core import passes_self_check
 
 # The kernels count the elements of a channel, on all ranks together, in an int32.
 MAX_COUNT = 2**30

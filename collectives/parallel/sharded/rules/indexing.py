@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....extension import upload
+from ..._core import upload
 from ...torch_internals import Operator, PrivateAten
 from ..dispatch import Function, NoRuleError, function_rule, operator_rule, require
 from ..layout import Layout, Split

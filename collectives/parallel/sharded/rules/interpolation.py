@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....extension import upload
+from ..._core import upload
 from ..dispatch import Function, function_rule, require
 from ..local import assemble
 from ..tensor import layout_of

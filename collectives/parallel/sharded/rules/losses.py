@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....extension import upcast
+from ..._core import upcast
 from ..dispatch import Function, function_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import is_split, layout_of

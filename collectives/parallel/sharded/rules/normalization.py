@@ -17,7 +17,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....extension import disable_compile, upcast
+from ..._core import disable_compile, upcast
 from ..dispatch import Function, function_rule, require
 from ..local import assemble, localize, relayout, replicate
 from ..tensor import ShardedTensor, layout_of

@@ -6,8 +6,8 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ....extension import is_capturing
 from ... import torch_internals as internals
+from ..._core import is_capturing
 from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..generators import draw_local_seed

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....extension import upcast, upload
 from ... import torch_internals as internals
+from ..._core import upcast, upload
 from ...torch_internals import Operator, OperatorPacket, PrivateAten
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..layout import Split

@@ -41,7 +41,7 @@ def reshape_splits(
         has_gaps: Whether the shards have gaps in memory, so that rows must stay as they are.
 
     Example:
-        >>> from collectives.topology.group import group_along
+        >>> from collectives.topology._group import group_along
         >>> pair = group_along(Ring(2), rank=0, axes=[0])
         >>> splits = reshape_splits({-1: Split.even(pair, 4)}, (3, 4), (6, 2))
         >>> list(splits), splits[-2].owners.tolist()

@@ -23,7 +23,7 @@ from .operands import (
 )
 
 if TYPE_CHECKING:
-    from ....extension import Group
+    from ..._core import Group
     from ..layout import Layout
 
 aten = torch.ops.aten

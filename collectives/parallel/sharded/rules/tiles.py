@@ -18,7 +18,7 @@ from .windows import PaddedWindow, Padding, Stencil, Window
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from ....extension import Group
+    from ..._core import Group
 
 T = TypeVar("T")
 

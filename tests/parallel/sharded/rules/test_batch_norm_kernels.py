@@ -17,8 +17,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh
 from collectives.errors import KernelWarning
+from collectives.nn import _self_check as self_check
 from collectives.parallel import full_tensor, shard
-from collectives.utils import self_check
 from tests.support import accelerator
 from tests.support.rules import with_empty_shard
 from tests.support.sharded import noise

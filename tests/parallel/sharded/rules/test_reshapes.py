@@ -13,7 +13,7 @@ from collectives import Mesh
 from collectives.parallel.sharded.dispatch import NoRuleError
 from collectives.parallel.sharded.layout import Integers, Split
 from collectives.parallel.sharded.rules.reshapes import reshape_splits
-from collectives.topology.group import group_along
+from collectives.topology._group import group_along
 
 MESH = Mesh((2, 3))
 PAIR = group_along(MESH, rank=0, axes=[0])

@@ -1,0 +1,1 @@
+"""How the adapters follow a Trainer or Fabric. ``adapters/lightning.py`` has the map."""

@@ -1,0 +1,457 @@
+"""The callback through which :class:`~adapters.lightning.LightningAdapter` follows a Trainer.
+
+:func:`install_callback` adds :class:`ExchangeHooks` to a run, and that class has the hooks. Where
+Lightning has no hook, the callback overrides a method of a loop or of the strategy until the run
+ends. Each such function takes the object and its original method, followed by the arguments of that
+method.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch.nn.parallel import DistributedDataParallel
+
+from collectives._training.overrides import override, restore
+from collectives._training.parts.local_parts import find_parts
+from collectives._training.tracker import Tracker
+from collectives.errors import ExchangeError
+
+from . import internals
+from . import safeguards as lightning_safeguards
+from .safeguards import Safeguards, optimizes_something
+from .signals import DeferredSignals
+from .state import is_running
+from .strategy import continue_alone, extend_trainer, is_plain_ddp
+from .traffic import Figures
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+    from types import ModuleType
+
+    from torch import Tensor
+
+_log = logging.getLogger("collectives")
+
+
+def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
+    """Stand in for the module's method of this name, which is the first hook of every run."""
+    trainer = find_trainer(module)
+    if is_running(trainer):
+        _remove_callback(trainer)  # An exchange in teardown() may have left one behind.
+        install_callback(trainer)
+        parts = find_parts(module)
+        if parts is not None:
+            extend_trainer(trainer, parts)
+    return configure()
+
+
+def connect(_strategy: Any, connect_module: Callable[[Any], None], module: Any) -> None:
+    """Stand in for the strategy's method of this name, for an adapter that has no module."""
+    connect_module(module)
+    override(module, "configure_callbacks", configure_callbacks)
+
+
+def find_trainer(module: Any) -> Any:
+    """Return the Trainer of a LightningModule, or ``None`` if it has none or runs under Fabric."""
+    try:
+        if module.fabric is not None:
+            return None
+        return module.trainer
+    except (RuntimeError, AttributeError):  # It is not attached, or not yet initialized.
+        return None
+
+
+def install_callback(trainer: Any) -> ExchangeHooks:
+    """Return the callback of a running Trainer, and add one if it has none."""
+    found = _find_callback(trainer)
+    if found is not None:
+        return found
+    package = internals.find_package(trainer)
+    # The base class is known only now, because each of the two packages has its own.
+    callback_type = type("ExchangeCallback", (ExchangeHooks, package.Callback), {})
+    callback: ExchangeHooks = callback_type(trainer, package)
+    _place(trainer, callback)
+    knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
+    if knows_hook and internals.current_hook(trainer) == "setup":
+        callback.setup(trainer)
+    return callback
+
+
+def _place(trainer: Any, callback: ExchangeHooks) -> None:
+    """Put the callback as late as possible, so that the user's callbacks keep their indices."""
+    # This is a new list, because the Trainer may be iterating over its own.
+    callbacks = [other for other in trainer.callbacks if other is not callback]
+    followers = [index for index, other in enumerate(callbacks) if _must_follow(trainer, other)]
+    callbacks.insert(min(followers, default=len(callbacks)), callback)
+    trainer.callbacks = callbacks
+
+
+def _must_follow(trainer: Any, other: Any) -> bool:
+    """Return whether a callback could hang, or see wrong gradients, if it ran before ours.
+
+    Saving a checkpoint ends in a barrier. So the ranks must first have compared their progress, or
+    have learned of an exception. And ``on_after_backward`` expects complete gradients.
+    """
+    if trainer.world_size == 1:
+        return False
+    package = internals.find_package(trainer)
+    if isinstance(other, package.callbacks.Checkpoint):
+        return True
+    if isinstance(other, package.callbacks.ProgressBar):
+        return False  # On an exception, it only closes its display.
+    for hook in ("on_exception", "on_after_backward"):
+        function = getattr(getattr(other, hook), "__func__", None)
+        if function is not getattr(package.Callback, hook):
+            return True
+    return False
+
+
+def _find_callback(trainer: Any) -> ExchangeHooks | None:
+    for callback in trainer.callbacks:
+        if isinstance(callback, ExchangeHooks):
+            return callback
+    return None
+
+
+def _remove_callback(trainer: Any) -> None:
+    callback = _find_callback(trainer)
+    if callback is not None:
+        callback.teardown(trainer)
+
+
+# ---- overrides of Lightning's methods ------------------------------------------------------------
+
+
+def _configure_ddp(strategy: Any, configure: Callable[[], None]) -> None:
+    """Let the safeguards decide whether the module is wrapped, and check the wrapper."""
+    module = strategy.lightning_module
+    callback = install_callback(module.trainer)
+    callback.safeguards.configure_ddp(configure)
+    parts = find_parts(module)
+    if parts is not None and isinstance(strategy.model, DistributedDataParallel):
+        parts.watch(strategy.model)
+
+
+def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
+    """Surround the validation that may follow a batch with the checks that need all ranks."""
+    callback = _find_callback(loop.trainer)
+    if callback is None:
+        validate(data_fetcher)
+        return
+    safeguards = callback.safeguards
+    if callback.signals is not None:
+        has_epochs = not safeguards.ignores_epochs
+        validate = partial(callback.signals.advance, loop, validate, has_epochs=has_epochs)
+    safeguards.advance(loop, validate, data_fetcher)
+
+
+def _find_signals(trainer: Any) -> DeferredSignals | None:
+    callback = _find_callback(trainer)
+    if callback is None:
+        return None
+    return callback.signals
+
+
+def _register_signal_handlers(connector: Any, register: Callable[[], None]) -> None:
+    """Take over the signal handlers as soon as Lightning has installed them."""
+    register()
+    callback = _find_callback(connector.trainer)
+    if callback is not None:
+        callback.defer_signals(connector.trainer)
+
+
+def _advance(loop: Any, run_batch: Callable[[object], None], data_fetcher: object) -> None:
+    """Let the ranks meet before a training batch is fetched."""
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.start_training_batch()
+    run_batch(data_fetcher)
+
+
+def _broadcast_sigterm(loop: Any, broadcast: Callable[[], None]) -> None:
+    """Skip Lightning's broadcast before each batch, if the ranks meet after each instead."""
+    if _find_signals(loop.trainer) is None:
+        broadcast()
+
+
+def _evaluation_step(loop: Any, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Let the ranks meet before any hook of a validation batch."""
+    signals = _find_signals(loop.trainer)
+    if signals is not None:
+        signals.start_validation_batch()
+    step(*args, **kwargs)
+
+
+def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
+    """Let the ranks meet after all hooks of a training epoch."""
+    run_hooks()
+    callback = _find_callback(loop.trainer)
+    if callback is None or callback.safeguards.ignores_epochs:
+        return
+    if callback.signals is not None:
+        callback.signals.end_epoch()
+
+
+# ---- the callback --------------------------------------------------------------------------------
+
+
+def _evaluation_loop(trainer: Any) -> Any:
+    """Return the validation, test or prediction loop of the Trainer's current stage."""
+    if trainer.state.fn == "fit":
+        return trainer.fit_loop.epoch_loop.val_loop
+    return getattr(trainer, f"{trainer.state.fn.value}_loop")
+
+
+def _count_started_batches(trainer: Any) -> int:
+    count: int = trainer.fit_loop.epoch_loop.batch_progress.total.ready
+    return count
+
+
+def _find_profiler(
+    trainer: Any, package: ModuleType
+) -> Callable[[str], AbstractContextManager[object]] | None:
+    """Return the function with which the Trainer's profiler times an action, if that is of use."""
+    profilers = package.profilers
+    # These profilers record nothing, already see torch.profiler ranges, or cannot nest actions.
+    excluded = (
+        profilers.PassThroughProfiler,
+        profilers.PyTorchProfiler,
+        profilers.AdvancedProfiler,
+        profilers.XLAProfiler,
+    )
+    if isinstance(trainer.profiler, excluded):
+        return None
+    profile: Callable[[str], AbstractContextManager[object]] = trainer.profiler.profile
+    return profile
+
+
+class _EvaluationBatch(NamedTuple):
+    """The latest evaluation batch: how many have started in all loaders, and its position."""
+
+    started: int
+    position: tuple[int, ...]
+
+
+class ExchangeHooks:
+    """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
+
+    def __init__(self, trainer: Any, package: ModuleType) -> None:
+        self._package = package
+        self._latest_evaluation = _EvaluationBatch(started=0, position=())
+        self._started_batches = _count_started_batches(trainer)
+        self.tracker = Tracker(_find_profiler(trainer, package))
+        self.safeguards = Safeguards(trainer)
+        self.signals: DeferredSignals | None = None
+        self._figures = Figures(trainer, self.tracker)
+        self._overridden: list[tuple[object, str]] = []
+        self._parts = find_parts(trainer.lightning_module)
+        self._has_joined = False  # Whether the loss of the latest backward pass had exchanges.
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become a no-op callback in a pickled Trainer."""
+        return self._package.Callback, ()
+
+    def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
+        """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
+
+        Ranks with different numbers of batches may thus still exchange at the end of the epoch.
+        """
+        loop = _evaluation_loop(trainer)
+        progress = loop.batch_progress
+        if progress.current.ready == progress.current.completed:
+            return ()
+        if self._latest_evaluation.started == progress.total.ready:
+            return self._latest_evaluation.position
+        # This callback was installed after the batch had started. The loop counts across loaders,
+        # so with loaders of 3 and 4 batches, its batch 5 is batch 2 of loader 1.
+        dataloader_idx = 0
+        batch_idx = progress.current.ready - 1
+        for length in loop.max_batches[:-1]:
+            if batch_idx < length:
+                break
+            dataloader_idx += 1
+            batch_idx -= length
+        return dataloader_idx, batch_idx
+
+    # ---- the start of a run ----------------------------------------------------------------------
+
+    def setup(self, trainer: Any, *_: object, **__: object) -> None:
+        """Take part in the safeguards. The process group exists by now, but DDP does not."""
+        _place(trainer, self)  # Lightning has added the module's callbacks since.
+        coordinator = self.safeguards.make_coordinator()
+        if coordinator is not None:
+            # Other ranks may wait for this one there, so they must learn of its exceptions.
+            self.tracker.track(coordinator.exchange, counted=False)
+        if trainer.state.fn != "fit":
+            return
+        self.safeguards.answer_roll_call()
+        if coordinator is not None:
+            self._follow_loops(trainer)
+        strategy = trainer.strategy
+        if is_plain_ddp(strategy):
+            self._override(strategy, "configure_ddp", _configure_ddp)
+            self._override(strategy, "setup_optimizers", lightning_safeguards.setup_optimizers)
+
+    def _follow_loops(self, trainer: Any) -> None:
+        """Override what the checks of the batches and the signals need before they can start."""
+        defers_signals = internals.supports(trainer, internals.DEFERRED_SIGNALS)
+        if defers_signals:
+            connector = internals.signal_connector(trainer)
+            self._override(connector, "register_signal_handlers", _register_signal_handlers)
+        if defers_signals or internals.supports(trainer, internals.BATCH_CHECKS):
+            self._override(trainer.fit_loop.epoch_loop, "on_advance_end", _on_advance_end)
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        """Start the safeguards, if the strategy has not yet done so for DDP."""
+        self.safeguards.find_coordinator()
+        self._parts = find_parts(module)  # The module may have been marked in setup().
+        if self._parts is not None:
+            self._parts.check_optimizers(trainer.optimizers)
+        strategy = trainer.strategy
+        needs_loss = module.automatic_optimization and is_plain_ddp(strategy)
+        if needs_loss and not optimizes_something(trainer):
+            self._override(strategy, "training_step", lightning_safeguards.training_step)
+
+    def defer_signals(self, trainer: Any) -> None:
+        """Take over the signal handlers that Lightning has installed, if all ranks take part."""
+        coordinator = self.safeguards.coordinator
+        if coordinator is None or not internals.supports(trainer, internals.DEFERRED_SIGNALS):
+            return
+        self.signals = DeferredSignals(trainer, coordinator, self._package)
+        epoch_loop = trainer.fit_loop.epoch_loop
+        self._override(trainer.fit_loop, "on_advance_end", _end_epoch)
+        self._override(epoch_loop, "advance", _advance)
+        self._override(epoch_loop.val_loop, internals.EVALUATION_STEP, _evaluation_step)
+        if hasattr(epoch_loop, internals.BROADCAST_SIGTERM):
+            self._override(epoch_loop, internals.BROADCAST_SIGTERM, _broadcast_sigterm)
+
+    def on_train_start(self, *_: object) -> None:
+        """Start the checks of the batches. All ranks have read the roll call by now."""
+        self.safeguards.start_training()
+        if self.signals is not None:
+            self.signals.start_training()
+
+    def _override(self, target: object, name: str, function: Callable[..., Any]) -> None:
+        override(target, name, function)
+        self._overridden.append((target, name))
+
+    # ---- batches ---------------------------------------------------------------------------------
+
+    def end_previous_batch(self, trainer: Any) -> None:
+        """Drop the unjoined exchanges, once per training batch.
+
+        Each exchange calls this too, because it may be in a callback that comes before this one.
+        """
+        started = _count_started_batches(trainer)
+        if started != self._started_batches:
+            self._started_batches = started
+            self.tracker.end_step()
+
+    def on_train_batch_start(self, trainer: Any, _module: Any, batch: Any, batch_idx: int) -> None:
+        """Free the graphs of a skipped batch, and check that the other ranks have one too."""
+        self.end_previous_batch(trainer)
+        if self.safeguards.batches is not None:
+            self.safeguards.batches.start_batch(batch_idx, exchanges=self._has_joined)
+        self.safeguards.check_samples(batch)
+        self._figures.start_batch()
+
+    def on_train_batch_end(
+        self, _trainer: Any, _module: Any, _outputs: Any, _batch: Any, batch_idx: int
+    ) -> None:
+        """Check the batch, and log the traffic."""
+        self.safeguards.end_batch(batch_idx)
+        self._figures.end_batch()
+        if self.signals is not None and self.safeguards.is_aligned:
+            self.signals.end_training_batch()
+
+    def on_train_epoch_end(self, *_: object) -> None:
+        """Check that the epoch has ended on the other ranks too."""
+        self._figures.pause()
+        self.safeguards.end_epoch()
+
+    def on_validation_start(self, *_: object) -> None:
+        """Leave validation out of the figures."""
+        self._figures.pause()
+
+    def on_validation_batch_start(
+        self, trainer: Any, _module: Any, _batch: Any, batch_idx: int, dataloader_idx: int = 0
+    ) -> None:
+        """Free the graphs of the previous batch, and note the position of this one."""
+        self.tracker.end_step()
+        progress = _evaluation_loop(trainer).batch_progress
+        position = (dataloader_idx, batch_idx)
+        self._latest_evaluation = _EvaluationBatch(progress.total.ready, position)
+
+    on_test_batch_start = on_predict_batch_start = on_validation_batch_start
+
+    # ---- backward --------------------------------------------------------------------------------
+
+    def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
+        """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
+        self.safeguards.ddp.start_backward()
+        if self._parts is not None:
+            self._parts.start_backward()
+        self._has_joined = self.tracker.join_in_place(loss)
+        if not self._has_joined:
+            if not loss.requires_grad and not optimizes_something(trainer):
+                loss.requires_grad_()  # There is nothing to compute, but backward would raise.
+            return
+        model = trainer.strategy.model
+        if not isinstance(model, DistributedDataParallel):
+            return
+        if model.find_unused_parameters and model.require_backward_grad_sync:
+            # Joining extended the graph, so DDP must repeat its search for unused parameters.
+            model.reducer.prepare_for_backward([loss])
+
+    def on_after_backward(self, trainer: Any, module: Any) -> None:
+        """Complete the gradients: first DDP's, for which other ranks may wait, then the parts'."""
+        self.tracker.restore_loss()
+        # In manual optimization, a rank may run a backward pass of its own, but not a joined one.
+        on_all_ranks = module.automatic_optimization or self._has_joined
+        self.safeguards.finish_backward(on_all_ranks=on_all_ranks)
+        parts = self._parts
+        if parts is None:
+            return
+        if module.automatic_optimization and parts.has_copies:
+            self.safeguards.ddp.check_complete()  # The copies may be waiting for this rank in DDP.
+        is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
+        parts.finish_backward(is_accumulating=not is_synced)
+
+    def on_before_optimizer_step(self, *_: object) -> None:
+        """Raise if DDP has not averaged the gradients."""
+        self.safeguards.check_gradients()
+
+    # ---- the end of a run ------------------------------------------------------------------------
+
+    def on_train_end(self, *_: object) -> None:
+        """Warn if nothing was trained, or if the shared parameters have drifted apart."""
+        self.safeguards.end_training()
+        if self._parts is not None:
+            self._parts.warn_if_drifted()
+
+    def on_fit_end(self, *_: object) -> None:
+        """Print the table of the operations."""
+        self._figures.print_table(self.safeguards.coordinator)
+
+    def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
+        """Report the exception to the other ranks, which would otherwise wait for this one."""
+        self.tracker.report_exception(exception)
+        if isinstance(exception, ExchangeError) and exception.is_rank_lost:
+            _log.error("%s", exception)  # Another hook may block before it is printed.
+            continue_alone(trainer.strategy)
+        self.teardown(trainer)
+
+    def teardown(self, trainer: Any, *_: object, **__: object) -> None:
+        """Remove the callback and its overrides. The next run installs a new one."""
+        self.tracker.restore_loss()  # The backward pass may have raised.
+        self.safeguards.close()
+        self.tracker.close()
+        for target, name in self._overridden:
+            restore(target, name)
+        trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
+        if self.signals is not None:
+            self.signals.close()

@@ -1,0 +1,273 @@
+"""Keeps ``Trainer.fit`` from hanging, or from training nothing, when its ranks differ."""
+
+from __future__ import annotations
+
+import warnings
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import distributed as dist
+from torch import nn
+
+from collectives._training.coordinator import Coordinator, RollCall
+from collectives._training.parts.ddp import needs_ddp
+from collectives._training.parts.ddp_guard import DDPGuard
+from collectives._training.parts.local_parts import find_parts
+
+from . import internals
+from .batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_GRADIENT_CHECK_BATCH = 10  # A warm-up may leave the very first batches without gradients.
+
+
+class Safeguards:
+    """The checks of one call of ``fit``.
+
+    Most of them communicate, but a program may create its adapter on only some ranks. So each rank
+    that has one says so in the store before Lightning's barrier after ``setup``, and the checks
+    start only if all ranks have.
+
+    Attributes:
+        ddp: The guard of the DDP wrapper.
+        coordinator: The coordinator of all ranks, once it is known that all of them take part.
+        batches: The check for uneven batches, under the same condition. It is off if the Trainer
+            counts only steps.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self.ddp = DDPGuard()
+        self.coordinator: Coordinator | None = None
+        self.batches: EvenBatches | None = None
+        self._trainer = trainer
+        self._counts_only_steps = False
+        self._roll_call = RollCall("Trainers")
+        self._batch_count = 0
+        self._has_run_backward = False
+        self._has_seen_gradient = False
+        self._borrowed_steps = 0
+
+    @property
+    def ignores_epochs(self) -> bool:
+        """Whether the ranks may be in different epochs."""
+        if self.batches is None:
+            return self._counts_only_steps
+        return self.batches.has_parted
+
+    @property
+    def is_aligned(self) -> bool:
+        """Whether all ranks have ended the latest batch together, so that they may communicate."""
+        return self.batches is None or self.batches.is_aligned
+
+    def training_batch(self) -> tuple[int, ...]:
+        """Return a position in training that is equal on all ranks of a correct job."""
+        trainer = self._trainer
+        if not self.ignores_epochs:
+            return (trainer.current_epoch, trainer.fit_loop.batch_idx)
+        if self.batches is not None and trainer.lightning_module.automatic_optimization:
+            return (trainer.global_step,)  # The ranks may accumulate different numbers of batches.
+        return (trainer.fit_loop.total_batch_idx,)
+
+    # ---- before training -------------------------------------------------------------------------
+
+    def make_coordinator(self) -> Coordinator | None:
+        """Return a new coordinator of the Trainer's ranks, if there are several."""
+        trainer = self._trainer
+        if trainer.world_size == 1 or not dist.is_initialized():
+            return None
+        if trainer.world_size != dist.get_world_size():
+            return None
+        return Coordinator(trainer.strategy.root_device)
+
+    def answer_roll_call(self) -> None:
+        """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""
+        if not self._roll_call.has_answered and self.make_coordinator() is not None:
+            self._roll_call.answer()
+
+    def find_coordinator(self) -> None:
+        """Find out whether all ranks take part. This may be repeated."""
+        if self.coordinator is not None:
+            return
+        # rank_local must be called on all ranks, so a marked module needs no roll call.
+        is_marked = find_parts(self._trainer.lightning_module) is not None
+        if is_marked or self._roll_call.is_complete():
+            self.coordinator = self.make_coordinator()
+
+    def start_training(self) -> None:
+        """Start to compare the batches, if all ranks take part."""
+        self._roll_call.withdraw()
+        if self.coordinator is None:
+            return
+        trainer = self._trainer
+        if ignores_epochs(trainer) or not internals.supports(trainer, internals.BATCH_CHECKS):
+            self._counts_only_steps = True
+        else:
+            self.batches = EvenBatches(trainer, self.coordinator)
+            self.batches.start_training()
+
+    def configure_ddp(self, configure: Callable[[], None]) -> None:
+        """Call the strategy's method of this name, unless DDP would have nothing to average."""
+        self.find_coordinator()
+        trainer = self._trainer
+        module = trainer.lightning_module
+
+        def wrap_in_ddp() -> nn.Module:
+            configure()
+            wrapped: nn.Module = trainer.strategy.model
+            return wrapped
+
+        is_marked = find_parts(module) is not None
+        if not is_marked and internals.wraps_in_its_own_way(trainer.strategy):
+            configure()
+        elif self.coordinator is not None:
+            self.ddp.wrap(module, wrap_in_ddp, self.coordinator)
+        elif trainer.world_size > 1 or needs_ddp(module):
+            configure()
+
+    # ---- a batch ---------------------------------------------------------------------------------
+
+    def check_samples(self, batch: object) -> None:
+        """Compare the first batch. Call this once it is known that all ranks have one."""
+        parts = find_parts(self._trainer.lightning_module)
+        if parts is not None:
+            parts.check_samples(batch)
+
+    def finish_backward(self, *, on_all_ranks: bool) -> None:
+        """Call this after each backward pass. See :meth:`DDPGuard.finish_backward`."""
+        self._has_run_backward = True
+        self._look_for_gradient()
+        module = self._trainer.lightning_module
+        if _has_own_backward(module):
+            self._has_seen_gradient = True  # It may apply the gradients without storing them.
+            if any(x.grad is not None for x in module.parameters()):
+                on_all_ranks = False  # With autograd.grad, no rank enters DDP's all-reduce.
+        self.ddp.finish_backward(on_all_ranks=on_all_ranks)
+
+    def check_gradients(self) -> None:
+        """Call this before the gradients are used."""
+        self._look_for_gradient()
+        self.ddp.end_step()
+
+    def _look_for_gradient(self) -> None:
+        if not self._has_seen_gradient and self._batch_count < _GRADIENT_CHECK_BATCH:
+            self._has_seen_gradient = self.ddp.has_gradient(self._trainer.lightning_module)
+
+    def end_batch(self, index: int) -> None:
+        """Call this after each training batch, before the checkpoint callbacks."""
+        self.check_gradients()
+        if self.batches is not None:
+            self.batches.end_batch(index)
+        self.check_samples(None)  # Lightning does not start a batch that is None.
+        if not self.is_aligned:
+            return
+        self._batch_count += 1
+        if self._batch_count == _GRADIENT_CHECK_BATCH:
+            self._warn_if_nothing_is_trained()
+        is_manual = not self._trainer.lightning_module.automatic_optimization
+        if self.coordinator is not None and is_manual:
+            self._agree_on_global_step(self.coordinator)
+
+    def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
+        """Run the validation that may follow a batch, after all hooks of that batch."""
+        if self.batches is None:
+            validate(fetcher)
+        else:
+            self.batches.advance(loop, validate, fetcher)
+
+    def _agree_on_global_step(self, coordinator: Coordinator) -> None:
+        """Count the optimizer steps of the rank that has taken most, on all ranks.
+
+        Otherwise, only some ranks would reach ``max_steps`` or enter ``ModelCheckpoint``. If this
+        rank has taken 3 steps and another one 5, its ``global_step`` is 5, of which 2 are borrowed.
+        """
+        trainer = self._trainer
+        own = trainer.global_step - self._borrowed_steps
+        rows = coordinator.gather_integers("count_steps", own)
+        most = max(steps for (steps,) in rows)
+        progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
+        difference = most - trainer.global_step
+        progress.ready += difference
+        progress.completed += difference
+        self._borrowed_steps = most - own
+
+    # ---- after training --------------------------------------------------------------------------
+
+    def end_epoch(self) -> None:
+        """Call this after each training epoch, before the checkpoint callbacks."""
+        if self.batches is not None:
+            self.batches.end_epoch()
+        if self.coordinator is not None and self.ignores_epochs:
+            check_epoch_was_not_empty(self._trainer, self.coordinator)
+
+    def end_training(self) -> None:
+        """Call this when training has ended without an exception."""
+        if self.batches is not None:
+            self.batches.end_training()
+        if self._batch_count < _GRADIENT_CHECK_BATCH:
+            self._warn_if_nothing_is_trained()
+
+    def _warn_if_nothing_is_trained(self) -> None:
+        trainer = self._trainer
+        expects_gradient = self._has_run_backward and optimizes_something(trainer)
+        own_row = [int(expects_gradient), int(self._has_seen_gradient)]
+        if self.coordinator is not None:
+            rows = self.coordinator.gather_integers("count_gradients", *own_row)
+        elif trainer.world_size == 1:
+            rows = [own_row]
+        else:
+            return  # Another rank may have gradients, and cannot be asked.
+        is_expected = any(expected for expected, _ in rows)
+        is_seen = any(seen for _, seen in rows)
+        if is_expected and not is_seen and trainer.is_global_zero:
+            warnings.warn(
+                "fit: no parameter has received a gradient on any rank, so nothing is being"
+                " trained. A tensor from a neighbor requires grad even if it was not computed from"
+                " parameters; exchange the outputs of the model, without detach(), and check that"
+                " its parameters are not frozen",
+                stacklevel=1,
+            )
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        self._roll_call.withdraw()
+        self.ddp.close()
+
+
+def _has_own_backward(module: Any) -> bool:
+    """Return whether a module overrides ``backward``, and may thus bypass its parameters' hooks."""
+    return getattr(module.backward, "__qualname__", None) != "LightningModule.backward"
+
+
+# ---- ranks without parameters --------------------------------------------------------------------
+
+
+def optimizes_something(trainer: Any) -> bool:
+    """Return whether an optimizer of this rank has a parameter that is not empty."""
+    for optimizer in trainer.optimizers:
+        for group in optimizer.param_groups:
+            if any(x.numel() > 0 for x in group["params"]):
+                return True
+    return False
+
+
+def setup_optimizers(strategy: Any, setup: Callable[[Any], None], trainer: Any) -> None:
+    """Lend an empty parameter to a module that has none, since optimizers refuse an empty list."""
+    module = strategy.lightning_module
+    if next(module.parameters(), None) is not None:
+        setup(trainer)
+        return
+    module.register_parameter("no_parameters", nn.Parameter(torch.empty(0, device=module.device)))
+    try:
+        setup(trainer)
+    finally:
+        del module.no_parameters
+
+
+def training_step(strategy: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Let a module that optimizes nothing return no loss, which Lightning refuses here."""
+    output = step(*args, **kwargs)
+    if output is None:
+        return torch.zeros((), device=strategy.root_device)
+    return output

@@ -1,0 +1,95 @@
+"""Reads the ranks and the data loaders of a Trainer or Fabric, and changes nothing."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from torch import distributed as dist
+from torch.torch_version import TorchVersion
+
+from collectives import Context
+from collectives._runtime.bind import GroupChoice, complete_context, find_context
+from collectives._training.coordinator import flatten_loaders
+from collectives.errors import ContextError
+
+_LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "pytorch_lightning")
+
+
+def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -> Context:
+    """Return the validated context of a Trainer or Fabric, which have the same attributes."""
+    device = runtime.strategy.root_device
+    # A strategy without a process group, such as that of XLA, must not be taken for a single rank.
+    # Fabric's has no backend. The Trainer's inherits one, but has no group even while it runs.
+    needs_group = hasattr(runtime.strategy, "process_group_backend") and not is_running(runtime)
+    if needs_group and not dist.is_initialized():  # The ranks have yet to start, or have ended.
+        return find_context(choice, source=source, hint=hint, device=device)
+    reported = Context(
+        rank=runtime.global_rank,
+        size=runtime.world_size,
+        local_rank=runtime.local_rank,
+        node_rank=runtime.node_rank,
+        device=device,
+        group=None,
+        source=source,
+    )
+    return complete_context(reported, choice, hint=hint, strategy=runtime.strategy)
+
+
+def is_running(runtime: Any) -> bool:
+    """Return whether this is a Trainer in ``fit``, ``validate``, ``test`` or ``predict``."""
+    return hasattr(runtime, "state") and runtime.state.status == "running"
+
+
+def running_loaders(trainer: Any) -> list[object]:
+    """Return the data loaders of the loop that a Trainer is running."""
+    if trainer.training:
+        loaders = trainer.train_dataloader
+    elif trainer.testing:
+        loaders = trainer.test_dataloaders
+    elif trainer.predicting:
+        loaders = trainer.predict_dataloaders
+    else:
+        loaders = trainer.val_dataloaders
+    return [loader for loader in flatten_loaders(loaders) if loader is not None]
+
+
+def count_evaluation_batches(trainer: Any, loader: object) -> int | None:
+    """Return how many batches a Trainer takes from one of its evaluation loaders, if it knows."""
+    if trainer.state.fn == "predict":
+        loaders = trainer.predict_dataloaders
+        counts = trainer.num_predict_batches
+    elif trainer.state.fn == "test":
+        loaders = trainer.test_dataloaders
+        counts = trainer.num_test_batches
+    elif trainer.sanity_checking:
+        loaders = trainer.val_dataloaders
+        counts = trainer.num_sanity_val_batches
+    else:
+        loaders = trainer.val_dataloaders
+        counts = trainer.num_val_batches
+
+    if isinstance(loaders, dict):
+        loaders = list(loaders.values())
+    elif not isinstance(loaders, (list, tuple)):
+        loaders = [loaders]
+    for candidate, count in zip(loaders, counts, strict=False):
+        if candidate is loader and isinstance(count, int):  # An unknown count is infinite.
+            return count
+    return None
+
+
+def check_lightning_version(candidate: object, adapter: str) -> None:
+    """Raise a ContextError if the class of an object comes from a Lightning that is too old.
+
+    Several of Lightning's packages may be installed, in different versions.
+    """
+    for base in type(candidate).__mro__:
+        package = base.__module__.partition(".")[0]
+        if package not in _LIGHTNING_PACKAGES:
+            continue
+        version = getattr(sys.modules.get(package), "__version__", None)
+        if version is not None and TorchVersion(version) < "2.1.dev0":
+            raise ContextError(
+                f"{adapter}: expected {package} 2.1 or newer, got {version}; upgrade {package}"
+            )

@@ -1,0 +1,264 @@
+"""The doctor's test of whether each rank can be reached at the address that gloo would use.
+
+A rank listens on that address and on its other ones, and its peers connect to all of them. If only
+another address can be reached, the remedy is its interface. If none can, it is the firewall.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+from .._network.transports import interfaces
+from .._network.transports.address import default_address, external_addresses, gloo_interfaces
+from .._network.transports.interfaces import SocketAddress, family_of, is_loopback
+from .finding import Finding
+
+# These limit the sockets that a rank opens at once.
+_MAX_PEERS = 32
+_MAX_ALTERNATIVES = 8
+
+
+class Listener(NamedTuple):
+    """A listening socket, and the name of its interface."""
+
+    endpoint: SocketAddress
+    interface: str
+
+
+class Network(NamedTuple):
+    """Where a rank listens.
+
+    Args:
+        host: The :func:`~collectives._network.transports.interfaces.network_identity` of the rank.
+        used: The listener on the address that gloo would use, if that is known.
+        origin: Why gloo would use that address.
+        alternatives: The listeners on other addresses, with the most promising one first.
+        ports: The range from which the system chooses gloo's ports.
+    """
+
+    host: str
+    used: Listener | None
+    origin: str
+    alternatives: list[Listener]
+    ports: str
+
+
+class Attempt(NamedTuple):
+    """The result of connecting to one peer.
+
+    Args:
+        peer: The rank of the peer.
+        failure: Why its gloo address could not be reached, or an empty string if it could.
+        reachable_interfaces: Its other interfaces that could be reached.
+    """
+
+    peer: int
+    failure: str
+    reachable_interfaces: list[str]
+
+
+def explain_default_address() -> tuple[str | None, str]:
+    """Return the address that torch's gloo uses, if that is known, and the reason for it."""
+    address = default_address()
+    names = gloo_interfaces()
+    if names:
+        return address, f"GLOO_SOCKET_IFNAME selects {names[0]}"
+    if address:
+        return address, "the hostname resolves to it"
+    return "127.0.0.1", "the hostname does not resolve to an address of this host"
+
+
+def start_listening(
+    address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_one_host: bool
+) -> Network:
+    """Listen on gloo's address until ``sockets`` is closed. Between hosts, also use the others."""
+    names = interface_names()
+
+    def listen(addresses: list[str]) -> list[Listener]:
+        listeners = []
+        for endpoint in interfaces.listen(addresses, sockets):
+            interface = names.get(endpoint.address, "")
+            listeners.append(Listener(endpoint, interface))
+        return listeners
+
+    used = None
+    if address:
+        listeners = listen([address])
+        if listeners:
+            used = listeners[0]
+    others = []
+    if not is_one_host:
+        selectable = _first_addresses(names) - {address}
+        others = [x.address for x in external_addresses(store) if x.address in selectable]
+    return Network(
+        host=interfaces.network_identity(),
+        used=used,
+        origin=origin,
+        alternatives=listen(others[:_MAX_ALTERNATIVES]),
+        ports=_ephemeral_ports(),
+    )
+
+
+def interface_names() -> dict[str, str]:
+    """Map each address of this host to the name of its interface."""
+    return {entry.address: entry.interface for entry in interfaces.list_addresses()}
+
+
+def _first_addresses(names: Mapping[str, str]) -> set[str]:
+    """Return the first address of each interface. ``GLOO_SOCKET_IFNAME`` can select no other."""
+    first_of_interface: dict[str, str] = {}
+    for address, interface in names.items():
+        first_of_interface.setdefault(interface, address)
+    return set(first_of_interface.values())
+
+
+def peers_to_try(rank: int, size: int) -> list[int]:
+    """Return all other ranks, or the following ones in a large job."""
+    count = min(size - 1, _MAX_PEERS)
+    distances = range(1, count + 1)
+    return [(rank + distance) % size for distance in distances]
+
+
+def peers_that_try(rank: int, size: int) -> list[int]:
+    """Return the ranks for which :func:`peers_to_try` includes ``rank``."""
+    distances = peers_to_try(0, size)
+    return [(rank - distance) % size for distance in distances]
+
+
+def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> list[Attempt]:
+    """Connect to the listeners of ``peers``, within ``timeout`` seconds."""
+    endpoints = []
+    for network in peers.values():
+        if network.used is not None and network.host != own.host:
+            listeners = [network.used, *network.alternatives]
+            endpoints += [listener.endpoint for listener in listeners]
+    failures = interfaces.probe(endpoints, timeout)
+
+    attempts = []
+    for rank, network in peers.items():
+        if network.used is None:
+            continue
+        endpoint = network.used.endpoint
+        if network.host == own.host:
+            failure = try_connecting(endpoint.address, endpoint.port, timeout=1.0)
+        else:
+            failure = failures.get(endpoint, "")
+        reachable = [x.interface for x in network.alternatives if x.endpoint not in failures]
+        attempts.append(Attempt(rank, failure, reachable))
+    return attempts
+
+
+def try_connecting(host: str, port: int, timeout: float) -> str:
+    """Return why a port cannot be reached, or an empty string if it can."""
+    try:
+        socket.create_connection((host, port), timeout).close()
+    except TimeoutError:
+        return interfaces.TIMED_OUT
+    except OSError as error:
+        return error.strerror or str(error)
+    except (OverflowError, UnicodeError):  # The endpoint may have come from the store.
+        return "not an address and a port"
+    return ""
+
+
+def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
+    """Wait until the store accepts connections, and return the finding if it does not."""
+    deadline = time.monotonic() + timeout
+    while True:
+        failure = try_connecting(host, port, timeout=min(timeout, 5.0))
+        if not failure:
+            return None
+        if time.monotonic() > deadline:
+            return Finding(
+                f"the store of rank 0 cannot be reached at {host}, port {port} ({failure})",
+                "check that rank 0 is running at MASTER_ADDR, and allow TCP connections to port"
+                f" {port} in the firewall of its host",
+            )
+        time.sleep(0.1)
+
+
+def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Finding]:
+    """Explain why peers could not reach a rank. ``attempts`` maps each of them to its result.
+
+    The messages leave out the rank's own address, so that ranks with one cause share one finding.
+    """
+    failures = {attempt.failure for attempt in attempts.values()}
+    failures.discard("")  # This stands for success.
+    if network.used is None or not failures:
+        return
+    address = network.used.endpoint.address
+    reasons = ", ".join(sorted(failures))
+    working = _working_interface(network, attempts)
+    use_interface = f"set GLOO_SOCKET_IFNAME={working}"
+    open_ports = (
+        f"allow TCP connections between the hosts on ports {network.ports}. To open fewer, run"
+        ' `sysctl -w net.ipv4.ip_local_port_range="40000 41000"` on every host, and allow those'
+    )
+
+    if is_loopback(address):
+        message = f"other hosts cannot reach {address}, which gloo uses because {network.origin}"
+        if working is not None:
+            yield Finding(message, use_interface)
+            return
+        yield Finding(message, _guess_interface(network))
+        if network.alternatives:
+            message = "no other address of the host accepts connections from all peers either"
+            yield Finding(f"{message}, which points to a firewall", open_ports)
+    elif working is not None:
+        message = (
+            f"some peers cannot reach the address of {network.used.interface} ({reasons}), which"
+            f" gloo uses because {network.origin}"
+        )
+        yield Finding(message, use_interface)
+    else:
+        message = (
+            "all ranks reach the store, but some cannot connect to gloo on"
+            f" {network.used.interface} ({reasons}). gloo listens on a random port, which a"
+            " firewall probably blocks"
+        )
+        yield Finding(message, open_ports)
+
+
+def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
+    """Check that gloo would use IPv4 on all ranks, or IPv6 on all ranks."""
+    examples: dict[socket.AddressFamily, str] = {}
+    for rank, network in sorted(networks.items()):
+        if network.used is None:
+            continue
+        address = network.used.endpoint.address
+        if not is_loopback(address):
+            examples.setdefault(family_of(address), f"{address} on rank {rank}")
+    if len(examples) > 1:
+        yield Finding(
+            f"gloo cannot mix IPv4 and IPv6, but it uses {' and '.join(examples.values())}",
+            "set GLOO_SOCKET_IFNAME to an interface that has the same kind of address on all hosts",
+        )
+
+
+def _working_interface(network: Network, attempts: Mapping[int, Attempt]) -> str | None:
+    """Return the first other interface of a rank that all of its peers have reached."""
+    for listener in network.alternatives:
+        name = listener.interface
+        if all(name in attempt.reachable_interfaces for attempt in attempts.values()):
+            return name
+    return None
+
+
+def _guess_interface(network: Network) -> str:
+    if not network.alternatives:
+        return "set GLOO_SOCKET_IFNAME to the interface that connects the hosts"
+    return f"set GLOO_SOCKET_IFNAME={network.alternatives[0].interface}"
+
+
+def _ephemeral_ports() -> str:
+    with suppress(OSError):
+        setting = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
+        return "-".join(setting.split())
+    return "49152-65535"  # This is the default of macOS and Windows.

@@ -1,0 +1,16 @@
+"""Runs one exchange, forward and backward. See ``docs/inside.md``.
+
+``autograd/``      makes an exchange differentiable, and is the entry point for all operations
+``base``           what the operations see of an Exchange
+``endpoint``       the state of one Exchange: its settings and its process group
+``communicator``   what the Exchanges of one group share: a connection, and the state of a step
+``step``           the position of the training loop, which the ranks compare
+``registry``       the communicators of this process and their lifetime
+``call``           a plan specialized to its tensors, and cached
+``request``        one exchange in flight
+``order``          the order of exchanges in the backward pass
+``gradient_flow``  which tensors of a collective get a gradient
+``statistics``     counts traffic and waiting
+``cuda_graphs``    which exchanges a CUDA graph may record
+``signals``        makes waits interruptible by Ctrl-C
+"""

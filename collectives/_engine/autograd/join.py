@@ -1,0 +1,124 @@
+"""Makes a backward pass visit every exchange, so that all ranks run the same ones."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor
+
+from ..._utils.reporting import Ranked, rank_error
+from ..._utils.torch_internals import transforms_active
+from . import compile as compiled
+from .fsdp import check_fsdp2_in_backward
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..communicator import Communicator
+
+
+def join(communicator: Communicator, loss: Tensor) -> Tensor:
+    """Return an alias of ``loss`` that depends on every exchange since the previous join."""
+    if torch.compiler.is_dynamo_compiling():
+        return loss if communicator.is_alone else compiled.join(communicator, loss)
+    if not torch.is_grad_enabled() or transforms_active():
+        return loss
+    communicator.step.report_loss(loss)
+    token = communicator.order.join()
+    if token is not None:
+        loss = attach(loss, token)
+    return check_fsdp2_in_backward(communicator, loss)
+
+
+def attach(x: Tensor, token: Tensor) -> Tensor:
+    """Return an alias of ``x`` whose backward also visits the node of ``token``."""
+    return cast("Tensor", _Join.apply(x, token))  # type: ignore[no-untyped-call]
+
+
+def check_grad_arguments(
+    where: Ranked,
+    outputs: Sequence[object],
+    inputs: Sequence[object],
+    grad_outputs: Sequence[object],
+) -> None:
+    """Raise an ArgumentError unless the arguments of :func:`grad` are valid."""
+    for x in (*outputs, *inputs):
+        if not isinstance(x, Tensor):
+            problem = f"outputs and inputs must be tensors, got {type(x).__name__}"
+            raise rank_error(where, "grad", problem, "on a rank without any, pass an empty list")
+    for index, x in enumerate(inputs):
+        if not cast("Tensor", x).requires_grad:
+            problem = f"input {index} does not require grad"
+            remedy = "call requires_grad_() on it before it is used, or leave it out on this rank"
+            raise rank_error(where, "grad", problem, remedy)
+    if len(grad_outputs) != len(outputs):
+        problem = f"expected {len(outputs)} grad_outputs, one per output, got {len(grad_outputs)}"
+        raise rank_error(where, "grad", problem, "pass None for a scalar output")
+
+
+def grad(
+    communicators: Sequence[Communicator],
+    outputs: Sequence[Tensor],
+    inputs: Sequence[Tensor],
+    grad_outputs: Sequence[Tensor | None],
+    *,
+    retain_graph: bool | None,
+    create_graph: bool,
+) -> tuple[Tensor | None, ...]:
+    """Run ``torch.autograd.grad`` through every exchange since the previous join.
+
+    Autograd skips the nodes that are not on a path from an output to an input. A whole token chain
+    is on such a path if its last token is an output and its root is an input.
+    """
+    starts = []
+    start_gradients = []
+    for output, gradient in zip(outputs, grad_outputs, strict=True):
+        # This rank's outputs may be constants, while other ranks still owe it gradients.
+        if output.requires_grad:
+            starts.append(output)
+            start_gradients.append(gradient)
+    for communicator in communicators:
+        token = communicator.order.last_token()
+        if token is not None:
+            starts.append(token)
+            start_gradients.append(torch.zeros_like(token))
+
+    if not starts and not torch.is_grad_enabled():
+        raise rank_error(
+            communicators[0],
+            "grad",
+            "no output requires grad, and grad mode is disabled",
+            "compute the outputs under torch.enable_grad(); in Lightning's evaluation, also pass"
+            " inference_mode=False to the Trainer",
+        )
+    if not starts:
+        return (None,) * len(inputs)
+    roots = [communicator.order.root_token for communicator in communicators]
+    # All ranks must run the nodes in the same order, because a checkpoint may repeat exchanges at
+    # any of them. A device's thread would race with the tokens, which are on the CPU. With
+    # create_graph=True, it would also number the new nodes separately from those of this thread.
+    with torch.autograd.set_multithreading_enabled(False):
+        gradients = torch.autograd.grad(
+            starts,
+            [*inputs, *roots],
+            cast("list[Tensor]", start_gradients),
+            retain_graph=retain_graph,
+            create_graph=create_graph,
+            allow_unused=True,
+        )
+    return gradients[: len(inputs)]
+
+
+class _Join(torch.autograd.Function):
+    """An identity on the loss that also takes the last token as an input."""
+
+    @staticmethod
+    def forward(ctx: Any, loss: Tensor, token: Tensor) -> Tensor:
+        ctx.set_materialize_grads(False)
+        return loss.detach()  # Unlike a view, this may be modified in place.
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
+        # Autograd runs the nodes on the token chain even though the token gets no gradient.
+        return gradient, None

@@ -1,0 +1,329 @@
+"""Adds autograd Functions that communicate to the token chain (see ``_engine/order.py``).
+
+Every rank runs the backward of such a Function, in the same order, whether or not its own loss uses
+the outputs::
+
+    class Example(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, link, token, exchange, x):
+            y = ...  # may communicate
+            ctx.scope = BackwardScope(exchange.endpoint.communicator)
+            return link.finish_forward(ctx, [y], save=[x])
+
+        @staticmethod
+        def backward(ctx, _, grad_y):
+            (x,) = ctx.link.begin_backward(ctx)
+            with ctx.scope:
+                grad_x = ...  # must communicate even if grad_y is None
+            return None, None, None, grad_x
+
+    (y,) = apply_ordered(Example, exchange.endpoint.communicator, exchange, x)
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..._protocol.messages import differentiable
+from ..._utils.reporting import at_rank
+from ..._utils.torch_internals import (
+    after_backward,
+    forward_ad_active,
+    inside_backward,
+    inside_checkpoint,
+    saved_tensors_freed,
+    transforms_active,
+)
+from ...errors import ExchangeError
+from .absent import propagate_absence
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..._protocol.description import Label
+    from ..communicator import Communicator
+    from ..endpoint import Endpoint
+    from ..order import Chain
+
+_MAX_VISITED_NODES = 1000
+
+
+def apply_ordered(
+    function: type[torch.autograd.Function],
+    communicator: Communicator,
+    *args: object,
+    is_gradient: bool = False,
+    is_chained: bool = True,
+) -> list[Any]:
+    """Call ``function.apply(link, token, *args)`` and return its outputs without the token.
+
+    Args:
+        function: A Function that follows the protocol shown in the module docstring.
+        communicator: The communicator over which the Function exchanges tensors.
+        args: The remaining arguments of ``function.forward``.
+        is_gradient: Whether the Function sends gradients under ``create_graph=True``.
+        is_chained: With ``False``, the node takes the root token, and no later node takes its own.
+    """
+    order = communicator.order
+    # A checkpoint's recomputation repeats exchanges that are already on a chain.
+    recomputing = not is_gradient and inside_backward()
+    if recomputing or not is_chained or communicator.is_alone or not torch.is_grad_enabled():
+        link = Link(communicator, chain=None, is_freed=False)
+        _, *outputs = function.apply(link, order.root_token, *args)
+        return list(outputs)
+
+    chain = order.open_chain()
+    previous_token = order.token
+    is_freed = False
+    if not is_gradient:
+        args, is_freed = prepare_inputs(communicator, args)
+    link = Link(communicator, chain, is_freed=is_freed)
+    token, *outputs = function.apply(link, previous_token, *args)
+    if order.token is not previous_token:
+        # In forward-mode AD, exchanging the tangents has advanced the chain in the meantime.
+        token = token + order.token
+    order.advance(token)
+    return list(outputs)
+
+
+def record_constant(endpoint: Endpoint, device: torch.device) -> None:
+    """Record that an operation has exchanged tensors in grad mode, none of which requires grad.
+
+    Such an operation needs no backward. A non-reentrant checkpoint repeats it all the same, on the
+    ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
+    do so, whatever else they have saved and whichever results they use.
+    """
+    if not endpoint.is_chained or not inside_checkpoint() or forward_ad_active():
+        return
+    communicator = endpoint.communicator
+    if communicator.is_alone:
+        return
+    if inside_backward():
+        after_backward(communicator.order.record_backward_of_constants)
+    apply_ordered(_Recompute, communicator, device)
+
+
+class _Recompute(torch.autograd.Function):
+    """A node whose backward does nothing but unpack its token, which triggers a recomputation."""
+
+    @staticmethod
+    def forward(ctx: Any, link: Link, _: Tensor, device: torch.device) -> Any:
+        return link.finish_forward(ctx, [device_anchor(link.backward_device(device))])
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, None, None]:
+        ctx.link.begin_backward(ctx)
+        return None, None, None
+
+
+def keep_in_backward(endpoint: Endpoint, x: Tensor) -> Tensor:
+    """Return a copy of ``x`` that requires grad, and that ``join`` reaches even if it is unused.
+
+    This gives a result that is partly computed locally the behavior of an exchange's results. DDP
+    and FSDP wait for the backward pass to reach its parameters on all ranks, if it does on one.
+    """
+    communicator = endpoint.communicator
+    if communicator.is_alone or transforms_active() or forward_ad_active():
+        return x
+    copy: Tensor = apply_ordered(_KeepInBackward, communicator, x, is_chained=endpoint.is_chained)[
+        0
+    ]
+    return copy
+
+
+class _KeepInBackward(torch.autograd.Function):
+    """An identity on the token chain, which does not communicate."""
+
+    @staticmethod
+    def forward(ctx: Any, link: Link, _: Tensor, x: Tensor) -> tuple[Tensor | None, ...]:
+        anchor = device_anchor(link.backward_device(x.device))
+        return link.finish_forward(ctx, [x.clone(), anchor])
+
+    @staticmethod
+    def backward(
+        ctx: Any, _: Tensor | None, gradient: Tensor | None, __: Tensor | None
+    ) -> tuple[Tensor | None, ...]:
+        ctx.link.begin_backward(ctx)
+        if gradient is None:
+            propagate_absence(ctx)
+        return None, None, gradient
+
+
+def device_anchor(device: torch.device) -> Tensor:
+    """Return an empty output that makes autograd run a node on the thread of ``device``."""
+    return torch.empty(0, dtype=torch.float32, device=device)
+
+
+class Link:
+    """The position of one autograd node on the token chain, available as ``ctx.link``.
+
+    Attributes:
+        is_freed: Whether the graphs of all of the node's inputs had been freed.
+    """
+
+    def __init__(self, communicator: Communicator, chain: Chain | None, *, is_freed: bool) -> None:
+        self.is_freed = is_freed
+        self._communicator = communicator
+        self._chain = chain
+        self._previous_count = communicator.progress.count
+        self._label: Label | None = None
+
+    def backward_device(self, device: torch.device) -> torch.device:
+        """Return the device on whose autograd thread a node with tensors on ``device`` must run.
+
+        Autograd has a thread for the CPU and one for the accelerator. Once a chain has a node on
+        the accelerator, its later nodes must run there too. Otherwise that thread could run ahead,
+        and repeat the exchanges of an earlier checkpoint while the CPU's is still at this node.
+        """
+        if self._chain is not None and self._chain.uses_accelerator:
+            return self._communicator.device
+        return device
+
+    def finish_forward(
+        self,
+        ctx: Any,
+        outputs: Sequence[Tensor | None],
+        *,
+        save: Sequence[Tensor | None] = (),
+        label: Label | None = None,
+        constants: Sequence[Tensor] = (),
+    ) -> tuple[Tensor | None, ...]:
+        """Set up ``ctx`` and return the result of ``forward``: a new token, then ``outputs``.
+
+        Args:
+            ctx: The context of the Function. Absent gradients will reach it as ``None``.
+            outputs: The outputs of the Function.
+            save: The tensors to save for backward.
+            label: The exchange to name in error messages. Defaults to the last one that
+                ``forward`` started.
+            constants: The outputs that do not require grad.
+        """
+        progress = self._communicator.progress
+        forward_has_exchanged = progress.count > self._previous_count
+        if label is None and forward_has_exchanged:
+            label = progress.latest
+        if self._chain is not None:
+            if label is not None:
+                self._chain.numbers.add(label.number)
+            if any(x is not None and not x.is_cpu for x in outputs):
+                self._chain.uses_accelerator = True
+        self._label = label
+        ctx.link = self
+        # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
+        token = torch.empty(0, dtype=torch.float32, device="cpu")
+        # A checkpoint recomputes only when a tensor saved inside it is unpacked. Saving the token
+        # makes every rank recompute, including those whose loss ignores the outputs.
+        ctx.save_for_backward(token, *save)
+        configure_outputs(ctx, outputs, constants)
+        return token, *outputs
+
+    def begin_backward(self, ctx: Any) -> list[Any]:
+        """Record that backward has reached the node, and return the saved tensors.
+
+        Raises:
+            ExchangeError: If an earlier backward pass has freed the node.
+        """
+        _, saved = self.begin_backward_with_token(ctx)
+        return saved
+
+    def begin_backward_with_token(self, ctx: Any) -> tuple[Tensor, list[Any]]:
+        """Like :meth:`begin_backward`, but also return the node's own token."""
+        if self._chain is not None and saved_tensors_freed(ctx):
+            raise ExchangeError(
+                f"the backward of {self._label or 'an exchange'} has already run and freed its"
+                f" graph {at_rank(self._communicator)}. A backward pass covers every exchange since"
+                " the previous join, even through detach(). Join a tensor that is backpropagated"
+                " later where you compute it, as in fake = exchange.join(generator(x)), or pass"
+                " retain_graph=True to the earlier backward() or exchange.grad(). Exchange"
+                " constants that are reused across steps under torch.no_grad()"
+            )
+        token, *saved = ctx.saved_tensors
+        self._communicator.order.record_backward(self._chain)
+        return token, saved
+
+
+class BackwardScope:
+    """Keeps the exchanges of a hand-written backward from meeting those of another, equal call.
+
+    Create it in the forward, at the same point on all ranks. Enter it in the backward, after the
+    saved tensors have been unpacked, because ranks may recompute a checkpoint at different times.
+    The ``identity`` of the call is a number for each peer, by default that of the last envelope.
+    """
+
+    def __init__(self, communicator: Communicator, identity: dict[int, int] | None = None) -> None:
+        self._step = communicator.step
+        self._sequence_numbers = identity or dict(communicator.progress.last_sent)
+
+    def __enter__(self) -> None:
+        self._step.mark_backward(self._sequence_numbers)
+
+    def __exit__(self, *_: object) -> None:
+        self._step.mark_backward({})
+
+
+def configure_outputs(
+    ctx: Any, outputs: Sequence[Tensor | None], constants: Sequence[Tensor] = ()
+) -> None:
+    """Mark integers and constants as non-differentiable, and keep absent gradients as ``None``."""
+    integers = [x for x in outputs if x is not None and not differentiable(x.dtype)]
+    ctx.mark_non_differentiable(*integers, *constants)
+    ctx.set_materialize_grads(False)
+
+
+def prepare_inputs(
+    communicator: Communicator, args: Sequence[object]
+) -> tuple[tuple[object, ...], bool]:
+    """Return the inputs for a new node, and whether the graphs of all of them have been freed.
+
+    A tensor whose graph has been freed, such as a loss that is logged after ``backward()``, is
+    detached. Otherwise the token would lead the next backward pass into that graph.
+    """
+    inputs = list(args)
+    num_with_grad = 0
+    num_freed = 0
+    for index, x in enumerate(args):
+        if not isinstance(x, Tensor) or not x.requires_grad:
+            continue
+        num_with_grad += 1
+        if not _is_freed(x):
+            continue
+        num_freed += 1
+        if not forward_ad_active():
+            leaf = x.detach().requires_grad_()
+            leaf.register_hook(partial(_reject_gradient, at_rank(communicator)))
+            inputs[index] = leaf
+    are_all_freed = 0 < num_freed == num_with_grad
+    return tuple(inputs), are_all_freed
+
+
+def _is_freed(x: Tensor) -> bool:
+    """Return whether every path from ``x`` ends at a freed node, and none at a leaf or exchange."""
+    if x.grad_fn is None:
+        return False
+    stack = [x.grad_fn]
+    visited = {x.grad_fn}
+    while stack:
+        node = stack.pop()
+        link = getattr(node, "link", None)
+        is_exchange = isinstance(link, Link)
+        if saved_tensors_freed(node) or (isinstance(link, Link) and link.is_freed):
+            continue
+        is_leaf = not node.next_functions
+        if is_exchange or is_leaf or len(visited) > _MAX_VISITED_NODES:
+            return False
+        parents = {parent for parent, _ in node.next_functions if parent is not None} - visited
+        visited |= parents
+        stack += parents
+    return True
+
+
+def _reject_gradient(here: str, gradient: Tensor | None) -> None:
+    if gradient is not None:
+        raise ExchangeError(
+            f"a gradient arrived for a tensor whose graph was freed before it was sent {here}."
+            " Detach the tensor, or pass retain_graph=True to the earlier backward()"
+        )

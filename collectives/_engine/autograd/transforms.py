@@ -1,0 +1,125 @@
+"""Exchanges inside ``torch.func`` transforms such as ``grad``, ``jvp`` and ``vmap``.
+
+Under ``vmap``, the whole batch is sent in one exchange, so all ranks need the same batch size. A
+transform owns the graph that it differentiates, so there is no token chain: every rank must use the
+tensors that it receives, and absent gradients are sent as zeros.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..._protocol.messages import differentiable
+from ..._protocol.plan import Spec
+from ..._utils.reporting import rank_error
+from .. import request
+from ..call import prepare_call
+from ..request import Options
+from .arguments import drop_integers, none_for_integers, send_tangents, zeros_for_absent
+from .token import configure_outputs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from ..call import Call
+
+
+def communicate(
+    call: Call, options: Options, tensors: Sequence[Tensor], marker: Tensor | None = None
+) -> Sequence[Tensor]:
+    """Send tensors that a transform has wrapped, and return the received tensors.
+
+    For gradients and tangents, ``marker`` is an empty output of the forward exchange. It is batched
+    whenever that exchange was, so a rank whose own gradient is constant still sends a whole batch.
+    """
+    if marker is None:
+        _check_reachable(call, tensors)
+    apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
+    _, *received = apply(call, options, marker, *tensors)
+    return received
+
+
+def _check_reachable(call: Call, tensors: Sequence[Tensor]) -> None:
+    """Reject an exchange that owes this rank gradients, but has no result for a loss to use."""
+    sends = zip(call.plan.sends, tensors, strict=True)
+    expects_gradient = any(send.peer is not None and x.requires_grad for send, x in sends)
+    if expects_gradient and not any(differentiable(spec.dtype) for spec in call.expected):
+        raise rank_error(
+            call.communicator,
+            call.plan.operation,
+            "a rank that only sends cannot receive gradients inside torch.func transforms, which"
+            " ignore join",
+            "use torch.autograd through exchange.grad or exchange.join(loss).backward() instead",
+        )
+
+
+class _Transformed(torch.autograd.Function):
+    """An exchange with a vmap rule. It returns a new marker, followed by the received tensors."""
+
+    @staticmethod
+    def forward(
+        call: Call, options: Options, _marker: Tensor | None, *tensors: Tensor
+    ) -> tuple[Tensor, ...]:
+        _, received = request.run(call, tensors, options)
+        marker = torch.empty(0, dtype=torch.bool, device="cpu")
+        return marker, *zeros_for_absent(call.device, call.expected, received)
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, ...]) -> None:
+        ctx.call = inputs[0]
+        marker = output[0]
+        ctx.save_for_backward(marker)
+        ctx.save_for_forward(marker)
+        configure_outputs(ctx, output)
+
+    @staticmethod
+    def backward(ctx: Any, _: None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
+        call: Call = ctx.call
+        gradients = drop_integers(call.expected, grad_outputs)
+        filled = zeros_for_absent(call.device, call.gradient.sent, gradients)
+        received = communicate(call.gradient, Options(), filled, *ctx.saved_tensors)
+        return None, None, None, *none_for_integers(call.sent, received)
+
+    @staticmethod
+    def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
+        def run(call: Call, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+            return communicate(call, Options(), tensors, *ctx.saved_tensors)
+
+        return None, *send_tangents(ctx.call, tangents[3:], run)
+
+    @staticmethod
+    def vmap(
+        info: Any,
+        in_dims: tuple[int | None, ...],
+        call: Call,
+        options: Options,
+        marker: Tensor | None,
+        *tensors: Tensor,
+    ) -> tuple[tuple[Tensor, ...], tuple[int, ...]]:
+        size = info.batch_size
+        batched_call = prepare_call(
+            call.endpoint,
+            call.plan,
+            _batched(call.sent, size),
+            _batched(call.expected, size),
+            device=call.device,
+            grad=call.grad,
+            phase=call.phase,
+        )
+        batches = []
+        for x, batch_dim in zip(tensors, in_dims[3:], strict=True):
+            if batch_dim is None:
+                batches.append(x.expand(size, *x.shape))
+            else:
+                batches.append(x.movedim(batch_dim, 0))
+        apply: Callable[..., Sequence[Tensor]] = _Transformed.apply
+        marker, *received = apply(batched_call, options, marker, *batches)
+        outputs = (marker.expand(size, 0), *received)
+        return outputs, (0,) * len(outputs)
+
+
+def _batched(specs: Sequence[Spec], size: int) -> tuple[Spec, ...]:
+    return tuple(Spec((size, *spec.shape), spec.dtype) for spec in specs)

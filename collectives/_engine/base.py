@@ -1,0 +1,56 @@
+"""What the operations see of an Exchange: its ranks, its topology and its endpoint."""
+
+from __future__ import annotations
+
+import operator
+from typing import TYPE_CHECKING, Generic
+
+import torch
+from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
+
+from .._utils.call_site import find_direct_caller
+from ..topology import Topology
+
+if TYPE_CHECKING:
+    from .communicator import Communicator
+    from .endpoint import Endpoint
+
+TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
+
+
+class ExchangeBase(Generic[TopologyT_co]):
+    """An Exchange without its operations, which are functions of this class."""
+
+    endpoint: Endpoint
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process within the topology."""
+        rank = self._read_ranks().rank
+        return operator.index(rank)  # Dynamo must not make it symbolic.
+
+    @property
+    def size(self) -> int:
+        """The number of ranks in the topology."""
+        size = self._read_ranks().size
+        return operator.index(size)  # Dynamo must not make it symbolic.
+
+    @property
+    def device(self) -> torch.device:
+        """The device of this rank. Exchanged tensors must be on it or on the CPU."""
+        return self.endpoint.communicator.device
+
+    @property
+    def topology(self) -> TopologyT_co:
+        """The topology, instantiated for the world size."""
+        self._read_ranks()
+        return self.endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
+
+    def _read_ranks(self) -> Communicator:
+        """Bind for one of the properties. User code may keep their values, unlike the library."""
+        communicator = self.endpoint.communicator
+        if communicator.is_alone and not torch.compiler.is_dynamo_compiling():
+            line = find_direct_caller(depth=2)
+            if line is not None:
+                self.endpoint.note_read(line)
+        return communicator

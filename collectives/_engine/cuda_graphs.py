@@ -1,0 +1,79 @@
+"""Decides which exchanges a CUDA graph may record.
+
+A replay repeats the NCCL kernels of an exchange, but sends no envelopes and moves nothing on the
+host. Metadata, such as the sizes that ranks discover, may travel during the capture: shapes cannot
+change from one replay to the next.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .._utils.reporting import rank_error
+from ..topology.schedule import Schedule
+
+if TYPE_CHECKING:
+    from .call import Call
+    from .communicator import Communicator
+    from .endpoint import Endpoint
+
+
+def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, operation: str) -> None:
+    """Raise an ArgumentError if no call of this Exchange can be captured."""
+    if endpoint.settings.verify:
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, and its replays cannot verify that the ranks make the"
+            " same calls",
+            "exchange outside of the capture, or create the Exchange with verify=False and let all"
+            " ranks capture and replay together",
+        )
+    if communicator.size > 1 and not communicator.connection.has_device_backend:
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, but this group sends its tensors through the host,"
+            " which replays would skip",
+            "exchange outside of the capture, or use NCCL with one GPU per rank",
+        )
+    if isinstance(endpoint.topology, Schedule):
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, and its replays would not follow the Schedule to the"
+            " neighbors of the next step",
+            "capture one CUDA graph for each step of the period, each with an Exchange over"
+            " schedule[step]",
+        )
+
+
+def check_captured_call(call: Call) -> None:
+    """Raise an ArgumentError unless the replays of a CUDA graph would repeat this call."""
+    communicator = call.communicator
+    operation = call.plan.operation
+    if call.is_backward:
+        operation = f"backward of {operation}"
+    check_captured_exchange(call.endpoint, communicator, operation)
+
+    if call.phase == "metadata":
+        is_warm = communicator.connection.is_connected
+    elif call.device.type == "cpu":
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, and its replays would not exchange CPU tensors",
+            f"exchange them outside of the capture, or move them to {communicator.device}",
+        )
+    elif call.device_links:
+        is_warm = call.device_links <= communicator.connection.device_links
+    else:
+        is_warm = communicator.connection.has_payload_transport
+    if not is_warm:
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, but this call is new, so it may have to connect to"
+            " other ranks",
+            "run the same step, with the same shapes, before the capture",
+        )

@@ -1,0 +1,274 @@
+"""The state of one Exchange on one rank: its settings, its process group and its cached calls."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+import zlib
+from collections import defaultdict
+from contextlib import contextmanager
+from itertools import count
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from .._protocol.description import Description
+from .._runtime.settings import check_settings
+from .._utils.reporting import at_rank
+from .._utils.torch_internals import assume_constant_result
+from ..errors import ExchangeClosed, TopologyError
+from ..topology import Cartesian, Graph, Mesh, Ring, Schedule, Topology
+from .registry import registry
+from .statistics import Statistics
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from .._runtime.context import Adapter, Context
+    from .communicator import Communicator
+
+_MAX_TOPOLOGY_TEXT = 1000  # The repr of a graph lists all of its edges.
+# With dynamic shapes, calls never recur. The caches of a process hold this many transfers in all,
+# which take about a kilobyte each. A call itself takes as much as a few of them.
+_MAX_CACHED_TRANSFERS = 16384
+_TRANSFERS_PER_CALL = 4
+
+_handles = count()
+_endpoints: weakref.WeakValueDictionary[str, Endpoint] = weakref.WeakValueDictionary()
+
+
+class Settings(NamedTuple):
+    """The validated arguments of :class:`~collectives.Exchange`."""
+
+    topology: Topology | Callable[[int], Topology]
+    adapter: Adapter
+    name: str
+    timeout: float | None
+    verify: bool
+
+
+class Endpoint:
+    """This rank's end of an Exchange. The operations and the engine use it, and users do not.
+
+    An endpoint *binds* to its process group at its first use, and again if that group has been
+    replaced. All endpoints on one group and device share a :class:`Communicator`.
+
+    Args:
+        owner: The Exchange, which is passed to the adapter's ``attach``. The endpoint does not keep
+            it alive.
+        settings: Its arguments.
+
+    Attributes:
+        owner: A weak reference to the Exchange.
+        is_chained: Whether its exchanges are on the token chain. Those of ``functional`` are not.
+        handle: The name by which compiled graphs, which cannot hold Python objects, refer to it.
+        topology: The topology for the size of the group, once the endpoint has been bound.
+        description: What all of its calls have in common: the name and the topology.
+        read_step: Returns the position of the framework's training loop, if the adapter knows it.
+        is_closed: Whether the Exchange has been closed.
+        read_alone_at: The user's line that has read the rank or the size without a process group.
+        statistics: The counters of each operation.
+        calls: The cache of :func:`prepare_call`.
+        sequence_numbers: For each peer, the sequence number of the latest forward exchange.
+    """
+
+    _cached_transfers = 0  # By all endpoints, since their caches were last emptied.
+
+    def __init__(self, owner: object, settings: Settings) -> None:
+        self.owner = weakref.ref(owner)
+        self._bound: Communicator | None = None
+        self.settings = settings
+        self.is_chained = True
+        self.handle = f"exchange {next(_handles)}"  # Dynamo may treat an integer as dynamic.
+        self.topology: Topology | None = None
+        self.description = Description(name=settings.name)
+        self.read_step: Callable[[], tuple[int, ...]] | None
+        self.read_step = getattr(settings.adapter, "step", None)
+        self.is_closed = False
+        self.read_alone_at = ""
+        self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
+        self.calls: dict[object, Any] = {}
+        self.sequence_numbers: dict[int, int] = {}
+        _endpoints[self.handle] = self
+
+    @property
+    def communicator(self) -> Communicator:
+        """The communicator of the process group. Reading this binds the endpoint if necessary."""
+        if torch.compiler.is_dynamo_compiling():
+            _bind_while_compiling(self.handle)
+            if self._bound.is_alone:  # type: ignore[union-attr]
+                dist.group.WORLD  # noqa: B018 - This guard recompiles the code once there is a group.
+        elif self._bound is None or not self._bound.connection.usable():
+            self.bind()
+        return self._bound  # type: ignore[return-value]  # It is not None at this point.
+
+    def bind(self) -> None:
+        """Ask the adapter for the process group, unless the endpoint is bound to a usable one.
+
+        This does not communicate. The ranks connect in their first exchange.
+
+        Raises:
+            ExchangeClosed: The Exchange has been closed.
+            ContextError: There is no process group, although there should be one.
+            TopologyError: The topology does not fit the group.
+        """
+        if self._bound is not None and self._bound.connection.usable():
+            return
+        if self.is_closed:
+            raise ExchangeClosed(
+                f"{self} was closed; create a new Exchange, and repeat the calls that were given"
+                " this one, such as rank_local"
+            )
+        check_settings()
+        self._bound = None
+        self.calls = {}
+        self.sequence_numbers = {}
+
+        adapter = self.settings.adapter
+        context = adapter.context()
+        self.topology = _resolve_topology(self.settings.topology, context)
+        topology_text = _describe_topology(self.topology)
+        self.description = self.description._replace(topology=topology_text)
+        self._bound = registry.get(context)
+        if self.read_alone_at and context.size > 1:
+            warnings.warn(
+                f"{self.read_alone_at} has read the rank, size or topology of {self} before there"
+                " was a process group, and got those of a single rank. Now there are several"
+                f" {at_rank(context)}. If that code has kept the values, read them later, for"
+                " example in setup() or configure_model()",
+                stacklevel=2,
+            )
+            self.read_alone_at = ""
+
+        owner = self.owner()
+        attach = getattr(adapter, "attach", None)
+        if attach is not None and owner is not None:
+            attach(owner)
+
+    @property
+    def bound(self) -> Communicator | None:
+        """The communicator of the latest binding, if there is one. Reading this does not bind."""
+        return self._bound
+
+    def unbind(self) -> None:
+        """Ask the adapter again at the next use."""
+        self._bound = None
+
+    def cache_call(self, key: object, call: object, transfers: int) -> None:
+        """Add a call to :attr:`calls`. If the caches of the process are full, empty them first."""
+        if Endpoint._cached_transfers >= _MAX_CACHED_TRANSFERS:
+            Endpoint._cached_transfers = 0
+            for reference in _endpoints.valuerefs():  # It is a copy, so other threads may go on.
+                endpoint = reference()
+                if endpoint is not None:
+                    endpoint.calls.clear()
+        Endpoint._cached_transfers += _TRANSFERS_PER_CALL + transfers
+        self.calls[key] = call
+
+    def note_read(self, line: object) -> None:
+        """Remember a line that may keep the rank or the size, if these may yet change."""
+        if not self.read_alone_at and self.communicator.is_alone and not dist.is_initialized():
+            self.read_alone_at = str(line)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Unbind for good. The communicator stays open for the other endpoints.
+
+        Args:
+            error: The exception that ends this rank's ``with`` block. The other ranks learn of it.
+
+        Raises:
+            PendingDropped: A ``Pending`` was discarded without ``wait()``.
+        """
+        communicator = self._bound
+        self._bound = None
+        self.is_closed = True
+        if communicator is None or not communicator.connection.usable():
+            return
+        if error is not None:
+            _report(communicator, error)
+            return
+        communicator.progress.closed.append(self.sequence_numbers)
+        communicator.run_deferred()
+
+    @contextmanager
+    def reporting_errors(self) -> Iterator[None]:
+        """Tell the other ranks of an exception in this block, even if it closes the endpoint."""
+        communicator = self._bound
+        try:
+            yield
+        except BaseException as error:
+            if communicator is not None:
+                _report(communicator, error)
+            raise
+
+    def __str__(self) -> str:
+        """Show the Exchange as its user has created it."""
+        settings = self.settings
+        topology = getattr(settings.topology, "__name__", None) or repr(settings.topology)
+        arguments = [topology, type(settings.adapter).__name__]
+        if settings.name:
+            arguments.append(f"name={settings.name!r}")
+        return f"Exchange({', '.join(arguments)})"
+
+
+def find_endpoint(handle: str) -> Endpoint | None:
+    """Return the endpoint that has this handle, or ``None`` if it has been freed."""
+    return _endpoints.get(handle)
+
+
+@assume_constant_result
+def _bind_while_compiling(handle: str) -> None:
+    """Bind while Dynamo traces the caller, instead of tracing ``bind`` too."""
+    _endpoints[handle].bind()
+
+
+def _report(communicator: Communicator, error: BaseException) -> None:
+    """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
+    if communicator.size > 1:
+        communicator.connection.leave(f"raised {type(error).__name__}: {error}", failed=True)
+    else:
+        communicator.forget_pending()
+
+
+def _resolve_topology(source: Topology | Callable[[int], Topology], context: Context) -> Topology:
+    """Return the topology for the ranks of a context."""
+    size = context.size
+    topology: object = source
+    if not isinstance(source, Topology):
+        topology = source(size)
+    if not isinstance(topology, Topology):
+        raise TopologyError(
+            "Exchange: expected a topology or a function of the world size that returns one,"
+            f" got {topology!r} from {source!r}"
+        )
+    if topology.size != size and context.group is None and context.transport is None:
+        return _shrink_to_one_rank(topology)
+    if topology.size != size:
+        raise TopologyError(
+            f"Exchange: {topology!r} has {topology.size} ranks, but the group has {size}; start"
+            f" {topology.size} processes, or infer the size with Exchange(Ring, adapter)"
+        )
+    return topology
+
+
+def _shrink_to_one_rank(topology: Topology) -> Topology:
+    """Return a topology of the same kind, so that the model of a larger job runs in one process."""
+    if isinstance(topology, Ring):
+        return Ring(1, periodic=topology.periodic)
+    if isinstance(topology, Cartesian):
+        shape = [1] * len(topology.shape)
+        return Mesh(shape, axes=topology.axes, periodic=topology.periodic_axes)
+    graph = Graph(1, edges=())
+    if isinstance(topology, Schedule):
+        return Schedule.cycle([graph])
+    return graph
+
+
+def _describe_topology(topology: Topology) -> str:
+    """Return the text by which ranks compare their topologies. A long one ends in its checksum."""
+    text = repr(topology)
+    if len(text) < _MAX_TOPOLOGY_TEXT:
+        return text
+    checksum = zlib.crc32(text.encode())
+    return f"{text[:60]}... #{checksum:08x}"

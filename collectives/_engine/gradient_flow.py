@@ -1,0 +1,132 @@
+"""Decides which tensors of a collective's exchange get a gradient.
+
+In the forward pass, the envelope holds two flags and then one bit for each tensor that is sent. The
+bit is set if the tensor requires grad. Both ends of a pair see both envelopes, so they select the
+same transfers for the backward pass, and skip it together if there are none. A native collective
+combines the bits of all ranks with OR.
+
+For example, two ranks gather the pair ``(x, y)``, and only ``x`` of rank 0 requires grad. Rank 0
+sends the bits ``0b0100``, and rank 1 sends none. Both results for ``x`` then require grad, those
+for ``y`` do not, and the backward pass has a single transfer, from rank 1 to rank 0.
+
+Neighbor operations send no such bits. Every differentiable tensor of theirs has a gradient.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .._protocol.envelope import NUM_FLAGS
+from .._protocol.messages import differentiable
+from ..errors import ExchangeMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .call import Call
+
+NO_GRAD = 0b01  # The rank runs no backward pass.
+STATIC = 0b10  # The rank cannot adapt its backward pass, so every transfer with it has one.
+
+
+def fixed_bits(call: Call, peer: int) -> int:
+    """Return the bits of a rank that has no :class:`GradientFlow`, as in compiled code."""
+    if not call.grad:
+        return NO_GRAD
+    sends, receives = _differentiable_transfers(call, peer)
+    return STATIC if sends or receives else 0
+
+
+def select_by_bits(indices: Sequence[int], bits: int) -> list[int]:
+    """Return the indices whose bit is set. For example, ``0b101`` selects the first and third."""
+    selected = []
+    for position, index in enumerate(indices):
+        if bits & (1 << position):
+            selected.append(index)
+    return selected
+
+
+def loses_gradient(bits: int) -> bool:
+    """Return whether the combined bits ask for a gradient from a rank that runs no backward."""
+    return bool(bits & NO_GRAD) and bits != NO_GRAD
+
+
+def describe_lost_gradient(debtor: str, creditor: str) -> str:
+    """Say that one rank is under ``no_grad``, although it would owe another one a gradient."""
+    return (
+        f"the grad mode differs: {debtor} is under torch.no_grad(), so {creditor} would lose a"
+        " gradient"
+    )
+
+
+def lost_gradient(debtor: str, creditor: str) -> ExchangeMismatch:
+    """Return the error for an exchange in which that happens."""
+    return ExchangeMismatch(
+        f"{describe_lost_gradient(debtor, creditor)}.\nUse the same grad mode on all ranks. Outside"
+        " of compiled code, it is also enough to detach the tensors that are sent. In a compiled"
+        " functional call, the input must require grad on all ranks or on none."
+    )
+
+
+class GradientFlow:
+    """The transfers of one exchange that have a gradient. It is complete when the envelopes are.
+
+    Args:
+        call: A forward exchange of a collective, in grad mode.
+        requires_grad: Whether each input requires grad.
+
+    Attributes:
+        sends: The indices of the inputs for which a gradient arrives.
+        receives: The indices of the results whose gradient is sent back.
+    """
+
+    def __init__(self, call: Call, requires_grad: Sequence[bool]) -> None:
+        self._call = call
+        self.sends: set[int] = set()
+        for i, transfer in enumerate(call.plan.sends):
+            is_placeholder = transfer.peer is None
+            if call.plan.native == "broadcast":
+                is_placeholder = transfer.peer != call.communicator.rank
+            if requires_grad[i] and not is_placeholder:
+                self.sends.add(i)
+        self.receives = {j for i, j in call.copies if i in self.sends}
+
+    def bits(self, peer: int) -> int:
+        """Return the bits for the envelope to ``peer``."""
+        outgoing, _ = self._call.peers[peer]
+        bits = 0
+        for position, i in enumerate(outgoing.indices, start=NUM_FLAGS):
+            if i in self.sends:
+                bits |= 1 << position
+        return bits
+
+    def add(self, peer: int, bits: int) -> None:
+        """Take into account the bits of ``peer``, or the combined bits of a native collective."""
+        if bits & STATIC:
+            sends, receives = _differentiable_transfers(self._call, peer)
+        else:
+            _, incoming = self._call.peers[peer]
+            receives = select_by_bits(incoming.indices, bits >> NUM_FLAGS)
+            # The backward of a native collective needs every rank, even one that sent a constant.
+            sends = receives if self._call.plan.native else []
+        self.sends.update(sends)
+        self.receives.update(receives)
+
+    def constants(self) -> list[int]:
+        """Return the indices of the results that do not require grad.
+
+        A collective combines all parts of a leaf, so a part requires grad if any other part that
+        this rank has sent or received does. A loss that uses the leaf therefore leads to every
+        exchange that owes this rank a gradient, even without ``join``.
+        """
+        plan = self._call.plan
+        leaves = {plan.sends[i].leaf for i in self.sends}
+        leaves |= {plan.receives[j].leaf for j in self.receives}
+        return [j for j, transfer in enumerate(plan.receives) if transfer.leaf not in leaves]
+
+
+def _differentiable_transfers(call: Call, peer: int) -> tuple[list[int], list[int]]:
+    outgoing, incoming = call.peers[peer]
+    sends = [i for i in outgoing.indices if differentiable(call.sent[i].dtype)]
+    receives = [j for j in incoming.indices if differentiable(call.expected[j].dtype)]
+    return sends, receives

@@ -1,0 +1,162 @@
+"""Keeps the order of exchanges in the backward pass identical on all ranks.
+
+Autograd runs the backward of an exchange only if the loss depends on its result. A rank whose loss
+does not, for example because of a causal mask, would leave its peers waiting. Therefore every
+exchange consumes and produces an empty tensor, the token. This makes exchange k + 1 depend on
+exchange k, and ``join(loss)`` makes the loss depend on the last token of the chain::
+
+    root_token --> shift --token--> shift --token--> join --> loss
+                   ^   |            ^   |             ^
+                   x   y --> ... -> z   unused        the rank's own loss
+
+Autograd reaches the second ``shift`` through its token, although its result is unused, and it
+reaches the first one only afterward. Tokens never leave their rank.
+
+The calls of ``collectives.functional`` are on no chain, so their graphs are freed with their
+results. Autograd orders them like any other nodes.
+
+This module holds the state of the chain. ``_engine/autograd/token.py`` adds autograd nodes to it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from .._utils.torch_internals import saved_tensors_freed
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+class Chain:
+    """The exchanges recorded by autograd between two calls of ``join``.
+
+    Attributes:
+        numbers: The numbers of the exchanges in the chain.
+        backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
+        uses_accelerator: Whether any of its nodes has an output on the accelerator.
+    """
+
+    def __init__(self) -> None:
+        self.numbers: set[int] = set()
+        self.backward_started = False
+        self.uses_accelerator = False
+
+
+class BackwardOrder:
+    """The token chain of one process group on this rank.
+
+    Attributes:
+        root_token: The leaf tensor at which every chain starts.
+        token: The token that the next exchange consumes.
+        compiled_number: The number of the last compiled exchange. The next one takes it as an
+            input, so the compiler cannot reorder them even under ``no_grad``.
+        compiled_endpoints: The endpoints of this step's compiled graphs. A graph stores only a
+            handle, so this keeps them alive for the backward pass.
+        expects_backward: Whether the next join must return a loss that requires grad, even if the
+            chain is empty.
+        left_behind: The numbers of the exchanges in the last chain that a backward pass reached,
+            and that a new exchange then closed. No later join covers them.
+    """
+
+    def __init__(self) -> None:
+        # The first exchange may run in inference mode, as in Lightning's sanity check.
+        with torch.inference_mode(mode=False):
+            self.root_token = torch.empty(0, requires_grad=True, device="cpu")
+            self.compiled_number = torch.zeros(1, dtype=torch.int64, device="cpu")
+        self.token = self.root_token
+        self.compiled_endpoints: set[object] = set()
+        self.expects_backward = False
+        self.left_behind: set[int] = set()
+        self._chain = Chain()
+        self._joined_in_graph = False
+        # After backward(retain_graph=True), the chain can still be joined to another loss.
+        self._token_before_backward: Tensor | None = None
+
+    def open_chain(self) -> Chain:
+        """Return the chain for the next exchange, which is new after a join or a backward pass.
+
+        That holds even if the pass has retained its graph. An optimizer may have modified what the
+        graph saved, as in a GAN, and the next backward pass would then fail on the old chain.
+        """
+        if self._chain.backward_started:
+            self.left_behind = self._chain.numbers
+        if self._chain.backward_started or self._joined_in_graph:
+            self._close_chain()
+        return self._chain
+
+    @property
+    def has_unjoined(self) -> bool:
+        """Whether autograd has recorded an exchange since the last join."""
+        return bool(self._chain.numbers) and not self._joined_in_graph
+
+    def advance(self, token: Tensor) -> None:
+        """Make ``token`` the end of the current chain."""
+        self.token = token
+        self._joined_in_graph = False
+
+    def set_compiled_number(self, number: Tensor) -> None:
+        """Store the number that a compiled exchange returned."""
+        self.compiled_number = number
+
+    def join(self) -> Tensor | None:
+        """Close the current chain and return its last token, or ``None`` if nothing is left."""
+        token = self.last_token()
+        if token is None and self.expects_backward:
+            token = self.root_token
+        self.expects_backward = False
+        self._close_chain()
+        return token
+
+    def last_token(self) -> Tensor | None:
+        """Return the last token of the chain, or ``None`` if it has no nodes, and leave it open."""
+        token = self.token
+        earlier = self._token_before_backward
+        if earlier is not None and not saved_tensors_freed(earlier.grad_fn):
+            token = earlier
+        return None if token.grad_fn is None else token
+
+    def join_in_graph(self) -> Tensor:
+        """Return the last token. Dynamo traces this method, so the chain is closed later."""
+        token = self.token
+        self.token = self.root_token
+        self._joined_in_graph = True
+        return token
+
+    def record_backward(self, chain: Chain | None) -> None:
+        """Record that the backward of an exchange has started.
+
+        A pass with ``create_graph=True`` is ignored, because it is part of computing a later loss.
+        """
+        if torch.is_grad_enabled():
+            return
+        if chain is self._chain and not chain.backward_started:
+            self._token_before_backward = self.token
+            self.token = self.root_token
+            chain.backward_started = True
+
+    def record_backward_of_constants(self) -> None:
+        """Record that a backward pass has ended in which a checkpoint repeated constant exchanges.
+
+        No result leads to the nodes of those. If the chain has no others and is never joined, no
+        backward pass reaches it, and it would keep the inputs of every step's checkpoints alive.
+        """
+        if not self._chain.numbers:
+            self.record_backward(self._chain)
+
+    def find_chain(self, number: int) -> Chain | None:
+        """Return the chain that contains an exchange, or ``None`` if it has been closed."""
+        return self._chain if number in self._chain.numbers else None
+
+    def end_step(self) -> None:
+        """Drop the exchanges that were never joined, which releases their autograd graphs."""
+        self._close_chain()
+        self.expects_backward = False
+        self.compiled_endpoints.clear()
+
+    def _close_chain(self) -> None:
+        self._chain = Chain()
+        self._token_before_backward = None
+        self.advance(self.root_token)

@@ -1,0 +1,656 @@
+"""A fast path that bypasses gloo between ranks on the same Linux host.
+
+Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
+address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
+the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
+an exchange completes its payloads while it posts them.
+
+A socket carries *frames*, whose first byte says what they are::
+
+    E  an envelope, or its last part
+    F  a fragment, which is an earlier part of a long envelope
+    P  the offer of a payload: its address and its size
+    A  the acknowledgment that the oldest offer has been copied
+
+Other users can write to the store and connect to these sockets. A process ID for that call
+therefore comes only from the kernel, and an address only from the socket of that process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import math
+import os
+import re
+import secrets
+import select
+import socket
+import struct
+import sys
+import time
+import weakref
+from collections import deque
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ..._protocol.records import encode, malformed, parse, write_record
+from ..._protocol.transport import (
+    MAX_EAGER_BYTES,
+    MAX_HEADER_BYTES,
+    ConnectionLostError,
+    TransportTimeoutError,
+)
+from ..._runtime.settings import same_host_enabled
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from torch import Tensor
+    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+    from ..._protocol.transport import Message, Work
+    from ...errors import MalformedRecord
+
+    Frame = Sequence[bytes | memoryview]
+
+_FRAGMENT = b"F"
+_ENVELOPE = b"E"
+_PAYLOAD = b"P"
+_ACKNOWLEDGMENT = b"A"
+# For a larger frame, Linux needs contiguous memory, which a long-running host may not have.
+_MAX_FRAME_BYTES = 66 << 10
+_MAX_FRAGMENTS = (MAX_HEADER_BYTES + MAX_EAGER_BYTES) // _MAX_FRAME_BYTES
+# A peer sends an envelope only once it has the answer to its last, so it is at most one ahead.
+_MAX_UNREAD_ENVELOPES = 2
+_MAX_UNREAD_OFFERS = 1 << 20
+_LOCATION = struct.Struct("<QQ")  # The address and size of a payload in the sender's memory.
+_CREDENTIALS = struct.Struct("iII")  # The IDs of a process, of its user and of its group.
+_GREETING = struct.Struct("<QQ32s")  # The sender's rank, the address of its token, and that token.
+_TOKEN = re.compile("[0-9a-f]{32}")
+_SEND_BUFFER_BYTES = 1 << 20
+# The number of socket reads before falling back to poll(), which costs more than a short spin.
+_SPIN_COUNT = 20
+_MAX_POLL_MILLISECONDS = 1e6  # poll() takes a C int.
+
+
+class _IoVec(ctypes.Structure):
+    """A range of memory, as in ``struct iovec``."""
+
+    _fields_ = [("address", ctypes.c_void_p), ("size", ctypes.c_size_t)]
+
+
+if sys.platform == "linux":
+    _process_vm_readv = ctypes.CDLL(None, use_errno=True).process_vm_readv
+    _process_vm_readv.restype = ctypes.c_ssize_t
+    _process_vm_readv.argtypes = [
+        ctypes.c_int,  # The process ID.
+        ctypes.POINTER(_IoVec),  # The local ranges.
+        ctypes.c_ulong,  # Their number.
+        ctypes.POINTER(_IoVec),  # The remote ranges.
+        ctypes.c_ulong,  # Their number.
+        ctypes.c_ulong,  # Flags, which must be 0.
+    ]
+
+
+def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
+    """Copy ``size`` bytes from address ``remote`` in process ``pid`` to address ``local``.
+
+    Raises:
+        OSError: Permission was denied, or the process has exited.
+    """
+    while size > 0:
+        destination = _IoVec(local, size)
+        source = _IoVec(remote, size)
+        copied = _process_vm_readv(pid, destination, 1, source, 1, 0)
+        if copied <= 0:
+            code = ctypes.get_errno()
+            raise OSError(code, f"process_vm_readv: {os.strerror(code)}")
+        local += copied
+        remote += copied
+        size -= copied
+
+
+class _SocketWork:
+    """The :class:`~collectives._protocol.transport.Work` of one message."""
+
+    __slots__ = ("connection", "done", "host", "peer", "tensor")
+    in_background = False
+
+    def __init__(self, host: SameHost, connection: _PeerSocket, tensor: Tensor) -> None:
+        self.host = host
+        self.connection = connection
+        self.peer = connection.peer
+        self.done = False
+        self.tensor = tensor  # This reference keeps the memory alive.
+
+    def wait(self, deadline: float) -> None:
+        """Wait until the data has been copied and acknowledged."""
+        self.host.wait_until(lambda: self.done, self.connection, deadline)
+
+
+class _PeerSocket:
+    """A non-blocking socket to one peer, with its pending operations, all matched by order.
+
+    Args:
+        rank: The rank of this process.
+        peer: The rank at the other end.
+        pid: Its process ID, according to the kernel.
+        sock: The socket.
+    """
+
+    def __init__(self, rank: int, peer: int, pid: int, sock: socket.socket) -> None:
+        self._rank = rank
+        self.peer = peer
+        self.pid = pid
+        self.socket = sock
+        self.closed = False
+        self.expects_envelope = False
+        self.envelopes: deque[bytes] = deque()
+        # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
+        self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
+        # This holds the kind, the content, and one spare byte. The kernel silently cuts off a frame
+        # that is too long, and the spare byte reveals that.
+        self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES + 1))
+        self._fragments: list[bytes] = []  # The beginning of an envelope that needs several frames.
+        self._receives: deque[_SocketWork] = deque()  # Receives that wait for an offer.
+        self._offers: deque[tuple[int, int]] = deque()  # Offers that wait for a receive.
+        self._unacknowledged: deque[_SocketWork] = deque()  # Sends that have been offered.
+
+    @property
+    def active(self) -> bool:
+        """Whether an operation is pending."""
+        if self.closed:
+            return False
+        is_receiving = self.expects_envelope or self._receives
+        is_sending = self._unacknowledged or self.backlog
+        return bool(is_receiving or is_sending)
+
+    def send(self, work: _SocketWork) -> None:
+        """Offer a tensor to the peer."""
+        self._unacknowledged.append(work)
+        tensor = work.tensor
+        location = _LOCATION.pack(tensor.data_ptr(), tensor.nbytes)
+        self.write((_PAYLOAD, location))
+
+    def receive(self, work: _SocketWork) -> None:
+        """Post a receive, which completes immediately if the peer has made its offer."""
+        self._receives.append(work)
+        self._deliver()
+
+    def read(self) -> bool:
+        """Process one incoming frame, if any, and return whether another may follow.
+
+        Raises:
+            MalformedRecord: The frame is invalid, or the protocol does not allow it now.
+        """
+        try:
+            length = self.socket.recv_into(self._buffer)
+        except BlockingIOError:
+            return False
+        except ConnectionResetError:
+            return True  # The peer exited with unread data, but its own frames are still readable.
+        if not length:
+            self.closed = True
+            return False
+
+        kind = self._buffer[:1]
+        content = self._buffer[1:length]
+        size = length - 1
+        if kind == _ENVELOPE and size <= _MAX_FRAME_BYTES:
+            if len(self.envelopes) >= _MAX_UNREAD_ENVELOPES:
+                raise self._malformed(kind, "the earlier envelopes have not been answered")
+            envelope = b"".join([*self._fragments, content])
+            self.envelopes.append(envelope)
+            self._fragments.clear()
+        elif kind == _FRAGMENT and size == _MAX_FRAME_BYTES:
+            if len(self._fragments) >= _MAX_FRAGMENTS:
+                raise self._malformed(kind, "the envelope is too long")
+            self._fragments.append(bytes(content))
+        elif kind == _PAYLOAD and size == _LOCATION.size:
+            if len(self._offers) >= _MAX_UNREAD_OFFERS:
+                raise self._malformed(kind, "too many payloads are on offer")
+            location = _LOCATION.unpack(content)
+            self._offers.append(location)
+            self._deliver()
+        elif kind == _ACKNOWLEDGMENT and size == 0:
+            if not self._unacknowledged:
+                raise self._malformed(kind, "it acknowledges a payload that was not offered")
+            send = self._unacknowledged.popleft()
+            send.done = True
+        else:
+            raise self._malformed(kind, f"no frame of this kind has {size} bytes")
+        return True
+
+    def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
+        """Send a frame now or, if the socket is full, later. That completes ``work``."""
+        if not self.backlog and self._try_write(frame, work):
+            return
+        copy = (b"".join(frame),)  # The caller may reuse the memory of its frame.
+        self.backlog.append((copy, work))
+
+    def progress(self) -> None:
+        """Send and receive as much as possible without blocking."""
+        while self.backlog:
+            frame, work = self.backlog[0]
+            if not self._try_write(frame, work):
+                break
+            self.backlog.popleft()
+        while self.active and self.read():
+            pass
+
+    def _deliver(self) -> None:
+        """Copy the next payload, if it has been both offered and asked for."""
+        if not (self._receives and self._offers):
+            return
+        work = self._receives.popleft()
+        address, size = self._offers.popleft()
+        tensor = work.tensor
+        if size != tensor.nbytes:
+            problem = f"expected {tensor.nbytes} bytes from rank {self.peer}, got {size}"
+            raise self._malformed(_PAYLOAD, problem)
+        try:
+            _read_remote(self.pid, address, tensor.data_ptr(), size)
+        except OSError as error:
+            is_sender_gone = error.errno in (errno.ESRCH, errno.EFAULT)  # Or its tensor is.
+            if not is_sender_gone:
+                raise
+            self.closed = True
+            return
+        # The receive completes only once the acknowledgment, which the sender needs, is written.
+        # That fails if the sender has exited, so a process that has reused its ID delivers nothing.
+        self.write((_ACKNOWLEDGMENT,), work)
+
+    def _malformed(self, kind: bytes | memoryview, problem: str) -> MalformedRecord:
+        """Close the connection, and return the error. It omits the frame's tensor values."""
+        self.closed = True
+        what = f"a frame on the Unix socket from rank {self.peer} to rank {self._rank}"
+        return malformed(what, bytes(kind), problem)
+
+    def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
+        """Return whether the socket has taken the frame, which then completes ``work``."""
+        try:
+            self.socket.sendmsg(frame, (), socket.MSG_NOSIGNAL)
+        except BlockingIOError:
+            return False
+        except ConnectionError:
+            self.closed = True
+            return False
+        if work is not None:
+            work.done = True
+        return True
+
+
+class SameHost:
+    """The connections to the other ranks of one group on this host. Not thread-safe.
+
+    Args:
+        connections: The connections, keyed by group rank.
+        remote_reads: Whether the ranks may read each other's memory.
+    """
+
+    def __init__(self, connections: dict[int, _PeerSocket], *, remote_reads: bool) -> None:
+        self.connections = connections
+        self._remote_reads = remote_reads
+        # The finalizer must not hold the connections, whose pending works refer to this object.
+        sockets = _sockets(connections)
+        finalizer = weakref.finalize(self, _close, sockets)
+        finalizer.atexit = False
+        _instances.add(self)
+
+    def send_envelope(self, peer: int, parts: Frame) -> None:
+        """Send the concatenation of ``parts``."""
+        connection = self.connections[peer]
+        data = memoryview(b"".join(parts))
+        while len(data) > _MAX_FRAME_BYTES:
+            fragment = data[:_MAX_FRAME_BYTES]
+            connection.write((_FRAGMENT, fragment))
+            data = data[_MAX_FRAME_BYTES:]
+        connection.write((_ENVELOPE, data))
+
+    def receive_envelope(self, peer: int, deadline: float) -> bytes:
+        """Return the next envelope from ``peer``, once the one to that peer has been written."""
+        connection = self.connections[peer]
+
+        def is_done() -> bool:
+            return bool(connection.envelopes) and not connection.backlog
+
+        connection.expects_envelope = True
+        self.wait_until(is_done, connection, deadline)
+        connection.expects_envelope = False
+        return connection.envelopes.popleft()
+
+    def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
+        """Post the same-host messages. Return their handles and the messages left for gloo."""
+        works: list[Work] = []
+        remaining = []
+        for message in messages:
+            connection = self.connections.get(message.peer)
+            if connection is None or not self._remote_reads:
+                remaining.append(message)
+                continue
+            work = _SocketWork(self, connection, message.tensor)
+            if message.receive:
+                connection.receive(work)
+            else:
+                connection.send(work)
+            works.append(work)
+        return works, remaining
+
+    def wait_until(
+        self, is_done: Callable[[], bool], connection: _PeerSocket, deadline: float
+    ) -> None:
+        """Advance all connections until an operation on ``connection`` is done."""
+        for _ in range(_SPIN_COUNT):
+            if is_done():
+                return
+            connection.read()
+        while not is_done():
+            if connection.closed:
+                raise ConnectionLostError(connection.peer)
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise TransportTimeoutError
+            self._progress(remaining)
+
+    def _progress(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for any active connection to be ready, and advance it."""
+        active = {}
+        poll = select.poll()
+        for connection in self.connections.values():
+            if not connection.active:
+                continue
+            events = select.POLLIN
+            if connection.backlog:
+                events |= select.POLLOUT
+            descriptor = connection.socket.fileno()
+            poll.register(descriptor, events)
+            active[descriptor] = connection
+        milliseconds = min(1000 * timeout, _MAX_POLL_MILLISECONDS)
+        ready = poll.poll(math.ceil(milliseconds))
+        for descriptor, _ in ready:
+            active[descriptor].progress()
+
+    def abort(self) -> None:
+        """Fail the pending waits on both ends. This may be called from any thread."""
+        for connection in self.connections.values():
+            with suppress(OSError):
+                connection.socket.shutdown(socket.SHUT_RDWR)
+
+
+_instances: weakref.WeakSet[SameHost] = weakref.WeakSet()
+
+
+def _sockets(connections: dict[int, _PeerSocket]) -> list[socket.socket]:
+    return [connection.socket for connection in connections.values()]
+
+
+def _close(sockets: list[socket.socket]) -> None:
+    for sock in sockets:
+        sock.close()
+
+
+def _close_inherited() -> None:
+    """Close the sockets in a forked child, so that peers notice when the parent exits."""
+    for host in list(_instances):
+        _close(_sockets(host.connections))
+    _instances.clear()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_close_inherited)
+
+
+# ---- connection setup ----------------------------------------------------------------------------
+
+
+def host_identity() -> str:
+    """Return an ID shared by ranks that can :func:`connect`, or "" if this path is unavailable.
+
+    The ID covers the running kernel, the user, and the network, user and PID namespaces.
+    """
+    if sys.platform != "linux" or not same_host_enabled():
+        return ""
+    try:
+        kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
+        namespaces = []
+        for kind in ("net", "user", "pid"):
+            link = Path(f"/proc/self/ns/{kind}")
+            namespaces.append(link.stat().st_ino)
+    except OSError:
+        return ""
+    identity = repr((kernel, namespaces, os.geteuid()))
+    return sha256(identity.encode()).hexdigest()[:16]
+
+
+def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> SameHost | None:
+    """Connect the ranks on one host. All of them must call this.
+
+    Args:
+        store: An empty store shared by these ranks.
+        rank: The group rank of this process.
+        ranks: All group ranks with the same :func:`host_identity`, including this one.
+        timeout: The timeout of each step in seconds.
+
+    Returns:
+        The connections, or ``None`` on all ranks if any of them failed to open a socket or to
+        authenticate a peer.
+
+    Raises:
+        RuntimeError: A rank timed out, or the store is unreachable.
+        MalformedRecord: The store has a value that no rank writes.
+    """
+    connector = _Connector(store, rank, sorted(ranks), timeout)
+    with ExitStack() as listener, ExitStack() as on_failure:
+        on_failure.callback(connector.close)
+        try:
+            connector.gather_endpoints(listener)
+            connector.all_gather("connect", connector.connect, bool)
+            connector.all_gather("accept", connector.accept, bool)
+            readable = connector.all_gather("probe", connector.probe, bool)
+        except ConnectionRefusedError:
+            return None
+        on_failure.pop_all()
+    all_are_readable = all(readable.values())
+    return SameHost(connector.connections, remote_reads=all_are_readable)
+
+
+class _ProcessClaim(NamedTuple):
+    """What a rank publishes about itself. Anyone could have written it, so it is only a claim.
+
+    Args:
+        token: A random name for its listening socket.
+        pid: Its process ID, which is only ever compared with the one that the kernel reports.
+    """
+
+    token: str
+    pid: int
+
+
+class _Connector:
+    """One rank's side of the connection setup. All ranks end a step before any begins the next.
+
+    1. ``listen`` opens a socket, whose endpoint the rank publishes.
+    2. ``connect`` connects to each lower rank, and greets it.
+    3. ``accept`` accepts the higher ranks, and greets them in return.
+    4. ``probe`` tries to read the token of each peer at the address in its greeting.
+
+    The other end of a socket counts as a rank if the kernel reports this user and the process ID
+    in that rank's endpoint, and if its greeting has that rank's number and token. Nothing is sent
+    to a process before the first of these checks, and no memory is read before both.
+    """
+
+    def __init__(self, store: Store, rank: int, ranks: list[int], timeout: float) -> None:
+        self._store = store
+        self._rank = rank
+        self._ranks = ranks
+        self._timeout = timeout
+        self._token = secrets.token_hex(16)
+        # Peers try to read this copy of the token, to learn whether the kernel allows that.
+        self._token_buffer = ctypes.create_string_buffer(self._token.encode())
+        self._endpoints: dict[int, _ProcessClaim] = {}
+        self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
+        self._sockets: list[socket.socket] = []
+        self.connections: dict[int, _PeerSocket] = {}
+
+    def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
+        """Run a step, and return its result on each rank, which has the type ``kind``.
+
+        Raises:
+            ConnectionRefusedError: The step failed on some rank.
+        """
+        try:
+            result = step()
+        except OSError:
+            result = None
+        write_record(self._store, f"{name}/{self._rank}", result)
+
+        keys = [f"{name}/{rank}" for rank in self._ranks]
+        self._store.wait(keys, timedelta(seconds=self._timeout))
+        values = self._store.multi_get(keys)
+        results = {}
+        for rank, value in zip(self._ranks, values, strict=True):
+            what = self._name_record(name, rank)
+            results[rank] = parse(kind | None, value, what)
+        # This rank does not depend on the store to learn of its own failure.
+        if result is None or None in results.values():
+            raise ConnectionRefusedError
+        return results
+
+    def gather_endpoints(self, stack: ExitStack) -> None:
+        """Listen until ``stack`` is closed, and learn where the other ranks do."""
+        listen = partial(self.listen, stack)
+        self._endpoints = self.all_gather("listen", listen, _ProcessClaim)
+        for rank, endpoint in self._endpoints.items():
+            # A name other than a token could lead to a socket of another program of this user.
+            is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
+            if not is_valid:
+                what = self._name_record("listen", rank)
+                raise malformed(what, encode(endpoint), "expected a token and a process ID")
+
+    def listen(self, stack: ExitStack) -> _ProcessClaim:
+        """Open a listening socket."""
+        self._listener = stack.enter_context(_new_socket())
+        self._listener.bind(_socket_name(self._token))
+        self._listener.listen(socket.SOMAXCONN)
+        return _ProcessClaim(self._token, os.getpid())
+
+    def connect(self) -> bool:
+        """Connect to all lower ranks."""
+        for rank, endpoint in self._endpoints.items():
+            if rank >= self._rank:
+                continue
+            sock = _new_socket()
+            self._sockets.append(sock)
+            sock.connect(_socket_name(endpoint.token))
+            pid = _pid_of_same_user(sock)
+            if pid != endpoint.pid:
+                raise PermissionError(f"the socket of rank {rank} belongs to another process")
+            self._add(rank, pid, sock)
+        return True
+
+    def accept(self) -> bool:
+        """Accept the connections of all higher ranks, which are already queued."""
+        peer_count = len(self._ranks) - 1
+        # Any user can connect to an abstract socket, but the queue has only this many places.
+        for _ in range(socket.SOMAXCONN + 1):
+            if len(self.connections) == peer_count:
+                return True
+            sock, _ = self._listener.accept()
+            self._sockets.append(sock)
+            try:
+                self._admit(sock)
+            except OSError:
+                sock.close()
+        raise PermissionError("other processes keep connecting")
+
+    def probe(self) -> bool:
+        """Return whether the memory of all peers is readable."""
+        for rank, connection in self.connections.items():
+            if rank < self._rank:
+                self._receive_greeting(connection.socket, connection.pid, candidates=[rank])
+        for rank, connection in self.connections.items():
+            token = self._endpoints[rank].token
+            address = self._addresses[rank]
+            if not _is_readable(token, connection.pid, address):
+                return False
+        return True
+
+    def close(self) -> None:
+        """Close all connections."""
+        _close(self._sockets)
+
+    def _admit(self, sock: socket.socket) -> None:
+        """Keep an accepted socket, or raise an ``OSError`` unless it leads to a higher rank."""
+        sock.settimeout(0)
+        pid = _pid_of_same_user(sock)
+        higher = [rank for rank in self._ranks if rank > self._rank]
+        missing = [rank for rank in higher if rank not in self.connections]
+        rank = self._receive_greeting(sock, pid, candidates=missing)
+        self._add(rank, pid, sock)
+
+    def _receive_greeting(self, sock: socket.socket, pid: int, candidates: list[int]) -> int:
+        """Return which of the candidates the process ``pid`` is, and note the address of its token.
+
+        Raises:
+            OSError: It is none of them, or has sent nothing.
+        """
+        greeting = sock.recv(_GREETING.size + 1)
+        if len(greeting) != _GREETING.size:
+            raise PermissionError(f"process {pid} has sent no greeting")
+        rank, address, token = _GREETING.unpack(greeting)
+        claim = _ProcessClaim(token.decode(errors="replace"), pid)
+        if rank not in candidates or claim != self._endpoints[rank]:
+            raise PermissionError(f"process {pid} is not rank {rank}")
+        self._addresses[rank] = address
+        return int(rank)
+
+    def _add(self, rank: int, pid: int, sock: socket.socket) -> None:
+        """Greet a peer, and keep the connection to it."""
+        # The kernel may cap the requested buffer size.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
+        address = ctypes.addressof(self._token_buffer)
+        greeting = _GREETING.pack(self._rank, address, self._token.encode())
+        sock.send(greeting, socket.MSG_NOSIGNAL)
+        self.connections[rank] = _PeerSocket(self._rank, rank, pid, sock)
+
+    def _name_record(self, name: str, rank: int) -> str:
+        return f"the value of '{name}/{rank}' that rank {self._rank} read from the store"
+
+
+def _new_socket() -> socket.socket:
+    """Return a non-blocking Unix socket that preserves the boundaries between frames."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sock.settimeout(0)
+    return sock
+
+
+def _socket_name(token: str) -> str:
+    """Return an abstract name, which begins with a null byte and has no file."""
+    return f"\0torch-collectives/{token}"
+
+
+def _pid_of_same_user(sock: socket.socket) -> int:
+    """Return the ID of the process at the other end, as the kernel reports it.
+
+    Raises:
+        PermissionError: That process belongs to another user.
+    """
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, _ = _CREDENTIALS.unpack(credentials)
+    if uid != os.geteuid():
+        raise PermissionError(f"process {pid} belongs to user {uid}")
+    return int(pid)
+
+
+def _is_readable(token: str, pid: int, address: int) -> bool:
+    """Return whether this process can read the token at an address in process ``pid``."""
+    size = len(token)
+    buffer = ctypes.create_string_buffer(size)
+    with suppress(OSError):
+        _read_remote(pid, address, ctypes.addressof(buffer), size)
+    return buffer.raw == token.encode()

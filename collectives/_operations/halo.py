@@ -1,0 +1,469 @@
+"""Halo exchange for domain decomposition: pad a shard with rows of the neighboring shards.
+
+A "row" is one index along a sharded dimension. Dimensions are exchanged one at a time, and each
+exchange includes the halos of the previous ones, so corners need no messages of their own.
+
+With the width ``(before, after) = (1, 2)``, the middle one of three shards is padded like this::
+
+    shards     0 1 2 3 | 4 5 6 7 | 8 9 10 11
+    padded           3   4 5 6 7   8 9
+
+It sends its first ``after`` rows, 4 and 5, to the left, and its last ``before`` rows, here only 7,
+to the right. At the end of a non-periodic axis, a halo arrives as zeros.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from .._engine.autograd.communicate import communicate
+from .._protocol.plan import Axis, Plan, Transfer, find_group
+from .._utils.compiler import is_jit_tracing, is_tracing, specialize
+from .._utils.memory import in_format_of, memory_format_of, storage_address
+from .._utils.precision import HALF_DTYPES, cat, upcast
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import forward_ad_active, transforms_active
+from .._utils.values import format_arguments
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .._engine.base import ExchangeBase
+    from ..errors import CollectivesError
+
+Dims = Mapping[int, Axis]
+Width = int | tuple[int, int] | Mapping[int, int | tuple[int, int]]
+Mode = Literal["zeros", "replicate", "reflect"]
+
+
+# The indices of the two halos among the results of an exchange, and the channels that carry them.
+_AFTER = 0
+_BEFORE = 1
+
+
+class _Mirror(NamedTuple):
+    """A halo at the boundary of the field, which is copied from the shard itself.
+
+    For the shard ``a b c d`` and a halo of two rows before it, "reflect" has ``start=1, rows=2``
+    and gives ``c b``. "replicate" has ``start=0, rows=1``, which is broadcast to ``a a``.
+
+    Args:
+        side: ``_BEFORE`` or ``_AFTER``.
+        start: The first row of the shard that is copied.
+        rows: The number of rows that are copied, in reverse order.
+    """
+
+    side: int
+    start: int
+    rows: int
+
+
+class _Halo(NamedTuple):
+    """Describes how one rank obtains its halo along one dimension.
+
+    Args:
+        dim: The sharded dimension.
+        before: The number of halo rows before the shard.
+        after: The number of halo rows after the shard.
+        plan: Sends the first rows to the left neighbor and the last rows to the right neighbor.
+        mirrors: The halos that are copied from the shard itself.
+    """
+
+    dim: int
+    before: int
+    after: int
+    plan: Plan
+    mirrors: list[_Mirror]
+
+
+def halo_exchange(
+    self: ExchangeBase,
+    x: Tensor,
+    dims: Dims,
+    width: Width = 1,
+    mode: Mode = "zeros",
+    *,
+    out: Tensor | None = None,
+) -> Tensor:
+    """Pad this rank's shard with the adjacent rows of its neighbors, including the corners.
+
+    Every rank must call this method with the same ``dims``, ``width`` and ``mode``. The backward
+    pass is equivalent to :func:`halo_reduce`. In grad mode, the result always requires grad.
+
+    Args:
+        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo,
+            because a halo comes only from the adjacent shard.
+        dims: Maps each sharded dimension of ``x`` to a mesh axis, for example ``{2: "y", 3: "x"}``.
+        width: The halo width in rows: an int, a ``(before, after)`` pair, or a mapping from each
+            sharded dimension to either.
+        mode: The padding at the ends of a non-periodic axis: ``"zeros"``, ``"replicate"`` or
+            ``"reflect"``, as in ``torch.nn.Conv2d``. A periodic axis always wraps around.
+        out: A buffer for the result. If ``x`` is the interior of this buffer and gradients are
+            disabled, only the halos are written.
+
+    Returns:
+        A new tensor of the padded shape, or ``out``.
+
+    Raises:
+        ArgumentError: An argument is invalid, or the shard is narrower than the halo.
+        ExchangeMismatch: The ranks passed different arguments.
+
+    Example:
+        >>> from collectives.testing import simulate
+        >>> def program(adapter):
+        ...     exchange = Exchange(lambda size: Ring(size, periodic=False), adapter)
+        ...     x = torch.arange(2.0) + 2 * exchange.rank  # The full field is 0, 1, ..., 5.
+        ...     return exchange.halo_exchange(x, {0: "ring"}, 1, "replicate").tolist()
+        >>> simulate(3, program)
+        [[0.0, 0.0, 1.0, 2.0], [1.0, 2.0, 3.0, 4.0], [3.0, 4.0, 5.0, 5.0]]
+    """
+    halos = _plan_halos(self, "halo_exchange", x, dims, width, mode, is_padded=False)
+    if out is not None:
+        _check_out(self, x, halos, out)
+    if _is_recording():
+        padded = _pad_differentiably(self, x, halos)
+        if out is None:
+            return in_format_of(x, padded)
+        return out.detach().copy_(padded)
+
+    # Writing into a single buffer copies the shard once instead of once per dimension.
+    if out is None:
+        shape = _padded_shape(x, halos)
+        out = torch.empty(shape, dtype=x.dtype, device=x.device, memory_format=memory_format_of(x))
+    views = _nested_views(x, halos, out)
+    interior = views[0]
+    if interior.data_ptr() != x.data_ptr():
+        interior.copy_(x)
+    for index, halo in enumerate(halos):
+        filled = views[index]
+        extended = views[index + 1]
+        front, *_, back = _exchange_edges(self, filled, halo)
+        back_start = extended.shape[halo.dim] - halo.after
+        extended.narrow(halo.dim, 0, halo.before).copy_(front)
+        extended.narrow(halo.dim, back_start, halo.after).copy_(back)
+    return out
+
+
+def halo_reduce(
+    self: ExchangeBase,
+    y: Tensor,
+    dims: Dims,
+    width: Width = 1,
+    mode: Mode = "zeros",
+) -> Tensor:
+    """Add each halo to the rows of the rank that owns them, and return the unpadded shard.
+
+    Use this method to return contributions that a rank has accumulated for its neighbors, such as
+    forces on their particles. Every rank must call it. fp16 and bf16 inputs are accumulated in
+    float32. The backward pass is equivalent to :func:`halo_exchange`.
+
+    Args:
+        y: A padded shard, with the shape that :func:`halo_exchange` returns.
+        dims: Maps each sharded dimension of ``y`` to a mesh axis.
+        width: The halo width in rows, as in :func:`halo_exchange`.
+        mode: The padding at the ends of a non-periodic axis. ``"zeros"`` discards those halos.
+
+    Raises:
+        ArgumentError: An argument is invalid, or the unpadded shard is narrower than the halo.
+        ExchangeMismatch: The ranks passed different arguments.
+
+    Example:
+        >>> from collectives.testing import simulate
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     return exchange.halo_reduce(torch.ones(4), {0: "ring"}).tolist()
+        >>> simulate(3, program)  # Each row also appears in the halo of one neighbor.
+        [[2.0, 2.0], [2.0, 2.0], [2.0, 2.0]]
+    """
+    halos = _plan_halos(self, "halo_reduce", y, dims, width, mode, is_padded=True)
+    sum_dtype = y.dtype
+    if y.dtype in HALF_DTYPES:
+        sum_dtype = torch.float32
+    shard = y
+    for halo in reversed(halos):
+        shard = _reduce_edges(self, shard, halo, sum_dtype)
+    return in_format_of(y, shard.to(y.dtype))
+
+
+# ---- moving the rows -----------------------------------------------------------------------------
+
+
+def _reduce_edges(
+    exchange: ExchangeBase, padded: Tensor, halo: _Halo, dtype: torch.dtype
+) -> Tensor:
+    """Remove the halos along one dimension, and add them in ``dtype`` to the rows they copy."""
+    dim = halo.dim
+    before = halo.before
+    after = halo.after
+    size = padded.shape[dim] - before - after
+    front, shard, back = padded.split([before, size, after], dim)
+    total: Tensor = shard.to(dtype, copy=True)
+    if before or after:
+        plan = halo.plan.reverse()
+        from_left, from_right = communicate(exchange.endpoint, plan, [back, front])
+        total = _add_to_rows(total, from_left, dim, start=0)
+        total = _add_to_rows(total, from_right, dim, start=size - before)
+
+    for mirror in halo.mirrors:
+        edge = front if mirror.side == _BEFORE else back
+        edge = edge.flip(dim).to(dtype)
+        if mirror.rows == 1:  # A single row was broadcast to the whole halo.
+            edge = edge.sum(dim, keepdim=True)
+        total = _add_to_rows(total, edge, dim, start=mirror.start)
+    return total
+
+
+def _add_to_rows(total: Tensor, rows: Tensor, dim: int, *, start: int) -> Tensor:
+    """Add ``rows`` to as many rows of ``total``, in place if that is possible, and return it."""
+    count = rows.shape[dim]
+    if is_jit_tracing():  # The ONNX exporter that traces would lose a change of a view.
+        first, middle, last = total.split([start, count, total.shape[dim] - start - count], dim)
+        return cat([first, middle + rows, last], dim)
+    total.narrow(dim, start, count).add_(rows)
+    return total
+
+
+def _pad_differentiably(exchange: ExchangeBase, x: Tensor, halos: Sequence[_Halo]) -> Tensor:
+    """Pad ``x`` so that the backward pass rounds fp16 and bf16 gradients only once."""
+    dtype = x.dtype
+    *earlier, last = halos
+    if dtype in HALF_DTYPES and torch.is_grad_enabled():
+        # A row that appears in only one halo has two gradients, whose sum is rounded once anyway.
+        has_corners = len(halos) > 1
+        edges_overlap = last.before + last.after > x.shape[last.dim]
+        if has_corners or last.mirrors or edges_overlap:
+            x = upcast(x)
+    for halo in earlier:
+        x = cat(_exchange_edges(exchange, x, halo), halo.dim)
+    # The gradients of the last halos are not sums yet, so they need no extra precision.
+    pieces = _exchange_edges(exchange, x, last, dtype=dtype)
+    rounded = [piece.to(dtype) for piece in pieces]
+    return cat(rounded, last.dim)
+
+
+def _exchange_edges(
+    exchange: ExchangeBase,
+    x: Tensor,
+    halo: _Halo,
+    *,
+    dtype: torch.dtype | None = None,
+) -> list[Tensor]:
+    """Exchange halos along one dimension and return the pieces of the padded shard.
+
+    The first and last pieces are the halos. The pieces between them are views that together cover
+    ``x``. The edges are sent as ``dtype``, which defaults to that of ``x``.
+    """
+    dim = halo.dim
+    before = halo.before
+    after = halo.after
+    size = x.shape[dim]
+    unsent_rows = size - before - after
+    # A comparison of a dynamic size would restrict the inputs of an exported model.
+    is_exported = exchange.endpoint.communicator.is_alone and is_tracing()
+    if not is_exported and unsent_rows >= 0:
+        # The backward of split allocates one full-size gradient; narrow allocates one per slice.
+        first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)
+        pieces = [first_rows, middle, last_rows]
+    else:  # Some rows may go to both neighbors.
+        first_rows = x.narrow(dim, 0, after)
+        last_rows = x.narrow(dim, size - before, before)
+        pieces = [x]
+
+    # The exchange replaces the edges that are sent by the halos that are received.
+    edges = [first_rows, last_rows]
+    if before or after:
+        if dtype is not None:
+            edges = [edge.to(dtype) for edge in edges]
+        edges = list(communicate(exchange.endpoint, halo.plan, edges))
+    for side, start, rows in halo.mirrors:
+        copied_rows = x.narrow(dim, start, rows)
+        # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.
+        edges[side] = edges[side] + copied_rows.flip(dim)
+    return [edges[_BEFORE], *pieces, edges[_AFTER]]
+
+
+# ---- planning and arguments ----------------------------------------------------------------------
+
+
+def _plan_halo(
+    exchange: ExchangeBase,
+    operation: str,
+    size: int,
+    dim: int,
+    axis: int,
+    width: tuple[int, int],
+    mode: Mode,
+) -> _Halo:
+    """Plan the halo of a shard of ``size`` rows."""
+    group = find_group(exchange.topology, exchange.rank, axis, operation)
+    before, after = map(specialize, width)
+    left, right = group.mesh.neighbors(exchange.rank, axis, 1)
+    plan = Plan(
+        name=operation,
+        sends=(Transfer(left, channel=_AFTER), Transfer(right, channel=_BEFORE)),
+        receives=(Transfer(right, channel=_AFTER), Transfer(left, channel=_BEFORE)),
+        arguments=format_arguments(dim=dim, axis=group.axis_name, width=(before, after), mode=mode),
+    )
+
+    mirrors = []
+    min_size = max(width)
+    for side, halo_rows in ((_AFTER, after), (_BEFORE, before)):
+        has_neighbor = plan.receives[side].peer is not None
+        if has_neighbor or mode == "zeros" or not halo_rows:
+            continue
+        if mode == "replicate":  # This repeats the outermost row, whereas "reflect" skips it.
+            skipped = 0
+            rows = 1
+        else:
+            skipped = 1
+            rows = halo_rows
+        start = skipped
+        if side == _AFTER:
+            start = size - skipped - rows
+        mirrors.append(_Mirror(side, start, rows))
+        min_size = max(min_size, skipped + rows)
+
+    if size < min_size:
+        raise rank_error(
+            exchange,
+            plan.operation,
+            f"expected shards of at least {min_size} rows, got {size}",
+            "use a narrower halo or fewer ranks along this axis",
+        )
+    return _Halo(dim, before, after, plan, mirrors)
+
+
+def _is_recording() -> bool:
+    """Return whether autograd, a torch.func transform or a tracer is recording operations."""
+    with_grad = torch.is_grad_enabled() or forward_ad_active()
+    return with_grad or transforms_active() or is_tracing()
+
+
+def _plan_halos(
+    exchange: ExchangeBase,
+    operation: str,
+    x: Tensor,
+    dims: Dims,
+    width: Width,
+    mode: Mode,
+    *,
+    is_padded: bool,
+) -> list[_Halo]:
+    """Validate the arguments and plan the halos, sorted by dimension so that all ranks agree."""
+    layout = getattr(x, "layout", type(x))
+    if layout is not torch.strided:
+        expected = "a dense tensor (combine multiple fields with torch.stack)"
+        raise _invalid(exchange, operation, f"expected {expected}", layout)
+    if mode not in ("zeros", "replicate", "reflect"):
+        expected = "'zeros', 'replicate' or 'reflect' (use a periodic axis for circular padding)"
+        raise _invalid(exchange, operation, f"mode must be {expected}", mode)
+    axes = sharded_axes(exchange, operation, x, dims)
+    widths = _widths_by_dim(x, axes, width)
+    if widths.keys() != axes.keys():
+        expected = "a non-negative int, a (before, after) pair, or one of these per sharded dim"
+        raise _invalid(exchange, operation, f"width must be {expected}", width)
+
+    halos = []
+    for dim, axis in axes.items():
+        size = x.shape[dim]
+        if is_padded:
+            size = size - sum(widths[dim])
+        halo = _plan_halo(
+            exchange, operation, size=size, dim=dim, axis=axis, width=widths[dim], mode=mode
+        )
+        halos.append(halo)
+    return halos
+
+
+def _widths_by_dim(x: Tensor, axes: dict[int, int], width: Width) -> dict[int, tuple[int, int]]:
+    """Return ``(before, after)`` for each dimension, or {} if any width is invalid."""
+    given: dict[int, Any] = dict.fromkeys(axes, width)
+    if isinstance(width, Mapping):
+        given = _normalize_keys(x, width)
+
+    widths = {}
+    for dim, value in given.items():
+        pair = value
+        if not isinstance(value, tuple):
+            pair = (value, value)
+        if len(pair) != 2:
+            return {}
+        for rows in pair:
+            if type(rows) is not int or rows < 0:
+                return {}
+        widths[dim] = pair
+    return widths
+
+
+def sharded_axes(exchange: ExchangeBase, operation: str, x: Tensor, dims: Dims) -> dict[int, int]:
+    """Validate ``dims`` and map each dimension, in ascending order, to its mesh axis index."""
+    axis_names = _normalize_keys(x, dims)
+    axes = {}
+    for dim in sorted(axis_names):
+        axes[dim] = exchange.topology.axis_index(axis_names[dim], operation)
+    distinct_axes = set(axes.values())
+    if not axes or len(distinct_axes) < len(dims):
+        expected = f"distinct dimensions of a {x.dim()}-D tensor to distinct mesh axes"
+        raise _invalid(exchange, operation, f"dims must map {expected}", dims)
+    return axes
+
+
+def _normalize_keys(x: Tensor, by_dim: object) -> dict[int, Any]:
+    """Make the keys of ``by_dim`` non-negative; return {} unless all are dimensions of ``x``."""
+    if not isinstance(by_dim, Mapping):
+        return {}
+    ndim = x.dim()
+    normalized = {}
+    for dim, value in by_dim.items():
+        is_dimension = type(dim) is int and -ndim <= dim < ndim
+        if not is_dimension:
+            return {}
+        normalized[dim % ndim] = value
+    return normalized
+
+
+def _check_out(exchange: ExchangeBase, x: Tensor, halos: Sequence[_Halo], out: Tensor) -> None:
+    """Check that ``out`` can hold the result, and aliases ``x`` only if ``x`` is its interior."""
+    expected = (_padded_shape(x, halos), x.dtype, x.device, False)
+    actual = (tuple(out.shape), out.dtype, out.device, out.requires_grad)
+    # An expanded tensor has a stride of 0.
+    if actual != expected or 0 in out.stride() or transforms_active():
+        message = (
+            "out= cannot be used in torch.func transforms, and must be a"
+            f" non-expanded tensor with (shape, dtype, device, requires_grad) = {expected}"
+        )
+        raise _invalid(exchange, "halo_exchange", message, actual)
+
+    interior = _nested_views(x, halos, out)[0]
+    starts_at_interior = x.data_ptr() == interior.data_ptr()
+    is_interior = starts_at_interior and x.stride() == interior.stride()
+    shares_memory = storage_address(x) == storage_address(out)
+    if shares_memory and not is_interior:
+        problem = "x shares memory with out= but is not its interior"
+        raise rank_error(exchange, "halo_exchange", problem, "pass x.clone()")
+
+
+def _padded_shape(x: Tensor, halos: Sequence[_Halo]) -> tuple[int, ...]:
+    shape = list(x.shape)
+    for halo in halos:
+        shape[halo.dim] += halo.before + halo.after
+    return tuple(shape)
+
+
+def _invalid(exchange: ExchangeBase, operation: str, rule: str, actual: object) -> CollectivesError:
+    return rank_error(exchange, operation, f"{rule}, got {actual!r}")
+
+
+def _nested_views(x: Tensor, halos: Sequence[_Halo], padded: Tensor) -> list[Tensor]:
+    """Return views of ``padded``, where view ``i`` covers the shard and the first ``i`` halos."""
+    view = padded
+    views = [view]
+    for halo in reversed(halos):
+        size = x.shape[halo.dim]
+        view = view.narrow(halo.dim, halo.before, size)
+        views.insert(0, view)
+    return views

@@ -1,0 +1,689 @@
+"""Neighborhood collectives, which use all edges of a topology at once, and gossip averaging.
+
+On a Graph, results are ordered like ``graph.sources(rank)`` and inputs like
+``graph.destinations(rank)``. On a Ring or Mesh, both are ordered by axis, with the left neighbor
+before the right one, and a missing neighbor yields zeros. A Schedule uses the graph that ``step``
+selects. In grad mode, a tensor from a neighbor always requires grad.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+import zlib
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+from torch import distributed as dist
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from .._engine.autograd.arguments import checked
+from .._engine.endpoint import Endpoint, find_endpoint
+from .._protocol.messages import differentiable
+from .._protocol.plan import Plan, Transfer, plan_edges
+from .._utils.compiler import disable_compile, specialize
+from .._utils.precision import cat, fan_out, upcast, with_dtypes
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import assume_constant_result
+from .._utils.values import Arguments, format_arguments
+from ..errors import TopologyError
+from ..topology import Schedule
+from ..topology._group import whole_group
+from ..topology.graph import ROUNDING, check_int
+from ..topology.mesh import Cartesian
+from .collective import all_gather, all_to_all
+from .pytrees.flatten import flatten, refuse_values, unflatten
+from .pytrees.metadata import Subject, gather_sizes
+from .pytrees.send import send_trees
+
+if TYPE_CHECKING:
+    from .._engine.base import ExchangeBase
+    from ..topology import Topology
+    from .pytrees.send import Shapes
+
+T = TypeVar("T")
+_Params = Module | Iterable[Tensor]
+_Groups = Sequence[Sequence[Tensor]]  # The parameters of each dtype.
+_Weights = tuple[float, ...]  # This rank's own mixing weight, followed by one per incoming edge.
+_WeightedPlan = tuple[Plan, _Weights]
+_CHUNK_NUMEL = 2**22  # Limits the size of the float32 temporaries in gossip_.
+
+
+def neighbor_allgather(
+    self: ExchangeBase,
+    tree: T,
+    *,
+    step: int | None = None,
+    like: Sequence[T] | None = None,
+    shapes: Shapes = "same",
+) -> tuple[T, ...]:
+    """Send the same pytree along every outgoing edge, and receive one per incoming edge.
+
+    Every rank must call this. The gradient of ``tree`` is the sum over the outgoing edges,
+    accumulated in at least float32. A rank without incoming edges gets it only through ``join``.
+    In grad mode, every received tensor requires grad.
+
+    Args:
+        tree: A tensor or a pytree of tensors.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        like: One pytree per incoming edge with the shapes and dtypes to receive, if they differ
+            from those of ``tree``.
+        shapes: See :func:`~collectives._operations.p2p.shift`.
+
+    Returns:
+        A tuple with one pytree per incoming edge.
+
+    Raises:
+        TopologyError: If the topology is a Schedule and ``step`` is missing.
+        ArgumentError: If ``tree`` cannot be sent, or ``like`` has the wrong length.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Graph(3, [(1, 0), (2, 0), (0, 1)]), adapter)
+        ...     local = torch.tensor(float(exchange.rank))
+        ...     return [x.item() for x in exchange.neighbor_allgather(local)]
+        >>> simulate(3, program)
+        [[1.0, 2.0], [0.0], []]
+
+    Source: MPI_Neighbor_allgather.
+    """
+    plan, _ = _plan_and_weights(self, "neighbor_allgather", step)
+    received = _send_to_all(self, plan, tree, like=like, shapes=shapes)
+    return tuple(received)
+
+
+def neighbor_alltoall(
+    self: ExchangeBase,
+    trees: Sequence[T],
+    *,
+    step: int | None = None,
+    like: Sequence[T] | None = None,
+    shapes: Shapes = "same",
+) -> tuple[T, ...]:
+    """Send a different pytree along each outgoing edge, and receive one per incoming edge.
+
+    Every rank must call this. Gradients flow back to the senders. In grad mode, every received
+    tensor requires grad.
+
+    Args:
+        trees: One pytree per outgoing edge. A Ring or Mesh always takes two per axis, even on a
+            rank that is missing a neighbor.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+        like: One pytree per incoming edge with the shapes and dtypes to receive. On a Graph, each
+            defaults to ``trees[0]``. On a Ring or Mesh, the pytree from the left defaults to the
+            shapes of the one sent to the right, and vice versa.
+        shapes: See :func:`~collectives._operations.p2p.shift`. With ``"discover"``, a rank without
+            outgoing edges passes an empty list, and receives whatever the others send.
+
+    Returns:
+        A tuple with one pytree per incoming edge. On a ring, this is ``(from_left, from_right)``.
+
+    Raises:
+        ArgumentError: If ``trees`` has the wrong length, or if a rank that only receives specifies
+            neither ``like`` nor ``shapes="discover"``.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     local = [torch.tensor(10.0 * exchange.rank + side) for side in (0, 1)]
+        ...     return [x.item() for x in exchange.neighbor_alltoall(local)]
+        >>> simulate(3, program)
+        [[21.0, 10.0], [1.0, 20.0], [11.0, 0.0]]
+
+    Source: MPI_Neighbor_alltoall.
+    """
+    plan, _ = _plan_and_weights(self, "neighbor_alltoall", step)
+    _check_count(self, plan, "trees", trees, count=len(plan.sends), direction="outgoing")
+    default_like: list[object] = []
+    if isinstance(self.topology, Cartesian):
+        # What arrives from the left is what that neighbor has sent to its right.
+        for axis in range(len(self.topology.shape)):
+            to_left = trees[2 * axis]
+            to_right = trees[2 * axis + 1]
+            default_like += [to_right, to_left]
+    elif trees:
+        default_like = [trees[0]] * len(plan.receives)
+    else:
+        default_like = [None] * len(plan.receives)
+
+    only_receives = not trees and plan.receives
+    if only_receives and like is None and shapes == "same":
+        raise rank_error(
+            self,
+            plan.operation,
+            "cannot infer the incoming shapes on a rank without outgoing edges",
+            "pass like=, or shapes='discover' on every rank",
+        )
+    _check_like(self, plan, like)
+    received = send_trees(self, plan, trees, like=like, default_like=default_like, shapes=shapes)
+    return tuple(received)
+
+
+def neighbor_allreduce(
+    self: ExchangeBase,
+    tree: T,
+    weights: Sequence[float] | Tensor | None = None,
+    *,
+    step: int | None = None,
+) -> T:
+    """Return the weighted sum of this rank's pytree and those of its incoming neighbors.
+
+    By default, rank ``i`` computes ``sum_j W[i, j] * x_j``, where ``W`` is the mixing matrix of the
+    topology. Every rank must call this. The backward pass applies the transposed weights. In grad
+    mode, the result always requires grad.
+
+    Sums are accumulated in edge order, in at least float32, and rounded once. To make this hold for
+    gradients too, fp16 and bf16 tensors are sent as float32 while grad mode is enabled.
+
+    Args:
+        tree: A pytree of floating-point or complex tensors, with the same shapes on all ranks.
+        weights: Constants that replace the mixing matrix: the weight of this rank, followed by one
+            per incoming edge. They may differ between ranks and do not need to sum to one.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+
+    Returns:
+        A pytree of new tensors with the structure, shapes and dtypes of ``tree``.
+
+    Raises:
+        ArgumentError: If a tensor has an integer or boolean dtype, or ``weights`` is invalid.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Graph.complete, adapter)
+        ...     mean = exchange.neighbor_allreduce(torch.tensor(float(exchange.rank)))
+        ...     return round(mean.item(), 6)
+        >>> simulate(4, program)
+        [1.5, 1.5, 1.5, 1.5]
+
+    Source: BlueFog's neighbor_allreduce.
+    """
+    plan, mixing_weights = _plan_and_weights(self, "neighbor_allreduce", step)
+    if weights is not None:
+        mixing_weights = _check_weights(self, plan, weights)
+    own_weight, *edge_weights = mixing_weights
+    leaves, values, spec = flatten(tree, self, plan.operation)
+    refuse_values(values, self, plan.operation)
+    _check_floating(self, plan.operation, leaves)
+
+    receives = plan.receives
+    if plan.sends and not receives:  # Adding zeros keeps the exchange in the graph of the result.
+        receives = (Transfer(None),)
+        edge_weights = [0.0]
+    arguments = with_dtypes(plan.arguments, leaves)
+    plan = Plan(plan.name, plan.sends, receives, arguments)
+    sent = leaves
+    if torch.is_grad_enabled():
+        sent = [upcast(x) for x in leaves]
+    received = _send_to_all(self, plan, unflatten(spec, sent, values))
+
+    # Each summand is the list of the leaves of one rank.
+    summands = [sent]
+    summand_weights = [own_weight]
+    for edge, weight, neighbor_tree in zip(receives, edge_weights, received, strict=True):
+        # An axis of size one has self-edges of weight zero, which would turn inf into NaN.
+        if not weight and edge.peer == self.rank:
+            continue
+        neighbor = flatten(neighbor_tree, self, plan.operation)
+        summands.append(neighbor.tensors)
+        summand_weights.append(weight)
+
+    sums = []
+    for index, leaf in enumerate(leaves):
+        tensors = [summand[index] for summand in summands]
+        sums.append(_weighted_sum(summand_weights, tensors, leaf.dtype))
+    return cast("T", unflatten(spec, sums, values))
+
+
+def _weighted_sum(weights: list[float], tensors: list[Tensor], dtype: torch.dtype) -> Tensor:
+    """Sum ``weight * tensor`` in at least float32, and round once to ``dtype``."""
+    first_weight = weights[0]
+    first = upcast(tensors[0])
+    other_terms = zip(weights[1:], tensors[1:], strict=True)
+    if first.dtype == dtype or not first_weight:
+        total = first_weight * first
+        for weight, x in other_terms:
+            total = total.add(x, alpha=weight)
+        return total.to(dtype)
+
+    # An average of fp16/bf16 values often lies exactly halfway between two representable numbers.
+    # An inexact weight such as 1/6 would break these ties in one direction, so repeated averaging
+    # would drift. Applying the weights to differences makes their error negligible:
+    #     sum(w * x) = sum(w * (x - center)) + sum(w) * center
+    center = first.detach().nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
+    total = first_weight * (first - center)
+    for weight, x in other_terms:
+        total = total.add(x - center, alpha=weight)
+    total = total.add(center, alpha=sum(weights))
+    return total.to(dtype)
+
+
+# ---- gossip --------------------------------------------------------------------------------------
+
+
+@disable_compile
+def gossip_(
+    self: ExchangeBase,
+    params: Module | Iterable[Tensor],
+    step: int | None = None,
+) -> None:
+    """Average parameters with the neighbors in place: ``x_i = sum_j W[i, j] * x_j``.
+
+    ``W`` is the ``mixing_matrix()`` of the topology. Repeated calls make the ranks converge to a
+    common value at the rate ``1 - topology.spectral_gap()``. That value is the mean if
+    ``topology.is_doubly_stochastic()``.
+
+    Every rank must call this with the same shapes in the same order. Like an optimizer step, it is
+    not recorded by autograd. It sends one message per edge and dtype. Parameters in fp16 and bf16
+    are sent in their own dtype, averaged in float32 and rounded once.
+
+    Args:
+        params: A module, or an iterable of floating-point or complex tensors. For a module,
+            floating-point buffers such as batch norm statistics are averaged as well, and the
+            names of the tensors must also match between ranks.
+        step: Selects the graph of a Schedule. Other topologies ignore it.
+
+    Raises:
+        TopologyError: If the weights of a rank do not sum to one, or if the topology is a Schedule
+            and ``step`` is missing.
+        ArgumentError: If a tensor cannot be averaged in place, for example because it is in memory
+            shared between ranks, or if DDP averages its gradient. Under a Trainer or Fabric, call
+            :func:`~collectives.independent_replicas` first.
+        ExchangeError: If communication fails. The parameters are then unchanged.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Schedule.one_peer_exponential, adapter)
+        ...     x = torch.tensor([float(exchange.rank)])
+        ...     for step in range(2):
+        ...         exchange.gossip_([x], step)
+        ...     return x.item()
+        >>> simulate(4, program)
+        [1.5, 1.5, 1.5, 1.5]
+
+    Source: BlueFog's neighbor_allreduce; Lian et al., "Can Decentralized Algorithms Outperform
+    Centralized Algorithms?", 2017.
+    """
+    with torch.no_grad():
+        groups = _group_by_dtype(self, "gossip_", params)
+        _check_not_averaged(self, params, groups)
+        signature = _signature(params, groups)
+        plan, weights = _plan_step(self.endpoint, "gossip_", step, signature)
+        _check_mixing(self.topology)
+
+        buckets = [_to_bucket(group) for group in groups]
+        received = _send_to_all(self, plan, buckets)
+        for index, bucket in enumerate(buckets):
+            neighbors = [neighbor_buckets[index] for neighbor_buckets in received]
+            _average_into(bucket, neighbors, weights)
+            _copy_from_bucket(groups[index], bucket)
+
+
+@disable_compile
+def consensus_distance(self: ExchangeBase, params: Module | Iterable[Tensor]) -> Tensor:
+    """Return the root mean square distance of the ranks' parameters from their mean.
+
+    This is ``sqrt(mean_i(|x_i - mean_j(x_j)|**2))``, where ``x_i`` is the flattened parameter
+    vector of rank ``i``. It is computed in float64, is identical on all ranks, and is exactly zero
+    if all ranks hold the same parameters.
+
+    Every rank must call this with the same shapes in the same order. It sends about one copy of the
+    parameters, so use it for occasional logging. The result is a scalar tensor without a gradient.
+
+    Args:
+        params: See :func:`gossip_`.
+
+    Raises:
+        ArgumentError: If :func:`gossip_` would reject ``params``.
+        ExchangeError: If communication fails or the calls of two ranks do not match.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     params = [torch.tensor([3.0, 4.0]) * exchange.rank]  # the mean is [3, 4]
+        ...     return round(exchange.consensus_distance(params).item(), 6)
+        >>> simulate(3, program)  # the square root of (25 + 0 + 25) / 3
+        [4.082483, 4.082483, 4.082483]
+    """
+    with torch.no_grad():
+        groups = _group_by_dtype(self, "consensus_distance", params)
+        buckets = [_to_bucket(group) for group in groups]
+        # A bucket does not show the shapes of its parameters, so the ranks compare these first.
+        subject = Subject("consensus_distance", _signature(params, groups))
+        all_ranks = whole_group(self.topology, self.rank)
+        gather_sizes(self, all_ranks, subject)
+
+        # Each rank receives one slice of every rank's bucket, and sums the squares of that slice.
+        squares = buckets[0].new_zeros(1, dtype=torch.float64)
+        for slices in all_to_all(self, buckets, shapes="same"):
+            precise_dtype = torch.promote_types(slices.dtype, torch.float64)
+            values = slices.to(precise_dtype).view(self.size, -1)
+            offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
+            squares += (offsets - offsets.mean(0)).abs().square().sum()
+        all_squares = all_gather(self, squares, shapes="same")
+        return all_squares.mean().sqrt()
+
+
+def _to_bucket(group: Sequence[Tensor]) -> Tensor:
+    """Copy tensors of one dtype into a single flat one."""
+    flat = [x.reshape(-1) for x in group]
+    return cat(flat)
+
+
+def _copy_from_bucket(group: Sequence[Tensor], bucket: Tensor) -> None:
+    """Copy a result of :func:`_to_bucket` back into its tensors."""
+    sizes = [x.numel() for x in group]
+    pieces = bucket.split(sizes)
+    for x, piece in zip(group, pieces, strict=True):
+        x.copy_(piece.view_as(x))
+
+
+def _average_into(bucket: Tensor, neighbors: Sequence[Tensor], weights: _Weights) -> None:
+    """Overwrite a bucket with the weighted sum of itself and the buckets of the neighbors."""
+    nonzero_weights = []
+    chunks_by_rank = []
+    for weight, x in zip(weights, [bucket, *neighbors], strict=True):
+        if weight:
+            nonzero_weights.append(weight)
+            chunks_by_rank.append(x.split(_CHUNK_NUMEL))
+
+    for index, own_chunk in enumerate(bucket.split(_CHUNK_NUMEL)):
+        summands = [chunks[index] for chunks in chunks_by_rank]
+        own_chunk.copy_(_weighted_sum(nonzero_weights, summands, bucket.dtype))
+
+
+def _group_by_dtype(self: ExchangeBase, operation: str, params: _Params | Tensor) -> _Groups:
+    """Validate the parameters, detach them and group them by dtype."""
+    items: Iterable[object]
+    if isinstance(params, Module):
+        items = _named_tensors(params).values()
+    elif isinstance(params, Tensor):
+        items = ()  # Iterating would yield its rows. It is refused below.
+    else:
+        items = params
+
+    groups: dict[torch.dtype, list[Tensor]] = {}
+    for x in items:
+        if not isinstance(x, Tensor):
+            problem = f"params must contain tensors, got {type(x).__name__}"
+            raise rank_error(self, operation, problem, "pass a module or a list of tensors")
+        detached = checked(self.endpoint.communicator, operation, x).detach()
+        _check_writable(self, operation, detached)
+        group = groups.setdefault(x.dtype, [])
+        group.append(detached)
+
+    one_of_each_dtype = [group[0] for group in groups.values()]
+    _check_floating(self, operation, one_of_each_dtype)
+    if not groups:
+        problem = "params must be a module with parameters or a non-empty iterable of tensors"
+        raise rank_error(self, operation, problem, "wrap a single tensor in a list")
+    return list(groups.values())
+
+
+def _named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return the parameters of a module, followed by the buffers that can be averaged."""
+    parameters = dict(module.named_parameters())
+    buffers = {name: x for name, x in module.named_buffers() if differentiable(x.dtype)}
+    return {**parameters, **buffers}
+
+
+def _check_writable(self: ExchangeBase, operation: str, x: Tensor) -> None:
+    """Raise if a tensor cannot safely be updated in place."""
+    is_in_shared_memory = x.device.type == "cpu" and x.is_shared()
+    if self.size > 1 and is_in_shared_memory:
+        raise rank_error(
+            self,
+            operation,
+            "a tensor is in shared memory (is_shared()), as after torch.multiprocessing.spawn, so"
+            " all ranks would overwrite it",
+            "clone it on each rank with copy.deepcopy(model)",
+        )
+    if x.is_inference() and not torch.is_inference_mode_enabled():
+        problem = "cannot write into an inference tensor outside of inference mode"
+        raise rank_error(self, operation, problem, "pass a clone")
+    for stride, size in zip(x.stride(), x.shape, strict=True):
+        if stride == 0 and size > 1:
+            problem = "cannot write into an expanded tensor"
+            raise rank_error(self, operation, problem, "pass a clone")
+
+
+def _check_not_averaged(self: ExchangeBase, params: _Params, groups: _Groups) -> None:
+    """Raise if DDP keeps the parameters equal on all ranks, so that gossip would do nothing."""
+    candidates: list[object] = []
+    if isinstance(params, Module):
+        candidates += params.modules()
+    find_ddp = getattr(self.endpoint.settings.adapter, "ddp", None)
+    if find_ddp is not None:
+        candidates.append(find_ddp())
+    for ddp in candidates:
+        if not isinstance(ddp, DistributedDataParallel) or self.size == 1:
+            continue
+        if ddp.process_group.size() < dist.get_world_size():
+            continue  # The groups of DDP may gossip with each other.
+        tensors = chain.from_iterable(groups)
+        addresses = {x.data_ptr() for x in tensors if x.numel()}
+        for name, parameter in ddp.module.named_parameters():
+            is_averaged = name not in ddp.parameters_to_ignore
+            if is_averaged and parameter.data_ptr() in addresses:
+                raise rank_error(
+                    self,
+                    "gossip_",
+                    f"DDP averages the gradient of {name}, so the ranks are equal anyway",
+                    "call independent_replicas(self, self.exchange) in __init__ of a"
+                    " LightningModule, or on the model before fabric.setup. In a plain loop, do"
+                    " not wrap the model",
+                )
+
+
+def _signature(params: _Params, groups: _Groups) -> Arguments:
+    """Summarize the names, dtypes and shapes of the parameters for comparison between ranks."""
+    names = []
+    if isinstance(params, Module):
+        # torch.compile adds this prefix.
+        names = [name.replace("_orig_mod.", "") for name in _named_tensors(params)]
+    specs = []
+    elements = 0
+    for x in chain.from_iterable(groups):
+        specs.append((x.dtype, tuple(x.shape)))
+        elements += x.numel()
+    description = repr((names, specs))
+    digest = zlib.crc32(description.encode())
+    return format_arguments(tensors=len(specs), elements=elements, names_and_shapes=f"{digest:08x}")
+
+
+@lru_cache(maxsize=64)
+def _check_mixing(topology: Topology) -> None:
+    """Raise unless each mixing matrix is row stochastic. Warn unless it is doubly stochastic."""
+    graphs: Sequence[Topology] = [topology]
+    if isinstance(topology, Schedule):
+        graphs = topology.graphs
+    for graph in graphs:
+        row_sums = graph.mixing_matrix().sum(axis=1)
+        for rank, total in enumerate(row_sums):
+            if abs(total - 1) > ROUNDING:
+                raise TopologyError(
+                    "gossip_: each rank's weights, including its self-weight, must sum to 1, got"
+                    f" {total:g} at rank {rank}; omit self_weights=, or use graph.metropolis()"
+                )
+        if not graph.is_doubly_stochastic():
+            warnings.warn(
+                "gossip_: the mixing matrix is not doubly stochastic, so the ranks will not"
+                " converge to their mean; use graph.metropolis() if the graph is undirected",
+                stacklevel=3,
+            )
+
+
+# ---- edges ---------------------------------------------------------------------------------------
+
+
+def _plan_and_weights(self: ExchangeBase, operation: str, step: int | None) -> _WeightedPlan:
+    """Return the plan and the mixing weights: this rank's own, then one per incoming edge."""
+    if not torch.compiler.is_dynamo_compiling():
+        return _plan_step(self.endpoint, operation, step)
+    if not isinstance(self.topology, Schedule):
+        step = None
+    elif step is not None:
+        step %= self.topology.period  # This limits recompilation to one period.
+    return _plan_while_compiling(self.endpoint.handle, operation, specialize(step))
+
+
+@assume_constant_result
+def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _WeightedPlan:
+    endpoint = find_endpoint(handle)
+    assert endpoint is not None  # The code that is being traced holds it.
+    return _plan_step(endpoint, operation, step)
+
+
+def _plan_step(
+    endpoint: Endpoint, operation: str, step: int | None, signature: Arguments = ()
+) -> _WeightedPlan:
+    rank = endpoint.communicator.rank
+    topology = endpoint.topology
+    assert topology is not None  # Asking for the communicator has bound the endpoint.
+    arguments = signature
+    if isinstance(topology, Schedule):
+        step = _check_step(operation, topology, step)
+        arguments += format_arguments(step=step)
+        topology = topology[step]
+    plan, weights = _plan_graph(topology, rank, operation)
+    return plan._replace(arguments=arguments), weights
+
+
+def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
+    """Return ``step`` as an int within the first period of the schedule."""
+    if step is None:
+        raise TopologyError(
+            f"{operation}: step= is required to select a graph of {schedule!r}; pass the same"
+            " training step on all ranks"
+        )
+    step = check_int(operation, "step", step, low=0)
+    return step % schedule.period
+
+
+@lru_cache(maxsize=1024)
+def _plan_graph(topology: Topology, rank: int, operation: str) -> _WeightedPlan:
+    if isinstance(topology, Cartesian):
+        return _plan_mesh(topology, rank, operation)
+
+    graph = topology.to_graph()
+    edge_weights, self_weights = graph.all_weights()
+    weights = [self_weights[rank]]
+    for (_, destination), weight in zip(graph.edges, edge_weights, strict=True):
+        if destination == rank:
+            weights.append(weight)
+    plan = plan_edges(operation, rank, graph.edges)
+    return plan, tuple(weights)
+
+
+def _plan_mesh(mesh: Cartesian, rank: int, operation: str) -> _WeightedPlan:
+    """Plan two edges per axis, first the left one. A missing neighbor has the weight zero."""
+    sends = []
+    receives = []
+    edge_weights = []
+    for axis in range(len(mesh.shape)):
+        left, right = mesh.neighbors(rank, axis, 1)
+        # Each direction has a channel of its own, because both neighbors may be the same rank.
+        leftward = 2 * axis
+        rightward = leftward + 1
+        sends.append(Transfer(left, channel=leftward))
+        sends.append(Transfer(right, channel=rightward))
+        receives.append(Transfer(left, channel=rightward))
+        receives.append(Transfer(right, channel=leftward))
+        weight = mesh.edge_weight(axis)
+        edge_weights.append(0.0 if left is None else weight)
+        edge_weights.append(0.0 if right is None else weight)
+
+    plan = Plan(operation, tuple(sends), tuple(receives))
+    own_weight = 1 - math.fsum(edge_weights)
+    return plan, (own_weight, *edge_weights)
+
+
+def _send_to_all(
+    self: ExchangeBase,
+    plan: Plan,
+    tree: object,
+    *,
+    like: Sequence[object] | None = None,
+    shapes: Shapes = "same",
+) -> Sequence[Any]:
+    """Send the same pytree along every outgoing edge."""
+    if not plan.sends:  # A send without a peer still validates the pytree.
+        sends = (Transfer(None),)
+        plan = Plan(plan.name, sends, plan.receives, plan.arguments)
+    _check_like(self, plan, like)
+
+    tensors, values, spec = flatten(tree, self, plan.operation)
+    num_edges = len(plan.sends)
+    aliases = [fan_out(x, num_edges) for x in tensors]
+    trees = []
+    for edge in range(num_edges):
+        leaves = [of_one_tensor[edge] for of_one_tensor in aliases]
+        trees.append(unflatten(spec, leaves, values))
+    default_like = [tree] * len(plan.receives)
+    return send_trees(self, plan, trees, like=like, default_like=default_like, shapes=shapes)
+
+
+def _check_like(self: ExchangeBase, plan: Plan, like: Sequence[object] | None) -> None:
+    if like is not None:
+        _check_count(self, plan, "like=", like, count=len(plan.receives), direction="incoming")
+
+
+def _check_count(
+    self: ExchangeBase, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
+) -> None:
+    is_list = isinstance(trees, (list, tuple))
+    actual = len(trees) if is_list else type(trees).__name__
+    if actual != count:
+        raise rank_error(
+            self,
+            plan.operation,
+            f"{name} must be a list with one pytree per {direction} edge: expected {count}, got"
+            f" {actual}",
+        )
+
+
+def _check_weights(self: ExchangeBase, plan: Plan, weights: Sequence[float] | Tensor) -> _Weights:
+    """Check the weights that the user has passed, and return them as Python numbers."""
+    if not isinstance(weights, Tensor):
+        given = list(weights)
+    elif weights.is_cpu and not weights.requires_grad:
+        given = weights.tolist()
+    else:
+        raise rank_error(
+            self,
+            plan.operation,
+            "weights must be constants on the CPU",
+            "pass a list, or apply tensor weights to the result of neighbor_allgather",
+        )
+
+    count = len(plan.receives) + 1
+    is_valid = len(given) == count
+    for weight in given:
+        is_number = isinstance(weight, (int, float))
+        if not is_number or not math.isfinite(specialize(weight)):
+            is_valid = False
+    if not is_valid:
+        raise rank_error(
+            self,
+            plan.operation,
+            f"weights must be {count} finite numbers, got {weights!r}",
+            "pass one for this rank, followed by one per incoming edge",
+        )
+    return tuple(given)
+
+
+def _check_floating(self: ExchangeBase, operation: str, leaves: Sequence[Tensor]) -> None:
+    """Raise if a tensor has an integer or boolean dtype."""
+    for x in leaves:
+        if not differentiable(x.dtype):
+            raise rank_error(
+                self,
+                operation,
+                f"only floating-point and complex tensors can be averaged, got {x.dtype}",
+                "convert it with x.float(), or remove it",
+            )

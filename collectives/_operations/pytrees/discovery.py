@@ -1,0 +1,257 @@
+"""Describes a pytree to a rank that knows nothing about it, and encodes Python values.
+
+A description is JSON. It names no class and holds no code, and every field is checked before it is
+used. For ``{"x": torch.ones(2, 3), "names": ["a", "b"]}``, it is::
+
+    {"structure": ["dict", ["x", "names"], ["tensor", "value"]],
+     "tensors": [["float32", [2, 3], "cpu"]],
+     "values": [["a", "b"]]}
+
+The leaves are in the order of ``trees.flatten``. A receiver cannot create other containers than
+tuples, lists and dictionaries, so for those the structure is ``["custom", signature]``. The
+receiver must then have a pytree with the same signature. Within a value, a tuple is written as
+``{"tuple": items}`` and a dictionary as ``{"dict": pairs}``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._protocol.plan import Spec
+from ..._utils.compiler import runs_on_host
+from ...errors import ArgumentError
+from .flatten import FlatTree, TreeSpec, Value, flatten, is_tensor_or_array, is_value
+from .metadata import check_allocation, reject_metadata
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..._engine.base import ExchangeBase
+
+_SEQUENCES = {"tuple": tuple, "list": list}
+_DICTIONARIES = {"dict": dict, "OrderedDict": OrderedDict}
+_KEY_TYPES = (str, int, float, bool, type(None))
+_DTYPES = {
+    str(dtype).removeprefix("torch."): dtype
+    for dtype in vars(torch).values()
+    if isinstance(dtype, torch.dtype) and not str(dtype).startswith("torch.q")  # Not quantized.
+}
+_ANY_TENSOR = torch.empty(0, device="cpu")
+# What malformed JSON, or JSON of an unexpected form, raises while it is read.
+_MALFORMED = (ArgumentError, ValueError, TypeError, KeyError, RecursionError)
+
+
+class IncomingTree(NamedTuple):
+    """Everything about a pytree but the contents of its tensors.
+
+    Args:
+        spec: Its structure.
+        tensors: The shape and dtype of each tensor.
+        devices: The device of this rank on which each tensor arrives.
+        values: Its Python values.
+    """
+
+    spec: TreeSpec
+    tensors: list[Spec]
+    devices: list[torch.device]
+    values: Sequence[Value | None]
+
+
+class CustomContainerError(Exception):
+    """A pytree has an object that a receiver could not create. The message describes it."""
+
+
+def encode_tree(tree: object, flat: FlatTree) -> bytes:
+    """Return the description of a pytree, given the result of flattening it."""
+    try:
+        structure = encode_structure(tree)
+    except CustomContainerError:
+        structure = ["custom", flat.spec.signature]
+    tensors = []
+    for x in flat.tensors:
+        dtype = str(x.dtype).removeprefix("torch.")
+        device = "cpu" if x.is_cpu else "accelerator"
+        tensors.append([dtype, list(x.shape), device])
+    values = _encode_data(flat.values)
+    description = {"structure": structure, "tensors": tensors, "values": values}
+    return _dump(description)
+
+
+def decode_tree(
+    exchange: ExchangeBase, operation: str, message: bytes, placeholder: TreeSpec
+) -> IncomingTree:
+    """Read the description that another rank has sent.
+
+    Args:
+        exchange: The Exchange of this rank.
+        operation: The operation to name in errors.
+        message: The result of :func:`encode_tree`.
+        placeholder: The structure of this rank's own pytree, which provides custom containers.
+
+    Raises:
+        ExchangeError: The description is malformed, or has a container that ``placeholder`` lacks.
+            The other ranks then fail too.
+    """
+    devices = {"cpu": torch.device("cpu"), "accelerator": exchange.device}
+    try:
+        description = json.loads(message)
+        match description["structure"]:
+            case ["custom", str(signature)]:
+                spec = placeholder
+            case structure:
+                spec = flatten(_decode_structure(structure), exchange, operation).spec
+                signature = spec.signature
+        tensors = description["tensors"]
+        incoming = IncomingTree(
+            spec=spec,
+            tensors=[_decode_spec(dtype, shape) for dtype, shape, _ in tensors],
+            devices=[devices[device] for _, _, device in tensors],
+            values=_decode_values(description["values"]),
+        )
+    except _MALFORMED as error:
+        raise reject_metadata(exchange, operation, _malformed(error)) from error
+    if signature != spec.signature:
+        raise reject_metadata(
+            exchange,
+            operation,
+            f"the sender's pytree is {_excerpt(signature)}, but this rank's is"
+            f" {spec.signature[:200] or 'a tensor'}",
+            "pass a placeholder with the sender's structure, or send only tuples, lists and dicts"
+            " whose keys are strings or numbers",
+        )
+    tensors_fit = len(incoming.tensors) == spec.num_tensors
+    values_fit = len(incoming.values) == spec.num_values
+    if not tensors_fit or not values_fit:
+        problem = _malformed("its leaves do not fit its structure")
+        raise reject_metadata(exchange, operation, problem)
+    check_allocation(exchange, operation, incoming.tensors, incoming.devices)
+    return incoming
+
+
+def encode_values(values: Sequence[object]) -> bytes:
+    """Encode the Python values of a pytree whose structure the receiver knows."""
+    return _dump(_encode_data(list(values)))
+
+
+def decode_values(
+    exchange: ExchangeBase, operation: str, message: bytes, count: int
+) -> list[Value]:
+    """Read the ``count`` values that another rank has sent, or fail as :func:`decode_tree` does."""
+    try:
+        values = _decode_values(json.loads(message))
+    except _MALFORMED as error:
+        raise reject_metadata(exchange, operation, _malformed(error)) from error
+    if len(values) != count:
+        reason = f"expected {count} values, got {len(values)}"
+        raise reject_metadata(exchange, operation, _malformed(reason))
+    return values
+
+
+@runs_on_host
+def copy_values(values: Sequence[Value]) -> list[Value]:
+    """Return the Python values of this rank as another one would receive them."""
+    return _decode_values(_encode_data(list(values)))
+
+
+def _dump(data: object) -> bytes:
+    return json.dumps(data, separators=(",", ":")).encode()
+
+
+def _malformed(reason: object) -> str:
+    return f"another rank sent a malformed description: {_excerpt(reason)}"
+
+
+def _excerpt(text: object) -> str:
+    """Return the beginning of text from another rank, in a form that can always be printed."""
+    return str(text)[:200].encode(errors="backslashreplace").decode()
+
+
+def encode_structure(node: Any) -> Any:
+    """Return the structure of a pytree as JSON data, or raise :class:`CustomContainerError`."""
+    if node is None:
+        return None
+    if is_tensor_or_array(node):
+        return "tensor" if isinstance(node, Tensor) else "array"
+    if is_value(node):
+        return "value"
+    kind = type(node)
+    if kind in _SEQUENCES.values():
+        children = [encode_structure(child) for child in node]
+        return [kind.__name__, children]
+    if kind not in _DICTIONARIES.values():
+        raise CustomContainerError(f"an object of type {kind.__name__}")
+
+    keys = list(node)
+    if any(type(key) not in _KEY_TYPES for key in keys):
+        raise CustomContainerError("a key that is not a str, an int or a float")
+    children = [encode_structure(child) for child in node.values()]
+    return [kind.__name__, keys, children]
+
+
+def _decode_structure(structure: object) -> object:
+    """Return a pytree with the given structure, whose leaves are only stand-ins."""
+    match structure:
+        case None:
+            return None
+        case "tensor":
+            return _ANY_TENSOR
+        case "array":
+            return np.empty(0)
+        case "value":
+            return 0  # Unlike a string, this does not turn its tuple into a single value.
+        case [str(kind), list(children)]:
+            sequence_type = _SEQUENCES[kind]
+            decoded = [_decode_structure(child) for child in children]
+            return sequence_type(decoded)
+        case [str(kind), list(keys), list(children)]:
+            decoded = [_decode_structure(child) for child in children]
+            dictionary_type = _DICTIONARIES[kind]
+            return dictionary_type(zip(keys, decoded, strict=True))
+        case _:
+            raise ValueError("unknown structure")
+
+
+def _decode_spec(dtype: str, shape: object) -> Spec:
+    if type(shape) is not list or any(type(size) is not int for size in shape):
+        raise ValueError("a shape is not a list of integers")
+    return Spec(tuple(shape), _DTYPES[dtype])
+
+
+def _encode_data(data: Any) -> Any:
+    if type(data) is list:
+        return [_encode_data(item) for item in data]
+    if type(data) is tuple:
+        return {"tuple": _encode_data(list(data))}
+    if type(data) is dict:
+        pairs = [list(pair) for pair in data.items()]
+        return {"dict": _encode_data(pairs)}
+    if isinstance(data, np.generic):
+        return data.item()
+    return data
+
+
+def _decode_data(data: object) -> Any:
+    match data:
+        case list(items):
+            return [_decode_data(item) for item in items]
+        case {"tuple": list(items)}:
+            return tuple(_decode_data(items))
+        case {"dict": list(pairs)}:
+            return dict(_decode_data(pairs))
+        case dict():
+            raise ValueError("unknown container")
+        case _:
+            return data
+
+
+def _decode_values(data: object) -> list[Value]:
+    values = _decode_data(data)
+    if type(values) is not list or not all(is_value(value) for value in values):
+        raise ValueError("a value is not a number, a string, a list or a tuple")
+    return values

@@ -1,0 +1,477 @@
+"""Flattens pytrees in an order that is the same on every rank.
+
+The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
+sequence whose items count as rows, so that their number may differ between ranks. Such a sequence
+is a list of plain data, or a tuple of strings, which ``default_collate`` creates. Plain data is a
+scalar, ``None``, or a list, tuple or dict of plain data. A NumPy array of numbers travels as a CPU
+tensor, and becomes an array again when the pytree is rebuilt.
+
+Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
+exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
+subclasses, treats ``None`` as an empty subtree, and visits dictionaries in sorted key order, so
+that ranks may insert their keys in different orders.
+
+For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b, a]``, the values
+``["cat"]``, and the signature ``dict('box': tuple(*, None), 'name': value, 'x': *)``.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, deque, namedtuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import cached_property
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._utils.reporting import Ranked, rank_error
+from ..._utils.torch_internals import pytree
+from ..._utils.values import to_builtin
+
+Scalar = bool | int | float | str
+Rows = list[Any] | tuple[Any, ...]
+Value = Scalar | Rows
+
+_MAX_DEPTH = 100
+_ARRAY_SIGNATURE = "array"
+_DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
+_NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
+_STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
+_Builder = Callable[[list[Any]], Any]
+
+_TUPLE_REMEDY = "pass rows as a list, as in list(ids), and fields or columns as a dict"
+_OBJECTS_REMEDY = (
+    "pass rows as a plain list of numbers, strings, lists or dicts, and fields or columns as a dict"
+)
+_COLLATED_REMEDY = (
+    "make each row a plain list, as in [[pred, ref], ...], or pass columns as a dict, as in"
+    " {'pred': preds, 'ref': refs}"
+)
+_RECORDS_REMEDY = (
+    "pass fields as a dict, as in {'query': query, 'document': document}. For a record per sample,"
+    " use collectives.gather_samples, or pass a list and convert its tensors with .tolist()"
+)
+
+
+class TreeSpec(NamedTuple):
+    """The structure of a pytree. Two pytrees match if their signatures are equal.
+
+    Args:
+        signature: The container types, keys and static data, independent of key order, as in
+            ``dict('name': value, 'x': *)``. It is empty for a single tensor.
+        num_tensors: The number of tensors.
+        num_values: The number of values.
+        build: Creates the root container from its children. ``None`` for a leaf or ``None``.
+        children: The position and spec of each child, in the order in which they are sent.
+    """
+
+    signature: str
+    num_tensors: int = 0
+    num_values: int = 0
+    build: _Builder | None = None
+    children: tuple[tuple[int, TreeSpec], ...] = ()
+
+
+class FlatTree(NamedTuple):
+    """The leaves of a pytree and its structure."""
+
+    tensors: list[Tensor]
+    values: list[Value]
+    spec: TreeSpec
+
+
+class _Node(NamedTuple):
+    """A container: its children, their keys if it has any, its static data, and its builder.
+
+    ``other_attributes`` names what the builder could not restore.
+    """
+
+    children: list[Any]
+    keys: list[str]
+    static: str
+    build: _Builder
+    other_attributes: Sequence[str] = ()
+
+
+def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
+    """Return the leaves and the structure of a pytree.
+
+    Raises:
+        ArgumentError: If a leaf is neither a tensor nor a value. The message gives its path.
+    """
+    tensors: list[Tensor] = []
+    values: list[Value] = []
+    spec = _flatten_into(tree, tensors, values, where, operation, path=())
+    return FlatTree(tensors, values, spec)
+
+
+def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object] = ()) -> Any:
+    """Build a pytree. From iterators, this consumes only as many leaves as the pytree has."""
+    return _build(spec, iter(tensors), iter(values))
+
+
+def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
+    """Raise an ArgumentError for an operation that has no meaning for Python values."""
+    for value in values:
+        # A list that is empty or holds only None may as well be a list of tensors.
+        if isinstance(value, (list, tuple)) and all(item is None for item in value):
+            continue
+        problem = f"expected only tensors, got {value!r:.80}"
+        raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
+
+
+def check_rows(
+    tree: object, flat: FlatTree, where: Ranked, operation: str, *, splits: bool
+) -> None:
+    """Raise an ArgumentError for a sequence whose items may be rows or fields.
+
+    ``zip(*samples)`` puts rows into tuples, and ``default_collate`` puts fields into lists. Lengths
+    could often tell the two apart, but then the meaning would change with the batch size.
+    A sequence with tensors holds fields, unless it has the form of a record per sample.
+
+    Args:
+        tree: A pytree whose rows are to be concatenated or split.
+        flat: The result of flattening it.
+        where: The rank to name in the error.
+        operation: The operation to name in the error.
+        splits: Whether the rows are to be split.
+    """
+    # The recursive function below is a reference cycle, so it must not refer to the tensors.
+    root = flat.spec
+    has_tensors = len(flat.tensors) > 0  # In torch 2.9, Dynamo cannot trace bool() of a list.
+    values = flat.values
+
+    def check(node: Any, spec: TreeSpec, path: str) -> None:
+        is_leaf = spec.build is None
+        if is_leaf:
+            looks_collated = type(node) is list and _has_only_columns(node) and _has_strings(node)
+            if looks_collated:
+                raise refuse(node, path, _COLLATED_REMEDY)
+            return
+        if not spec.num_tensors and _is_unnamed_sequence(node):
+            if not isinstance(node, tuple):
+                raise refuse(node, path, _OBJECTS_REMEDY)
+            if not holds_fields(spec):
+                raise refuse(node, path, _TUPLE_REMEDY)
+        if spec.num_tensors and may_hold_records(node):
+            raise refuse(node, path, _RECORDS_REMEDY)
+        container = cast("_Node", _open_container(node))
+        for index, child_spec in spec.children:
+            key = container.keys[index] if container.keys else index
+            child = container.children[index]
+            check(child, child_spec, path=f"{path}[{key}]")
+
+    def holds_fields(spec: TreeSpec) -> bool:
+        """Return whether the items of a tuple without tensors count as fields."""
+        if spec is not root:
+            return not spec.num_values and not has_tensors
+        # The items of the outermost tuple are fields, as in (loss, n). But if none of them has
+        # rows, a scatter would only copy the tuple, which is unlikely to be what the caller meant.
+        has_rows = any(isinstance(value, (list, tuple)) for value in values)
+        return has_rows or not splits
+
+    def refuse(node: object, path: str, remedy: str) -> Exception:
+        kind = type(node).__name__
+        problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
+        return rank_error(where, operation, problem, remedy)
+
+    check(tree, root, path="tree")
+
+
+def may_hold_records(node: Any) -> bool:
+    """Return whether a node has the form of a sequence with one record per sample.
+
+    That is a list none of whose items is itself a tensor, as detection models return, or a tuple of
+    dicts with the same keys, as ``zip(*samples)`` creates. No length is taken into account.
+    """
+    if not _is_unnamed_sequence(node):
+        return False
+    if not isinstance(node, tuple):
+        return not any(is_tensor_or_array(item) for item in node)
+    if not all(isinstance(item, Mapping) for item in node):
+        return False
+    return all(set(item) == set(node[0]) for item in node)
+
+
+def is_tensor_or_array(node: Any) -> bool:
+    """Return whether a node is a tensor, or a NumPy array that can travel as one."""
+    if type(node) in (np.ndarray, np.memmap):  # A masked array would lose its mask.
+        return node.dtype.kind in "biufc"
+    return isinstance(node, Tensor)
+
+
+def _is_unnamed_sequence(node: object) -> bool:
+    if hasattr(node, "_fields") or isinstance(node, torch.Size):
+        return False
+    return isinstance(node, (list, tuple, deque))
+
+
+def _has_only_columns(data: Any) -> bool:
+    """Return whether plain data has the form that ``default_collate`` gives to strings.
+
+    Two samples ``("q", {"id": "d"})`` become ``[("q", "q"), {"id": ["d", "d"]}]``: a column is a
+    tuple of strings inside a list, and a list of strings inside a dict.
+    """
+    if type(data) is list:
+        return all(_has_only_columns(item) for item in data)
+    if type(data) is dict:
+        items = data.values()
+        return all(_is_strings(item) or _has_only_columns(item) for item in items)
+    return type(data) is tuple and _is_strings(data)
+
+
+def _is_strings(data: object) -> bool:
+    if not isinstance(data, (list, tuple)):
+        return False
+    return all(isinstance(item, str) for item in data)
+
+
+def _has_strings(data: object) -> bool:
+    if isinstance(data, dict):
+        data = list(data.values())
+    if isinstance(data, (list, tuple)):
+        return any(_has_strings(item) for item in data)
+    return isinstance(data, str)
+
+
+def is_value(node: object) -> bool:
+    """Return whether a node of a pytree is a Python scalar, or a sequence of rows."""
+    if type(node) is list:
+        return _is_plain(node, depth=0)
+    if type(node) is tuple:
+        return all(isinstance(item, str) and _is_scalar(item) for item in node)
+    return _is_scalar(node)
+
+
+def _is_plain(node: Any, depth: int) -> bool:
+    """Return whether a node is a scalar, ``None``, or a list, tuple or dict of plain data."""
+    if node is None or _is_scalar(node):
+        return True
+    if depth > _MAX_DEPTH:
+        return False
+    if type(node) is dict:
+        keys = list(node)
+        values = list(node.values())
+        return _is_plain(keys, depth + 1) and _is_plain(values, depth + 1)
+    if type(node) not in (list, tuple):
+        return False
+    for item in node:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
+        if not _is_plain(item, depth + 1):
+            return False
+    return True
+
+
+def _is_scalar(node: object) -> bool:
+    # A subclass, such as an enum, would silently arrive as its base class.
+    is_builtin = type(node) in (bool, int, float, str)
+    is_dynamic_size = type(node) is torch.SymInt  # torch.export makes these.
+    return is_builtin or is_dynamic_size or isinstance(node, _NUMPY_SCALARS)
+
+
+def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
+    if spec.build is not None:
+        # The leaves arrive in sorted key order, but the container gets its original order back.
+        children = [None] * len(spec.children)
+        for index, child_spec in spec.children:
+            children[index] = _build(child_spec, tensors, values)
+        return spec.build(children)
+    if spec.signature == _ARRAY_SIGNATURE:
+        return next(tensors).numpy(force=True)
+    if spec.num_tensors:
+        return next(tensors)
+    if spec.num_values:
+        return next(values)
+    return None
+
+
+def _flatten_into(
+    tree: Any,
+    tensors: list[Tensor],
+    values: list[Value],
+    where: Ranked,
+    operation: str,
+    path: tuple[str, ...],
+) -> TreeSpec:
+    """Append the leaves of a pytree to ``tensors`` and ``values``, and return its spec."""
+    if isinstance(tree, Tensor):
+        tensors.append(tree)
+        return TreeSpec("", num_tensors=1)
+    if tree is None:
+        return TreeSpec("None")
+    if is_value(tree):
+        values.append(tree)
+        return TreeSpec("value", num_values=1)
+    if is_tensor_or_array(tree):
+        tensors.append(torch.from_numpy(tree.copy()))  # torch refuses read-only or reversed arrays.
+        return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
+
+    if len(path) > _MAX_DEPTH:
+        location = "".join(path[:8])
+        problem = f"the tree contains itself at tree{location}..."
+        raise rank_error(where, operation, problem, "remove the cycle")
+    node = _open_container(tree)
+    if node is None or node.other_attributes:
+        raise _cannot_flatten(tree, node, where, operation, path)
+
+    keys = node.keys
+    order = list(range(len(node.children)))
+    if keys:
+        order = sorted(order, key=lambda index: keys[index])
+    children = []
+    entries = []
+    num_tensors = 0
+    num_values = 0
+    for index in order:
+        key = keys[index] if keys else index
+        child = node.children[index]
+        child_path = (*path, f"[{key}]")
+        child_spec = _flatten_into(child, tensors, values, where, operation, child_path)
+        children.append((index, child_spec))
+        num_tensors += child_spec.num_tensors
+        num_values += child_spec.num_values
+        entry = child_spec.signature or "*"
+        if keys:
+            entry = f"{key}: {entry}"
+        entries.append(entry)
+
+    kind = type(tree).__name__
+    contents = ", ".join(entries)
+    return TreeSpec(
+        signature=f"{kind}{node.static}({contents})",
+        num_tensors=num_tensors,
+        num_values=num_values,
+        build=node.build,
+        children=tuple(children),
+    )
+
+
+def _cannot_flatten(
+    tree: object, node: _Node | None, where: Ranked, operation: str, path: tuple[str, ...]
+) -> Exception:
+    """Return the error for an object that is no container, or one that could not be rebuilt."""
+    kind = type(tree).__name__
+    location = "tree" + "".join(path)
+    if node is None:
+        problem = (
+            "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
+            f" or dataclass (without init=False fields) of those, got {kind} at {location}"
+        )
+        remedy = "convert it to a tensor, remove it, or register its class as a pytree node"
+    else:
+        problem = (
+            f"the attribute {node.other_attributes[0]!r} of the dataclass {kind} at"
+            f" {location} is not a field, so it would be lost"
+        )
+        remedy = "make it a field or a property, or register the class as a pytree node"
+    return rank_error(where, operation, problem, remedy)
+
+
+def _open_container(node: Any) -> _Node | None:
+    """Return the contents of a container, or ``None`` if ``node`` is not one."""
+    kind = type(node)
+    registry_key: Any = kind
+    is_namedtuple = False
+    if kind not in pytree.SUPPORTED_NODES:
+        is_namedtuple = isinstance(node, tuple) and hasattr(node, "_fields")
+        if not is_namedtuple:
+            return _open_unregistered(node)
+        registry_key = namedtuple  # The registry has one entry for all named tuples.
+
+    registered = pytree.SUPPORTED_NODES[registry_key]
+    children, context = registered.flatten_fn(node)
+    keys = []
+    static = ""
+    if kind in (dict, OrderedDict, defaultdict):
+        keys = _format_keys(node)
+    elif is_namedtuple:
+        static = f"<{_describe(kind._fields)}>"
+    elif context is not None:
+        static = f"<{_describe(context)}>"
+    return _Node(
+        children=list(children),
+        keys=keys,
+        static=static,
+        build=lambda new_children: registered.unflatten_fn(new_children, context),
+    )
+
+
+def _open_unregistered(node: Any) -> _Node | None:
+    """Open a mapping, a subclass of tuple or list, or a dataclass that torch does not know."""
+    kind = type(node)
+    if isinstance(node, Mapping):
+        names = list(node)
+        return _Node(
+            children=list(node.values()),
+            keys=_format_keys(names),
+            static="",
+            build=lambda new_children: _build_mapping(kind, names, new_children),
+        )
+    if isinstance(node, (tuple, list)):
+        return _Node(children=list(node), keys=[], static="", build=kind)
+    if is_dataclass(kind) and all(field.init for field in fields(node)):
+        names = [field.name for field in fields(node)]
+        return _Node(
+            children=[getattr(node, name) for name in names],
+            keys=_format_keys(names),
+            static="",
+            build=lambda new_children: _build_dataclass(kind, names, new_children),
+            other_attributes=_other_attributes(node, names),
+        )
+    return None
+
+
+def _build_mapping(kind: type[Any], names: list[object], children: list[Any]) -> Any:
+    items = dict(zip(names, children, strict=True))
+    return kind(items)
+
+
+def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> Any:
+    """Create a dataclass without its constructor, which may transform the fields a second time."""
+    instance = object.__new__(kind)
+    for name, child in zip(names, children, strict=True):
+        object.__setattr__(instance, name, child)  # The class may be frozen.
+    return instance
+
+
+def _other_attributes(instance: object, field_names: list[str]) -> list[str]:
+    """Return the attributes of a dataclass that are neither fields nor computed on demand."""
+    if torch.compiler.is_dynamo_compiling() and not _DYNAMO_LISTS_ATTRIBUTES:
+        return []  # Reading a lost attribute then raises an AttributeError.
+    others = []
+    for name in getattr(instance, "__dict__", ()):
+        if name in field_names or name == "__orig_class__":  # Block[int](...) sets the latter.
+            continue
+        class_attribute = getattr(type(instance), name, None)
+        if not isinstance(class_attribute, cached_property):
+            others.append(name)
+    return others
+
+
+def _format_keys(keys: Iterable[object]) -> list[str]:
+    return [repr(to_builtin(key)) for key in keys]
+
+
+def _describe(context: Any) -> str:
+    """Describe the static data of a registered class for comparison between ranks.
+
+    Opaque objects are described by their type only, because their ``repr`` may contain a memory
+    address or a device index that legitimately differs between ranks.
+    """
+    if context is None or isinstance(context, _STATIC_SCALARS):
+        return repr(to_builtin(context))
+    if isinstance(context, (tuple, list)):
+        entries = [_describe(item) for item in context]
+        return "(" + ", ".join(entries) + ")"
+    if isinstance(context, (Mapping, set, frozenset)):
+        items = context.items() if isinstance(context, Mapping) else context
+        entries = sorted([_describe(item) for item in items])
+        return "{" + ", ".join(entries) + "}"
+    kind = type(context)
+    if is_dataclass(kind):
+        field_values = [getattr(context, field.name) for field in fields(context)]
+        return _describe(field_values)
+    return str(getattr(context, "__name__", kind.__name__))

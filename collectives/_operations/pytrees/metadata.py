@@ -1,0 +1,311 @@
+"""Exchanges the small data that ranks need on the host: sizes, flags and encoded descriptions.
+
+All of it travels in CPU tensors, outside of autograd, so reading it never synchronizes a device.
+
+The ranks of a group learn each other's data in a logarithmic number of rounds, through
+:func:`all_reduce_max` or :func:`transpose_sizes`. These exchanges also carry the operation's
+``arguments``, as every plan does, so ranks whose options differ raise a mismatch. Neighbors use
+:func:`send_bytes` instead.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+
+from ..._engine import request
+from ..._engine.call import prepare_call
+from ..._protocol.dissemination import dissemination
+from ..._protocol.plan import Plan, Spec, Transfer, spec_of
+from ..._utils.compiler import runs_on_host
+from ..._utils.memory import total_memory
+from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import disable_transforms
+from ..._utils.values import Arguments, format_call
+from ...errors import ExchangeError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from numpy.typing import NDArray
+
+    from ..._engine.base import ExchangeBase
+    from ...errors import CollectivesError
+    from ...topology._group import Group
+
+MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of one pytree.
+_CPU = torch.device("cpu")
+_LENGTH_BYTES = 8
+_FIRST_BLOCK_BYTES = 512  # A message to a neighbor that fits into this takes a single exchange.
+_BEGINNING_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
+_MAX_DIMS = 64
+_MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
+
+
+class Subject(NamedTuple):
+    """The call that some metadata belongs to. Ranks compare all of it.
+
+    Args:
+        name: The name of the operation.
+        arguments: Its options, from ``format_arguments``.
+        tree: The signature of its pytree, if that must be the same on all ranks.
+    """
+
+    name: str
+    arguments: Arguments = ()
+    tree: str = ""
+
+    @property
+    def operation(self) -> str:
+        """The call as it appears in messages."""
+        return format_call(self.name, self.arguments)
+
+
+@runs_on_host
+def all_reduce_max(
+    exchange: ExchangeBase, group: Group, subject: Subject, array: NDArray[Any]
+) -> NDArray[Any]:
+    """Return the elementwise maximum of an array over the ranks of a group."""
+    exchange.endpoint.communicator.check_ready()
+    for positions in dissemination(group.position, len(group.ranks)):
+        transfers = tuple(Transfer(group.ranks[i], tree=subject.tree) for i in positions)
+        plan = Plan(subject.name, sends=transfers, receives=transfers, arguments=subject.arguments)
+        arrays = [array] * len(transfers)
+        for received in _exchange_arrays(exchange, plan, arrays, like=arrays):
+            array = np.maximum(array, received)
+    return array
+
+
+@runs_on_host
+def gather_sizes(
+    exchange: ExchangeBase, group: Group, subject: Subject, sizes: Sequence[int] = ()
+) -> list[list[int]]:
+    """Return the non-negative integers of each rank of a group, which all pass equally many.
+
+    Without ``sizes``, this only verifies that the ranks agree on ``subject``.
+    """
+    # Each rank fills in its own row and leaves the others zero, so the maximum has all rows.
+    shape = (len(group.ranks), len(sizes))
+    table = np.zeros(shape, dtype=np.int64)
+    table[group.position] = sizes
+    own_row = table[group.position].tolist()
+    rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
+    if rows[group.position] != own_row:
+        problem = "another rank changed this rank's sizes"
+        raise reject_metadata(exchange, subject.operation, problem)
+    return rows
+
+
+@runs_on_host
+def transpose_sizes(
+    exchange: ExchangeBase, group: Group, subject: Subject, rows: Sequence[Sequence[int]]
+) -> list[list[int]]:
+    """Send the non-negative integers ``rows[i]`` to participant i, and return the row from each.
+
+    In round k, a row moves by 3**k positions in either direction, or stays. For example, an offset
+    of 5 is -1 - 3 + 9. The peers are thus those of :func:`dissemination`.
+
+    Source: Bruck et al. 1997, "Efficient algorithms for all-to-all communications".
+    """
+    exchange.endpoint.communicator.check_ready()
+    size = len(group.ranks)
+    # Wherever a row is, its index in the table tells the offset from its source to its destination.
+    offsets = np.arange(size) - size // 2
+    destinations = (group.position + offsets) % size
+    table = np.array(rows, dtype=np.int64)[destinations]
+
+    distance = 1
+    while distance < size:
+        before = group.ranks[(group.position - distance) % size]
+        after = group.ranks[(group.position + distance) % size]
+        sends = (Transfer(before, 0, tree=subject.tree), Transfer(after, 1, tree=subject.tree))
+        receives = (Transfer(after, 0, tree=subject.tree), Transfer(before, 1, tree=subject.tree))
+        plan = Plan(subject.name, sends, receives, subject.arguments)
+        digits = (offsets + distance // 2) // distance % 3  # In balanced ternary, where 2 is -1.
+        moves_back = digits == 2
+        moves_on = digits == 1
+        arrays = [table[moves_back], table[moves_on]]
+        table[moves_back], table[moves_on] = _exchange_arrays(exchange, plan, arrays, like=arrays)
+        distance *= 3
+
+    if table.min() < 0:
+        raise reject_metadata(exchange, subject.operation, "another rank announced a negative size")
+    sources = (group.position - offsets) % size
+    received: list[list[int]] = table[sources.argsort()].tolist()
+    return received
+
+
+@runs_on_host
+def gather_bytes(
+    exchange: ExchangeBase, group: Group, subject: Subject, message: bytes
+) -> list[bytes]:
+    """Return the message of each rank of a group. Their lengths may differ.
+
+    Raises:
+        ArgumentError: ``message`` is too long.
+        ExchangeError: Another rank has announced a message that is.
+    """
+    operation = subject.operation
+    _check_own_length(exchange, operation, message)
+    rows = gather_sizes(exchange, group, subject, [len(message)])
+
+    # The messages are laid end to end. As in gather_sizes, each rank fills in only its own slot.
+    slots = []
+    total = 0
+    for (length,) in rows:
+        _check_announced_length(exchange, operation, length)
+        slots.append(slice(total, total + length))
+        total += length
+    spec = Spec((total,), torch.uint8)
+    check_allocation(exchange, operation, [spec], [_CPU])
+    combined = np.zeros(total, dtype=np.uint8)
+    own_slot = slots[group.position]
+    combined[own_slot] = _to_array(message)
+    combined = all_reduce_max(exchange, group, subject, combined)
+    return [combined[slot].tobytes() for slot in slots]
+
+
+@runs_on_host
+def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) -> list[bytes]:
+    """Send one message per send of a plan, and return one per receive. Lengths may differ.
+
+    A first exchange carries the length and the beginning of each message. Only the pairs of ranks
+    that have a longer one run a second exchange. A receive without a sender gives ``b""``.
+
+    Raises:
+        ArgumentError: A message is too long.
+        ExchangeError: Another rank has announced a message that is.
+    """
+    blocks = []
+    for message in messages:
+        _check_own_length(exchange, plan.operation, message)
+        header = len(message).to_bytes(_LENGTH_BYTES, "little")
+        block = header + message[:_BEGINNING_BYTES]
+        padded = block.ljust(_FIRST_BLOCK_BYTES, b"\0")
+        blocks.append(_to_array(padded))
+    any_block = np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)
+    like = [any_block] * len(plan.receives)
+
+    lengths = []
+    received = []
+    for array in _exchange_arrays(exchange, plan, blocks, like):
+        block = array.tobytes()
+        header = block[:_LENGTH_BYTES]
+        beginning = block[_LENGTH_BYTES:]
+        length = int.from_bytes(header, "little")
+        _check_announced_length(exchange, plan.operation, length)
+        lengths.append(length)
+        received.append(beginning[:length])
+
+    long_sends = []
+    remainders = []
+    for index, message in enumerate(messages):
+        if len(message) > _BEGINNING_BYTES:
+            long_sends.append(index)
+            remainders.append(_to_array(message[_BEGINNING_BYTES:]))
+    long_receives = []
+    like = []
+    for index, length in enumerate(lengths):
+        if length > _BEGINNING_BYTES:
+            long_receives.append(index)
+            like.append(np.empty(length - _BEGINNING_BYTES, dtype=np.uint8))
+
+    if long_sends or long_receives:
+        second_plan = plan.select(long_sends, long_receives)
+        arrays = _exchange_arrays(exchange, second_plan, remainders, like)
+        for index, array in zip(long_receives, arrays, strict=True):
+            received[index] += array.tobytes()
+    return received
+
+
+@runs_on_host
+def check_allocation(
+    exchange: ExchangeBase, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
+) -> None:
+    """Fail the group if other ranks have announced tensors that their devices can never hold."""
+    for spec in specs:
+        if not _is_possible_shape(spec.shape):
+            problem = f"another rank announced a tensor of the impossible shape {spec.shape[:8]}"
+            raise reject_metadata(exchange, operation, problem)
+    for device in set(devices):
+        needed = 0
+        for spec, spec_device in zip(specs, devices, strict=True):
+            if spec_device == device:
+                needed += spec.nbytes
+        capacity = total_memory(device)
+        if needed > capacity:
+            raise reject_metadata(
+                exchange,
+                operation,
+                f"the tensors that other ranks announced need {needed / 2**30:.4g} GiB, but"
+                f" {device} has {capacity / 2**30:.4g} GiB",
+                "send them in several parts",
+            )
+
+
+def reject_metadata(
+    exchange: ExchangeBase,
+    operation: str,
+    problem: str,
+    remedy: str = "check that all ranks run the same version of this library",
+) -> CollectivesError:
+    """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
+    error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
+    exchange.endpoint.communicator.connection.leave(f"raised ExchangeError: {error}", failed=True)
+    return error
+
+
+def _is_possible_shape(shape: Sequence[int]) -> bool:
+    if len(shape) > _MAX_DIMS:
+        return False
+    extent = 1
+    for size in shape:
+        if size < 0:
+            return False
+        extent *= max(size, 1)
+    return extent <= _MAX_EXTENT
+
+
+def _check_own_length(exchange: ExchangeBase, operation: str, message: bytes) -> None:
+    if len(message) > MAX_MESSAGE_BYTES:
+        raise rank_error(
+            exchange,
+            operation,
+            f"the Python values and the description of a pytree may take {MAX_MESSAGE_BYTES} bytes,"
+            f" but these take {len(message)}",
+            "convert long lists to tensors, or send the pytree in several parts",
+        )
+
+
+def _check_announced_length(exchange: ExchangeBase, operation: str, length: int) -> None:
+    if not 0 <= length <= MAX_MESSAGE_BYTES:
+        problem = (
+            f"another rank announced a description of {length} bytes, but the limit is"
+            f" {MAX_MESSAGE_BYTES}"
+        )
+        raise reject_metadata(exchange, operation, problem)
+
+
+def _to_array(message: bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(bytearray(message), dtype=np.uint8)  # torch wants a writable buffer.
+
+
+def _exchange_arrays(
+    exchange: ExchangeBase, plan: Plan, arrays: Sequence[NDArray[Any]], like: Sequence[NDArray[Any]]
+) -> list[NDArray[Any]]:
+    """Send one array per send of a plan, and return arrays with the shapes of ``like``."""
+    with disable_transforms():
+        tensors = [torch.from_numpy(array) for array in arrays]
+        call = prepare_call(
+            exchange.endpoint,
+            plan,
+            tuple([spec_of(x) for x in tensors]),
+            [spec_of(torch.from_numpy(array)) for array in like],
+            device=_CPU,
+            grad=False,
+            phase="metadata",
+        )
+        _, results = request.run(call, tensors, request.Options())
+        return [x.numpy() for x in results]

@@ -1,0 +1,350 @@
+"""Sends pytrees along a plan that has one transfer per pytree. All neighbor operations use this.
+
+Bare tensors on one device go straight to ``communicate``. Any other call has up to three parts,
+and every rank runs them in the same order:
+
+1. The Python values travel on the host. With ``shapes="discover"``, whole descriptions do.
+2. One exchange carries the tensors that are on the CPU.
+3. Another one carries those on the accelerator.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from ..._engine.autograd.arguments import check_fill, checked
+from ..._engine.autograd.communicate import communicate, start_communicate
+from ..._protocol.plan import Plan, Spec, Transfer, spec_of
+from ..._utils.capture import is_capturing
+from ..._utils.compiler import cached_unless_compiling, disable_compile, runs_on_host
+from ..._utils.memory import in_format_of
+from ..._utils.reporting import rank_error
+from ..._utils.values import format_arguments
+from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
+from .flatten import FlatTree, TreeSpec, flatten, unflatten
+from .metadata import send_bytes
+from .pending import Pending
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..._engine.base import ExchangeBase
+
+Shapes = Literal["same", "discover"]
+
+
+def send_trees(
+    exchange: ExchangeBase,
+    plan: Plan,
+    trees: Sequence[object],
+    *,
+    like: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
+    fill: float = 0,
+    shapes: Shapes = "same",
+) -> Sequence[Any]:
+    """Send one pytree per send of the plan, and return one per receive.
+
+    Args:
+        exchange: The Exchange to communicate over.
+        plan: A plan with one transfer per pytree.
+        trees: The pytrees to send.
+        like: The user's templates for the incoming pytrees.
+        default_like: The templates to use if ``like`` is ``None``. Defaults to ``trees``.
+        fill: The value of the tensors that have no sender.
+        shapes: See :func:`~collectives._operations.p2p.shift`.
+    """
+    endpoint = exchange.endpoint
+    if _are_bare_tensors(trees, like, default_like, shapes):
+        tensors = cast("Sequence[Tensor]", trees)
+        return _in_formats_of(tensors, communicate(endpoint, plan, tensors, fill=fill))
+    if shapes != "same" and torch.compiler.is_dynamo_compiling():
+        # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
+        pending = start_trees(
+            exchange, plan, trees, like=like, default_like=default_like, fill=fill, shapes=shapes
+        )
+        return pending.wait()
+    call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
+    received: list[Tensor] = []
+    for part in call.parts:
+        received += communicate(
+            endpoint, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+        )
+    return call.build(received)
+
+
+@disable_compile
+def start_trees(
+    exchange: ExchangeBase,
+    plan: Plan,
+    trees: Sequence[object],
+    *,
+    like: Sequence[object] | None = None,
+    default_like: Sequence[object] | None = None,
+    fill: float = 0,
+    shapes: Shapes = "same",
+) -> Pending[list[Any]]:
+    """Start an asynchronous :func:`send_trees`."""
+    endpoint = exchange.endpoint
+    if _are_bare_tensors(trees, like, default_like, shapes):
+        tensors = cast("Sequence[Tensor]", trees)
+        wait = start_communicate(endpoint, plan, tensors, fill=fill)
+        build = partial(_in_formats_of, tensors)
+        return Pending(endpoint.communicator, plan.operation, tensors, wait, build)
+
+    call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
+    waits = [
+        start_communicate(
+            endpoint, part.plan, part.tensors, part.expected, fill=fill, device=part.device
+        )
+        for part in call.parts
+    ]
+
+    def wait_for_all() -> list[Tensor]:
+        received: list[Tensor] = []
+        for wait in waits:
+            received += wait()
+        return received
+
+    sent = [x for part in call.parts for x in part.tensors]
+    return Pending(endpoint.communicator, plan.operation, sent, wait_for_all, call.build)
+
+
+def check_shapes_option(exchange: ExchangeBase, operation: str, shapes: object) -> None:
+    """Raise an ArgumentError unless ``shapes`` is "same" or "discover"."""
+    if shapes not in ("same", "discover"):
+        problem = f"shapes must be 'same' or 'discover', got {shapes!r}"
+        raise rank_error(exchange, operation, problem)
+
+
+def flatten_checked(exchange: ExchangeBase, operation: str, tree: object) -> FlatTree:
+    """Flatten a pytree, and raise an ArgumentError unless all of its tensors can be sent."""
+    flat = flatten(tree, exchange, operation)
+    if torch.compiler.is_compiling():
+        return flat
+    communicator = exchange.endpoint.communicator
+    if flat.values and is_capturing():
+        raise rank_error(
+            communicator,
+            operation,
+            "a CUDA graph is being captured, and its replays would not exchange Python values",
+            f"exchange them outside of the capture, or put them in tensors on {exchange.device}",
+        )
+    tensors = [checked(communicator, operation, x) for x in flat.tensors]
+    return FlatTree(tensors, flat.values, flat.spec)
+
+
+def posting_order(exchange: ExchangeBase, devices: Sequence[torch.device]) -> list[torch.device]:
+    """Return one device of each type, in the order in which all ranks use them: the CPU is first.
+
+    There is always one, because even a rank without tensors must join the group's first exchange.
+    """
+    cpu = [device for device in devices if device.type == "cpu"]
+    accelerator = [device for device in devices if device.type != "cpu"]
+    order = cpu[:1] + accelerator[:1]
+    return order or [exchange.device]
+
+
+class _Part(NamedTuple):
+    """The tensors of a call that are on one device, with one transfer per tensor.
+
+    Args:
+        plan: Their transfers.
+        tensors: The tensors to send.
+        expected: The specs of the results.
+        device: The device.
+        results: The index of each result among those of the whole call.
+    """
+
+    plan: Plan
+    tensors: list[Tensor]
+    expected: list[Spec]
+    device: torch.device
+    results: list[int]
+
+
+class _PreparedCall(NamedTuple):
+    """A call of which only the tensors remain to be sent."""
+
+    parts: list[_Part]
+    incoming: list[IncomingTree]
+    templates: list[Tensor]
+
+    def build(self, received: Sequence[Tensor]) -> list[Any]:
+        """Assemble the pytrees from the tensors that the parts have received, one after another."""
+        indices = [index for part in self.parts for index in part.results]
+        by_index = dict(zip(indices, received, strict=True))
+        in_order = [by_index[index] for index in range(len(indices))]
+        remaining = iter(_in_formats_of(self.templates, in_order))  # Each pytree takes its share.
+        return [unflatten(tree.spec, remaining, tree.values) for tree in self.incoming]
+
+
+def _in_formats_of(templates: Sequence[Tensor], received: Sequence[Tensor]) -> list[Tensor]:
+    """Give the results the memory formats of their templates, unless discovery has found others."""
+    if len(templates) != len(received):
+        return list(received)
+    return list(map(in_format_of, templates, received))
+
+
+def _are_bare_tensors(
+    trees: Sequence[Any], like: object, default_like: object, shapes: Shapes
+) -> bool:
+    """Return whether there is nothing to flatten or to describe, and only one device."""
+    if shapes != "same" or like is not None or default_like is not None:
+        return False
+    return all(type(x) is Tensor and x.is_cpu == trees[0].is_cpu for x in trees)
+
+
+def _prepare(
+    exchange: ExchangeBase,
+    plan: Plan,
+    trees: Sequence[object],
+    like: Sequence[object] | None,
+    default_like: Sequence[object] | None,
+    fill: float,
+    shapes: Shapes,
+) -> _PreparedCall:
+    """Validate the arguments, exchange the metadata, and divide the tensors by device."""
+    operation = plan.operation
+    check_shapes_option(exchange, operation, shapes)
+    if shapes == "discover" and like is not None:
+        problem = "shapes='discover' cannot be combined with like=, which already gives the shapes"
+        raise rank_error(exchange, operation, problem, "remove one of them")
+    outgoing = [flatten_checked(exchange, operation, tree) for tree in trees]
+    tensors = [x for tree in outgoing for x in tree.tensors]
+
+    # The incoming pytrees resemble like, or else default_like, or else the outgoing ones.
+    if like is None:
+        like = default_like
+    templates = outgoing
+    if like is not None:
+        templates = [flatten(tree, exchange, operation) for tree in like]
+    meta_device = tensors[0].device if tensors else exchange.device
+    incoming = [_resembling(exchange, template, meta_device) for template in templates]
+    if not torch.compiler.is_compiling():
+        specs = [spec for tree in incoming for spec in tree.tensors]
+        check_fill(exchange.endpoint.communicator, operation, specs, fill)
+
+    if shapes == "discover":
+        incoming = _discover(exchange, plan, trees, outgoing, incoming)
+    elif any(tree.spec.num_values for tree in [*outgoing, *templates]):
+        incoming = _send_values(exchange, plan, outgoing, incoming)
+
+    sends = _per_tensor(plan.sends, [tree.spec for tree in outgoing])
+    receives = _per_tensor(plan.receives, [tree.spec for tree in incoming])
+    flat_plan = Plan(plan.name, sends, receives, plan.arguments)
+    parts = _divide_by_device(exchange, flat_plan, tensors, incoming)
+    return _PreparedCall(parts, incoming, [x for tree in templates for x in tree.tensors])
+
+
+def _resembling(
+    exchange: ExchangeBase, template: FlatTree, meta_device: torch.device
+) -> IncomingTree:
+    """Return what a rank expects from a template. Without a sender, this is the result."""
+    devices = []
+    for x in template.tensors:
+        if x.is_meta:
+            devices.append(meta_device)
+        elif x.is_cpu:
+            devices.append(x.device)
+        else:
+            devices.append(exchange.device)
+    specs = [spec_of(x) for x in template.tensors]
+    values: list[Any] = []
+    for value in template.values:
+        if isinstance(value, (list, tuple)):
+            values.append(value[:0])  # An empty sequence of the same type.
+        else:
+            values.append(None)
+    return IncomingTree(template.spec, specs, devices, values)
+
+
+def _discover(
+    exchange: ExchangeBase,
+    plan: Plan,
+    trees: Sequence[object],
+    outgoing: Sequence[FlatTree],
+    templates: Sequence[IncomingTree],
+) -> list[IncomingTree]:
+    """Exchange descriptions. A result without a sender resembles its template."""
+    arguments = plan.arguments + format_arguments(shapes="discover")
+    descriptions = [encode_tree(tree, flat) for tree, flat in zip(trees, outgoing, strict=True)]
+    messages = send_bytes(exchange, plan._replace(arguments=arguments), descriptions)
+    incoming = list(templates)
+    for j, transfer in enumerate(plan.receives):
+        if transfer.peer is not None:
+            incoming[j] = decode_tree(exchange, plan.operation, messages[j], templates[j].spec)
+    return incoming
+
+
+@runs_on_host
+def _send_values(
+    exchange: ExchangeBase,
+    plan: Plan,
+    outgoing: Sequence[FlatTree],
+    templates: Sequence[IncomingTree],
+) -> list[IncomingTree]:
+    """Exchange the Python values of the pytrees that have any."""
+    sends = []
+    encoded = []
+    for transfer, tree in zip(plan.sends, outgoing, strict=True):
+        if tree.values:
+            sends.append(transfer._replace(tree=tree.spec.signature))
+            encoded.append(encode_values(tree.values))
+    receives = []
+    with_values = []  # The indices of the results that have values.
+    for j, template in enumerate(templates):
+        if template.values:
+            receives.append(plan.receives[j]._replace(tree=template.spec.signature))
+            with_values.append(j)
+
+    values_plan = plan._replace(sends=tuple(sends), receives=tuple(receives))
+    messages = send_bytes(exchange, values_plan, encoded)
+
+    incoming = list(templates)
+    for j, message in zip(with_values, messages, strict=True):
+        if plan.receives[j].peer is not None:
+            template = templates[j]
+            values = decode_values(exchange, plan.operation, message, len(template.values))
+            incoming[j] = template._replace(values=values)
+    return incoming
+
+
+def _divide_by_device(
+    exchange: ExchangeBase, plan: Plan, tensors: Sequence[Tensor], incoming: Sequence[IncomingTree]
+) -> list[_Part]:
+    """Split a plan that has one transfer per tensor into a part for each type of device."""
+    specs = [spec for tree in incoming for spec in tree.tensors]
+    send_devices = [x.device for x in tensors]
+    receive_devices = [device for tree in incoming for device in tree.devices]
+    parts = []
+    for device in posting_order(exchange, send_devices + receive_devices):
+        sends = [i for i, other in enumerate(send_devices) if other.type == device.type]
+        receives = [j for j, other in enumerate(receive_devices) if other.type == device.type]
+        part = _Part(
+            plan=plan.select(sends, receives),
+            tensors=[tensors[i] for i in sends],
+            expected=[specs[j] for j in receives],
+            device=device,
+            results=receives,
+        )
+        parts.append(part)
+    return parts
+
+
+def _per_tensor(transfers: Sequence[Transfer], specs: Sequence[TreeSpec]) -> tuple[Transfer, ...]:
+    """Expand one transfer per pytree into one transfer per tensor."""
+    expanded: list[Transfer] = []
+    for transfer, spec in zip(transfers, specs, strict=True):
+        expanded += _leaf_transfers(transfer, spec.signature, spec.num_tensors)
+    return tuple(expanded)
+
+
+@cached_unless_compiling
+def _leaf_transfers(transfer: Transfer, tree: str, count: int) -> tuple[Transfer, ...]:
+    leaves = [Transfer(transfer.peer, transfer.channel, leaf, tree) for leaf in range(count)]
+    return tuple(leaves)

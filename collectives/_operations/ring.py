@@ -1,0 +1,185 @@
+"""Passes the block of every rank around a ring."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+import torch
+
+from .._protocol.plan import Axis, Plan, Transfer, find_group
+from .._utils.compiler import disable_compile
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import inside_backward
+from .._utils.values import format_arguments
+from .pytrees.metadata import Subject
+from .pytrees.send import check_shapes_option, flatten_checked, start_trees
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from .._engine.base import ExchangeBase
+    from ..topology._group import Group
+    from .pytrees.pending import Pending
+    from .pytrees.send import Shapes
+
+T = TypeVar("T")
+
+
+@disable_compile
+def ring_pass(
+    self: ExchangeBase,
+    tree: T,
+    *,
+    axis: Axis = None,
+    shapes: Shapes = "same",
+) -> Generator[tuple[int, T], None, None]:
+    """Iterate over the blocks of all ranks: this rank's first, then that of rank - 1, and so on.
+
+    Communication overlaps with the body of the loop in both the forward and the backward pass.
+    The owner of a block receives the sum of its gradients from all ranks, accumulated in the dtype
+    of the block. In grad mode, every received block requires grad. Autograd usually saves all
+    blocks, so memory grows with the number of ranks. To avoid saving the activations of the body as
+    well, wrap it in ``torch.utils.checkpoint``.
+
+    Every rank must call this method. Call ``join`` on the loss if a rank may skip blocks. A rank
+    that leaves the loop early still forwards the remaining blocks before it continues. An exception
+    in the body of the loop therefore reaches the peers only after the remaining hops.
+
+    Args:
+        tree: This rank's block, a pytree of tensors. Blocks must not be modified in place.
+        axis: The mesh axis, which is optional for a one-dimensional topology. On a non-periodic
+            axis, a rank receives only the blocks of the preceding ranks, as with a causal mask.
+        shapes: See :func:`~collectives._operations.p2p.shift`.
+
+    Yields:
+        Pairs ``(source, block)`` of the owning rank and a pytree with the structure of ``tree``.
+        The first block is ``tree`` itself.
+
+    Raises:
+        TopologyError: If the axis does not exist.
+        ArgumentError: If ``tree`` cannot be sent.
+        ExchangeError: If communication fails.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     mine = torch.tensor([10.0 * exchange.rank])
+        ...     return [(source, block.item()) for source, block in exchange.ring_pass(mine)]
+        >>> simulate(3, program)[1]
+        [(1, 10.0), (0, 0.0), (2, 20.0)]
+
+    Source: ring attention (Liu et al. 2023).
+    """
+    group = find_group(self.topology, self.rank, axis, "ring_pass")
+    # The body of a generator would validate its arguments only at the first iteration.
+    check_shapes_option(self, "ring_pass", shapes)
+    flatten_checked(self, "ring_pass", tree)
+    self.endpoint.communicator.check_ready()
+    return circulate(
+        self,
+        group,
+        Subject("ring_pass", format_arguments(axis=group.axis_name)),
+        tree,
+        periodic=group.periodic,
+        grad=torch.is_grad_enabled(),
+        shapes=shapes,
+    )
+
+
+@disable_compile
+def circulate(
+    exchange: ExchangeBase,
+    group: Group,
+    subject: Subject,
+    tree: T,
+    *,
+    periodic: bool = True,
+    grad: bool = False,
+    shapes: Shapes = "same",
+) -> Generator[tuple[int, T], None, None]:
+    """Yield the owner and the block of each hop, while the next block is in flight.
+
+    Args:
+        exchange: The Exchange to communicate over.
+        group: The ranks of the ring. Blocks move toward increasing positions.
+        subject: The operation, whose name and options the ranks compare.
+        tree: This rank's block.
+        periodic: Whether blocks wrap around from the last rank to the first.
+        grad: Whether the exchanges run in grad mode.
+        shapes: See :func:`~collectives._operations.p2p.shift`.
+    """
+    num_blocks = len(group.ranks)
+    is_abandoned = False
+    try:
+        for hop in range(num_blocks):
+            pending: Pending[list[T]] | None = None
+            if hop + 1 < num_blocks:
+                plan = plan_hop(group, subject, hop + 1, periodic=periodic)
+                with torch.set_grad_enabled(grad):
+                    pending = start_trees(exchange, plan, [tree], shapes=shapes)
+            has_block = periodic or hop <= group.position
+            if has_block and not is_abandoned:
+                try:
+                    yield group.ranks[group.position - hop], tree
+                except GeneratorExit:
+                    is_abandoned = True  # Other ranks still need the remaining blocks.
+            if pending is not None:
+                with torch.set_grad_enabled(grad):
+                    (tree,) = pending.wait()
+    except BaseException as error:
+        if not is_abandoned:
+            raise
+        # Python ignores errors in a discarded generator, so the next exchange raises this one.
+        # During backward, the exception is a checkpoint's signal to stop recomputing.
+        if not inside_backward():
+            exchange.endpoint.communicator.defer(partial(_raise, error))
+
+
+def plan_hop(
+    group: Group, subject: Subject, hop: int, *, periodic: bool = True, tensor_count: int = 1
+) -> Plan:
+    """Return the plan of one hop, counted from 1, in which each rank forwards its current block."""
+    position = group.position
+    size = len(group.ranks)
+    # Without wrapping around, the rank at position p receives only the p blocks before its own.
+    source = None
+    if periodic or hop <= position:
+        source = group.ranks[position - 1]
+    has_block = hop - 1 <= position
+    is_last = position == size - 1
+    destination = None
+    if periodic or (has_block and not is_last):
+        destination = group.ranks[(position + 1) % size]
+    sends = tuple(Transfer(destination, leaf=leaf) for leaf in range(tensor_count))
+    receives = tuple(Transfer(source, leaf=leaf) for leaf in range(tensor_count))
+    return Plan(subject.name, sends, receives, subject.arguments)
+
+
+def _raise(error: BaseException) -> None:
+    raise error
+
+
+def find_ring(exchange: ExchangeBase, axis: Axis, operation: str) -> Group:
+    """Return the ranks along an axis, which must be periodic so that all of them see each block."""
+    group = find_group(exchange.topology, exchange.rank, axis, operation)
+    if not group.periodic:
+        raise rank_error(
+            exchange,
+            operation,
+            f"needs a periodic axis, such as that of Ring({len(group.ranks)}), got"
+            f" {group.axis_name!r} of {group.mesh!r}",
+            "create the topology with periodic=True",
+        )
+    return group
+
+
+def refuse_create_graph(operation: str, exchange: ExchangeBase) -> None:
+    """Raise an ArgumentError if the running backward pass uses ``create_graph=True``."""
+    if torch.is_grad_enabled():
+        raise rank_error(
+            exchange,
+            operation,
+            "double backward is not supported (create_graph=True), because blocks are not saved",
+            "write the loop with ring_pass",
+        )

@@ -1,0 +1,169 @@
+"""The operations for a loss that all ranks compute alike, and that counts only once.
+
+In this convention, which is Megatron's, a tensor is either *replicated* or *local*. All ranks hold
+the same replicated tensor, and each also gets its whole gradient. A local tensor is a slice of it,
+or one term of a sum. Two functions convert between them, and each is the backward of the other::
+
+                 slices (sizes=[...])     terms (sizes=None)
+    to_local     take the own slice       do nothing
+    replicate    all-gather               all-reduce
+
+Source: the operators f and g in Shoeybi et al. 2019, "Megatron-LM".
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor
+
+from .._engine.autograd.compile import call_in_backward_order, find_compiled_endpoint
+from .._engine.autograd.token import BackwardScope
+from .._protocol.envelope import ANY_FORWARD
+from .._utils.torch_internals import inside_backward
+from . import algorithms
+from .collective_call import CollectiveCall
+
+if TYPE_CHECKING:
+    from .._engine.base import ExchangeBase
+
+Slices = list[int] | None
+_SEQUENCE_BITS = 40  # No pair of ranks runs more exchanges than that.
+
+
+def as_replicated(
+    exchange: ExchangeBase, local: Tensor, whole: Tensor, dim: int, sizes: Slices
+) -> Tensor:
+    """Return ``whole``, which was gathered or summed from ``local`` outside of autograd."""
+    if sizes is not None and torch.compiler.is_compiling():
+        # Compiled code has no second derivative, and torch 2.8 garbles dynamic sizes in a Function.
+        start = sum(sizes[: exchange.rank])
+        return whole.slice_scatter(local, dim, start, start + local.shape[dim])
+    apply: Any = _Replicated.apply
+    return cast("Tensor", apply(local, whole, exchange, dim, sizes))
+
+
+def to_local(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tensor:
+    """Return this rank's slice or term of a replicated tensor. Only the backward communicates."""
+    if exchange.size == 1 or not (torch.is_grad_enabled() and x.requires_grad):
+        return _own_part(exchange, x, dim, sizes)
+    if torch.compiler.is_compiling():
+        handle = exchange.endpoint.handle
+        return cast("Tensor", torch.ops.collectives.to_local(x, handle, dim, sizes))
+    return cast("Tensor", _Local.apply(x, exchange, dim, sizes))  # type: ignore[no-untyped-call]
+
+
+def _own_part(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tensor:
+    if sizes is None:
+        return x
+    rank = exchange.rank
+    part = x.narrow(dim, sum(sizes[:rank]), sizes[rank])
+    return part.clone()  # A view would keep the whole tensor alive.
+
+
+def _replicate_gradient(
+    exchange: ExchangeBase,
+    gradient: Tensor,
+    identity: dict[int, int] | None,
+    dim: int,
+    sizes: Slices,
+) -> Tensor:
+    """Run the backward of :func:`to_local`. Without an ``identity``, it meets any equal one."""
+    identity = identity or dict.fromkeys(range(exchange.size), ANY_FORWARD)
+    with torch.no_grad(), BackwardScope(exchange.endpoint.communicator, identity):
+        if sizes is None:
+            call = CollectiveCall(exchange, "sum_gradient", gradient, None, op="sum")
+            (whole,) = call.run(partial(algorithms.all_reduce, op="sum"))
+        else:
+            call = CollectiveCall(exchange, "split", gradient, None, dim=dim)
+            (whole,) = call.run(partial(algorithms.all_gather, dim=dim), [sizes])
+    return as_replicated(exchange, gradient, whole, dim, sizes)
+
+
+class _Replicated(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, _local: Tensor, whole: Tensor, exchange: ExchangeBase, dim: int, sizes: Slices
+    ) -> Tensor:
+        ctx.arguments = (exchange, dim, sizes)
+        return whole.detach()  # Unlike a view, this may be modified in place.
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        exchange, dim, sizes = ctx.arguments
+        return to_local(exchange, gradient, dim, sizes), None, None, None, None
+
+
+class _Local(torch.autograd.Function):
+    """The forward sends nothing, so ranks recognize it by its place between two exchanges.
+
+    That place is counted from the end, so that it does not matter if one rank has made such a call
+    before the step, for example to log a result.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, exchange: ExchangeBase, dim: int, sizes: Slices) -> Tensor:
+        ctx.arguments = (exchange, dim, sizes)
+        ctx.last_sent = None
+        if not inside_backward():  # Ranks may differ in what they recompute, and when.
+            progress = exchange.endpoint.communicator.progress
+            ctx.last_sent = dict(progress.last_sent)
+            ctx.calls = progress.calls_since_exchange()
+            ctx.calls.count += 1
+            ctx.index = ctx.calls.count
+        return _own_part(exchange, x, dim, sizes)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        exchange, dim, sizes = ctx.arguments
+        identity = None
+        if ctx.last_sent is not None:
+            place = (1 + ctx.calls.count - ctx.index) << _SEQUENCE_BITS
+            identity = {peer: place + ctx.last_sent.get(peer, 0) for peer in range(exchange.size)}
+        return _replicate_gradient(exchange, gradient, identity, dim, sizes), None, None, None
+
+
+# ---- compiled code -------------------------------------------------------------------------------
+# Dynamo could not keep an exchange in the backward of a Function in order, so operators run it.
+
+
+def _find_exchange(handle: str) -> ExchangeBase:
+    return cast("ExchangeBase", find_compiled_endpoint(handle).owner())
+
+
+def _copy_own_part(x: Tensor, handle: str, dim: int, sizes: Slices) -> Tensor:
+    return _own_part(_find_exchange(handle), x, dim, sizes).clone()  # An operator returns no alias.
+
+
+@torch.library.custom_op("collectives::replicate_gradient", mutates_args=())
+def _replicate_gradient_op(
+    gradient: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    whole = _replicate_gradient(_find_exchange(handle), gradient, None, dim, sizes)
+    return whole.contiguous(), torch.zeros(1, device="cpu")
+
+
+@_replicate_gradient_op.register_fake
+def _(
+    gradient: Tensor, handle: str, dim: int, sizes: Slices, after: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    shape = list(gradient.shape)
+    if sizes is not None:
+        shape[dim] = sum(sizes)
+    return gradient.new_empty(shape), torch.zeros(1, device="cpu")
+
+
+def _setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    ctx.arguments = inputs[1:]
+
+
+def _backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+    whole, _ = call_in_backward_order(_replicate_gradient_op, gradient, *ctx.arguments)
+    return whole, None, None, None
+
+
+_to_local_op = torch.library.custom_op("collectives::to_local", _copy_own_part, mutates_args=())
+_to_local_op.register_fake(_copy_own_part)
+_to_local_op.register_autograd(_backward, setup_context=_setup_context)

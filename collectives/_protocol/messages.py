@@ -1,0 +1,218 @@
+"""Groups the tensors of a plan by peer, and decides how each of them travels.
+
+Small CPU payloads travel inside the envelope. Otherwise, small tensors with the same channel and
+dtype are flattened into one message, called a bucket. Both ends compute the same buckets in the
+same order, because both know the shapes.
+
+For example, a rank sends two float32 vectors of 1 KiB, an int64 vector and a float32 matrix of
+1 MiB to its peer. That is too much for the envelope, so three messages follow it: the two vectors
+together, the int64 vector, and the matrix.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from .._utils.values import format_dtypes
+from .description import BARE_TENSOR, Tensors, digest
+from .plan import Spec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .plan import Plan, Transfer
+
+_MAX_BUCKETED_BYTES = 64 * 1024  # Up to this size, a copy is cheaper than a separate message.
+_MAX_LISTED_ITEMS = 8
+# The dtypes that torch.cat and arithmetic support. Others, such as float8, are never bucketed.
+STANDARD_DTYPES = frozenset(
+    {
+        torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64,
+        torch.complex128, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8,
+        torch.bool,
+    }
+)  # fmt: skip
+
+
+class Bucket(NamedTuple):
+    """Tensors that are sent or received as one message.
+
+    Args:
+        peer: The rank at the other end.
+        indices: The indices of the tensors in the plan's sends or receives.
+        sizes: The number of elements of each tensor.
+        receive: ``True`` for a receive, ``False`` for a send.
+    """
+
+    peer: int
+    indices: tuple[int, ...]
+    sizes: tuple[int, ...]
+    receive: bool
+
+
+class Payload(NamedTuple):
+    """The tensors that go in one direction between this rank and one peer.
+
+    Args:
+        digest: A hash of everything that both ends must agree on, or 0 if there are no tensors.
+        indices: The indices in the plan's sends or receives, in the same order on both ends.
+        nbytes: The total size of the tensors.
+        inline: The indices of the tensors that travel inside the envelope: all of them, or none.
+        buckets: The messages that carry the tensors otherwise.
+    """
+
+    digest: int = 0
+    indices: tuple[int, ...] = ()
+    nbytes: int = 0
+    inline: tuple[int, ...] = ()
+    buckets: tuple[Bucket, ...] = ()
+
+
+def differentiable(dtype: torch.dtype) -> bool:
+    """Return whether tensors of this dtype can have gradients."""
+    return dtype.is_floating_point or dtype.is_complex
+
+
+def payloads_by_peer(
+    transfers: Sequence[Transfer],
+    specs: Sequence[Spec],
+    *,
+    rank: int,
+    context: object,
+    inline_limit: int,
+    grad: bool | None,
+    receive: bool,
+) -> dict[int, Payload]:
+    """Group the sends or the receives of a plan by peer.
+
+    Args:
+        transfers: The sends or the receives.
+        specs: The spec of each transfer.
+        rank: The rank of this process.
+        context: Whatever else both ends must agree on.
+        inline_limit: The size of the largest payload that travels inside an envelope.
+        grad: Whether grad mode is enabled, or ``None`` if it may differ between the two ends.
+        receive: Whether the transfers are receives.
+    """
+    payloads = {}
+    for peer, indices in _indices_by_peer(transfers, rank).items():
+        own_transfers = [transfers[i] for i in indices]
+        own_specs = [specs[i] for i in indices]
+        payload = Payload(
+            digest=_digest_of_payload(own_transfers, own_specs, context, grad=grad),
+            indices=tuple(indices),
+            nbytes=sum(spec.nbytes for spec in own_specs),
+        )
+        if payload.nbytes <= inline_limit:
+            payloads[peer] = payload._replace(inline=payload.indices)
+        else:
+            buckets = _buckets(peer, indices, transfers, specs, receive=receive)
+            payloads[peer] = payload._replace(buckets=buckets)
+    return payloads
+
+
+def _indices_by_peer(transfers: Sequence[Transfer], rank: int) -> dict[int, list[int]]:
+    """Return the transfers with each other rank, in an order on which both ends agree."""
+    by_peer = defaultdict(list)
+    for i in sorted(range(len(transfers)), key=lambda i: transfers[i].sort_key):
+        peer = transfers[i].peer
+        if peer is not None and peer != rank:
+            by_peer[peer].append(i)
+    return by_peer
+
+
+def _digest_of_payload(
+    transfers: Sequence[Transfer], specs: Sequence[Spec], context: object, *, grad: bool | None
+) -> int:
+    """Return a hash that is equal for the sender and the receiver if they agree on the tensors."""
+    trees = set()
+    leaves = []
+    for transfer, spec in zip(transfers, specs, strict=True):
+        trees.add((transfer.channel, transfer.tree))
+        leaves.append((transfer.channel, transfer.leaf, str(spec)))
+    mode = grad_mode(specs, grad=grad)
+    return digest((context, mode, sorted(trees), leaves))
+
+
+def _buckets(
+    peer: int,
+    indices: Sequence[int],
+    transfers: Sequence[Transfer],
+    specs: Sequence[Spec],
+    *,
+    receive: bool,
+) -> tuple[Bucket, ...]:
+    """Put the small tensors of each channel and dtype into one bucket. Others travel alone."""
+    groups: dict[object, list[int]] = defaultdict(list)
+    for i in indices:
+        spec = specs[i]
+        is_small = spec.nbytes <= _MAX_BUCKETED_BYTES
+        if is_small and spec.dtype in STANDARD_DTYPES:
+            groups[transfers[i].channel, spec.dtype].append(i)
+        else:
+            groups[i] = [i]
+
+    buckets = []
+    for group in groups.values():
+        sizes = [math.prod(specs[i].shape) for i in group]
+        buckets.append(Bucket(peer, tuple(group), tuple(sizes), receive=receive))
+    return tuple(buckets)
+
+
+def local_copies(plan: Plan, rank: int) -> list[tuple[int, int]]:
+    """Return the (send index, receive index) pairs of the tensors that a rank sends to itself."""
+    send_of_key = {}  # In torch 2.8, Dynamo cannot use the property sort_key as a key.
+    for i, send in enumerate(plan.sends):
+        if send.peer == rank:
+            send_of_key[send.channel, send.leaf] = i
+    copies = []
+    for j, receive in enumerate(plan.receives):
+        if receive.peer == rank:
+            copies.append((send_of_key[receive.channel, receive.leaf], j))
+    return copies
+
+
+def grad_mode(specs: Sequence[Spec], *, grad: bool | None) -> str:
+    """Return the grad mode as ranks compare it, which is "" where it does not matter."""
+    if grad is None or not any(differentiable(spec.dtype) for spec in specs):
+        return ""
+    return "grad" if grad else "no grad"
+
+
+def summarize(transfers: Sequence[Transfer], specs: Sequence[Spec]) -> Tensors:
+    """Describe the sends or the receives of a plan, which have these specs."""
+    if not transfers:
+        return Tensors("nothing")
+    by_channel: dict[int, list[Spec]] = defaultdict(list)
+    for transfer, spec in zip(transfers, specs, strict=True):
+        by_channel[transfer.channel].append(spec)
+
+    channels = list(dict.fromkeys(map(tuple, by_channel.values())))  # Without repetitions.
+    texts = [_abbreviate(leaves, separator=", ") for leaves in channels]
+    shapes = tuple(spec.shape for leaves in channels for spec in leaves)
+    return Tensors(
+        specs=_abbreviate(texts, separator=" | "),
+        structure=structure_of(transfers),
+        dtypes=format_dtypes(spec.dtype for spec in specs),
+        shapes=hash(shapes),  # A hash of integers is the same in every process.
+        repeats=len(by_channel) if len(channels) == 1 else 1,
+    )
+
+
+def structure_of(transfers: Sequence[Transfer]) -> str:
+    """Return the distinct signatures of the pytrees that these transfers belong to."""
+    trees = dict.fromkeys(transfer.tree or BARE_TENSOR for transfer in transfers)
+    return " | ".join(trees)
+
+
+def _abbreviate(items: Sequence[object], separator: str) -> str:
+    listed = list(map(str, items[:_MAX_LISTED_ITEMS]))
+    if len(items) == 1:
+        return listed[0]
+    if len(items) > _MAX_LISTED_ITEMS:
+        listed.append(f"... {len(items)} in total")
+    return f"({separator.join(listed)})"

@@ -1,0 +1,216 @@
+"""Plans describe which tensors a rank sends and receives in one operation.
+
+Plans are plain data, and the backward of a plan is its reverse. On a ring of four, for example,
+rank 1 has these plans for ``shift(x)``::
+
+    forward:   sends=(Transfer(peer=2),)   receives=(Transfer(peer=0),)
+    backward:  sends=(Transfer(peer=0),)   receives=(Transfer(peer=2),)
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+import torch
+
+from .._utils.compiler import cached_unless_compiling
+from .._utils.values import Arguments, format_arguments, format_call
+from ..topology._group import Group, group_along
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..topology import Cartesian, Topology
+
+Axis = str | int | None
+
+# The backward of each native collective. The others are their own adjoints.
+_ADJOINTS = {
+    "all_gather": "reduce_scatter",
+    "reduce_scatter": "all_gather",
+    "broadcast": "reduce",
+    "reduce": "broadcast",
+}
+# The channels of an exchange with both neighbors.
+_LEFTWARD = 0
+_RIGHTWARD = 1
+
+
+class Spec(NamedTuple):
+    """The shape and dtype of a tensor."""
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+
+    def __str__(self) -> str:
+        dtype = str(self.dtype).removeprefix("torch.")
+        sizes = ", ".join(map(str, self.shape))
+        return f"{dtype}[{sizes}]"
+
+    @property
+    def nbytes(self) -> int:
+        """The size in bytes."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+def spec_of(x: torch.Tensor) -> Spec:
+    """Return the shape and dtype of a tensor."""
+    return Spec(tuple(x.shape), x.dtype)
+
+
+class Transfer(NamedTuple):
+    """One tensor that is sent to or received from a peer.
+
+    Args:
+        peer: The other rank. This rank's own number denotes a local copy. With ``None``, a send is
+            dropped and a receive is filled with a constant.
+        channel: Distinguishes transfers between the same two ranks, and is equal on both ends. In a
+            ring of two, only the channel tells the left neighbor from the right one.
+        leaf: The index of the tensor within its pytree.
+        tree: The structure of that pytree as a string, or "" for a single tensor.
+    """
+
+    peer: int | None
+    channel: int = 0
+    leaf: int = 0
+    tree: str = ""
+
+    @property
+    def sort_key(self) -> tuple[int, int]:
+        """The position among the transfers between two ranks, which is equal on both ends."""
+        return self.channel, self.leaf
+
+
+class Plan(NamedTuple):
+    """The sends and receives of one rank in one operation.
+
+    Args:
+        name: The name of the operation.
+        sends: One transfer per input tensor.
+        receives: One transfer per output tensor.
+        arguments: The options that all ranks must agree on, from ``format_arguments``.
+        collective: Whether the plan is a step of a collective. Its results then require grad only
+            if some rank's input does (see ``flow.py``).
+        native: If set, each input goes through this collective of the backend, and the peer of its
+            transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
+            "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
+        ranks: The ranks of a native collective along a mesh axis. It is empty for the whole group.
+        inputs: The shapes and dtypes that the user passed, if the transfers carry parts or
+            converted copies of them. They appear in messages, and are not compared.
+    """
+
+    name: str
+    sends: tuple[Transfer, ...]
+    receives: tuple[Transfer, ...]
+    arguments: Arguments = ()
+    collective: bool = False
+    native: str = ""
+    ranks: tuple[int, ...] = ()
+    inputs: tuple[Spec, ...] = ()
+
+    @property
+    def operation(self) -> str:
+        """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
+        return format_call(self.name, self.arguments)
+
+    def select(self, sends: Sequence[int], receives: Sequence[int]) -> Plan:
+        """Return the plan that has only the sends and the receives with these indices."""
+        return Plan(
+            name=self.name,
+            sends=tuple([self.sends[i] for i in sends]),
+            receives=tuple([self.receives[j] for j in receives]),
+            arguments=self.arguments,
+            collective=self.collective,
+            native=self.native,
+            ranks=self.ranks,
+            inputs=self.inputs,
+        )
+
+    def reverse(self) -> Plan:
+        """Return the adjoint plan, which sends each gradient back to its source."""
+        return Plan(
+            name=self.name,
+            sends=self.receives,
+            receives=self.sends,
+            arguments=self.arguments,
+            collective=self.collective,
+            native=_ADJOINTS.get(self.native, self.native),
+            ranks=self.ranks,
+            inputs=self.inputs,
+        )
+
+
+@cached_unless_compiling
+def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
+    """Return the plan that moves one tensor by ``offset`` ranks along an axis."""
+    mesh, index = find_axis(topology, axis, "shift")
+    source, destination = mesh.neighbors(rank, index, offset)
+    return Plan(
+        name="shift",
+        sends=(Transfer(destination),),
+        receives=(Transfer(source),),
+        arguments=format_arguments(offset=offset, axis=mesh.axes[index]),
+    )
+
+
+@cached_unless_compiling
+def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
+    """Return the plan that sends one tensor to the left and one to the right."""
+    mesh, index = find_axis(topology, axis, "exchange")
+    left, right = mesh.neighbors(rank, index, 1)
+    return Plan(
+        name="exchange",
+        sends=(Transfer(left, _LEFTWARD), Transfer(right, _RIGHTWARD)),
+        # What travels leftward comes from the right.
+        receives=(Transfer(right, _LEFTWARD), Transfer(left, _RIGHTWARD)),
+        arguments=format_arguments(axis=mesh.axes[index]),
+    )
+
+
+def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:
+    """Return the Cartesian topology and the index of ``axis``, or raise a TopologyError."""
+    index = topology.axis_index(axis, operation)
+    return cast("Cartesian", topology), index
+
+
+def find_group(topology: Topology, rank: int, axis: Axis, operation: str) -> Group:
+    """Return the ranks along one axis, or raise a TopologyError."""
+    return _find_group(topology, rank, topology.axis_index(axis, operation))
+
+
+@cached_unless_compiling
+def _find_group(topology: Topology, rank: int, axis: int) -> Group:
+    return group_along(topology, rank, [axis])
+
+
+@cached_unless_compiling
+def plan_permute(rank: int, pairs: tuple[tuple[int, int], ...]) -> Plan:
+    """Return the plan that sends one tensor for each (source, destination) pair."""
+    own_destination = None
+    own_source = None
+    arrows = []
+    for source, destination in sorted(pairs):
+        arrows.append(f"{source}->{destination}")
+        if source == rank:
+            own_destination = destination
+        if destination == rank:
+            own_source = source
+    return Plan(
+        name="permute",
+        sends=(Transfer(own_destination),),
+        receives=(Transfer(own_source),),
+        arguments=(("pairs", ", ".join(arrows)),),
+    )
+
+
+def plan_edges(name: str, rank: int, edges: Sequence[tuple[int, int]]) -> Plan:
+    """Return the plan that sends one tensor along each edge, on a channel of its own."""
+    sends = []
+    receives = []
+    for channel, (source, destination) in enumerate(edges):
+        if source == rank:
+            sends.append(Transfer(destination, channel))
+        if destination == rank:
+            receives.append(Transfer(source, channel))
+    return Plan(name, tuple(sends), tuple(receives))

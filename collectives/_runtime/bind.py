@@ -1,0 +1,411 @@
+"""Selects the process group of an adapter and validates it against ``torch.distributed``.
+
+All adapters go through :func:`find_context` or :func:`complete_context`. These reject setups
+that would be silently wrong, such as launched processes that each run as an independent job.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Union, cast
+
+import torch
+from torch import distributed as dist
+
+from .._utils.reporting import RankAndSize, at_rank, rank_error
+from ..errors import ArgumentError, ContextError
+from .context import Context
+from .device import accelerator_kind, with_index
+from .launch import Launch, find_launch, local_and_node_rank, unused_torchrun
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+    from torch.distributed.device_mesh import DeviceMesh
+
+GroupOrFunction = Union["ProcessGroup", Callable[[], "ProcessGroup | None"]]
+
+
+class _Process:
+    """What torch forgets when its process group is destroyed."""
+
+    has_had_group = False
+
+
+def default_group() -> ProcessGroup | None:
+    """Return the default process group, or None if it is not initialized."""
+    return dist.group.WORLD
+
+
+class GroupChoice:
+    """The user's choice of process group. Unlike a process group, it can be pickled.
+
+    Args:
+        group: A process group, or a function that returns one.
+        mesh_axis: A dimension of the runtime's ``DeviceMesh``.
+        alone: Whether to run as a single process.
+
+    Raises:
+        ArgumentError: If more than one argument is given, or ``group`` has the wrong type.
+    """
+
+    def __init__(
+        self,
+        group: GroupOrFunction | None = None,
+        *,
+        mesh_axis: str | None = None,
+        alone: bool = False,
+    ) -> None:
+        is_given = [group is not None, mesh_axis is not None, alone]
+        if sum(is_given) > 1:
+            raise ArgumentError(
+                f"adapter: expected at most one of group=, mesh_axis= and alone=, got {group=},"
+                f" {mesh_axis=} and {alone=}"
+            )
+        if group is not None and not callable(group) and not _is_group(group):
+            raise ArgumentError(
+                "adapter: group=: expected a ProcessGroup, or a function that returns one, got"
+                f" {type(group).__name__}. Create one with torch.distributed.new_group()"
+            )
+        self.group = group
+        self.mesh_axis = mesh_axis
+        self.alone = alone
+
+    def __deepcopy__(self, memo: dict[int, object]) -> GroupChoice:
+        """Return ``self``, because the choice is immutable."""
+        return self
+
+    def __getstate__(self) -> dict[str, object]:
+        """Replace the process group, which cannot be pickled, with a function."""
+        if self.group is None or callable(self.group):
+            return self.__dict__
+        state = dict(self.__dict__)
+        if self.group is default_group():
+            state["group"] = default_group
+        else:
+            state["group"] = _raise_group_not_pickled
+        return state
+
+    def find(self, strategy: object) -> ProcessGroup | None:
+        """Return the chosen process group, or None for the default group.
+
+        Args:
+            strategy: The strategy of the Trainer or Fabric, if there is one.
+
+        Raises:
+            ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
+        """
+        if default_group() is None:
+            return None  # Without the default group, there is no other.
+        if self.group is None:
+            return _mesh_group(strategy, self.mesh_axis)
+        group = self.group() if callable(self.group) else self.group
+        if not _is_group(group):
+            raise ContextError(
+                f"group=: expected the function to return a ProcessGroup, got {group!r}. Create"
+                " the group before the first exchange, for example in setup()"
+            )
+        return group
+
+
+def _raise_group_not_pickled() -> None:
+    raise ContextError(
+        "group=: the adapter was pickled, but its process group cannot be. Pass a function that"
+        " returns the group instead, such as a method of the module"
+    )
+
+
+class GroupAdapter:
+    """An adapter for an existing process group, for code that cannot import ``adapters``."""
+
+    def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
+        self._choice = GroupChoice(group)
+        self._device = device
+
+    def context(self) -> Context:
+        """Return the current rank, world size, device and process group."""
+        hint = "Call torch.distributed.init_process_group() first"
+        return find_context(self._choice, source="script", hint=hint, device=self._device)
+
+
+def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
+    """Return an existing process group that has the ranks of ``mesh`` in row-major order.
+
+    Raises:
+        ContextError: If this rank is not in the mesh, or there is no such group.
+    """
+    ranks = mesh.mesh.flatten().tolist()
+    if dist.get_rank() not in ranks:
+        raise rank_error(
+            _global_rank(),
+            "from_device_mesh",
+            "this process is not in the mesh",
+            f"create the Exchange only on ranks {ranks}",
+            kind=ContextError,
+        )
+    for group in (*mesh.get_all_groups(), default_group()):
+        if group is not None and dist.get_process_group_ranks(group) == ranks:
+            return group
+    raise rank_error(
+        _global_rank(),
+        "from_device_mesh",
+        f"no process group of the mesh has the ranks {ranks} in this order",
+        "pass a one-dimensional slice of a mesh from init_device_mesh(), or pass that whole mesh"
+        " and select a dimension with axis= in each operation",
+        kind=ContextError,
+    )
+
+
+def find_context(
+    choice: GroupChoice,
+    *,
+    source: str,
+    hint: str,
+    device: torch.device | None = None,
+    rank_and_size: tuple[int, int] | None = None,
+) -> Context:
+    """Return the context of this process according to ``torch.distributed`` and the launcher.
+
+    Without a launcher or a process group, it is that of a single process. Nothing is communicated.
+
+    Args:
+        choice: The process group that the user has asked for.
+        source: The name of the framework in error messages, such as ``"Trainer"``.
+        hint: What error messages advise, as a sentence without its period.
+        device: The device of the exchanged tensors. Defaults to that of the process group.
+        rank_and_size: The global rank and the world size according to the framework, if it knows
+            them. They are compared with those of the default process group.
+
+    Raises:
+        ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or
+            if this process cannot use the chosen group.
+
+    Example:
+        >>> from collectives._runtime.bind import GroupChoice
+        >>> context = find_context(GroupChoice(), source="MyTrainer", hint="Call launch() first")
+        >>> context.rank, context.size
+        (0, 1)
+    """
+    if choice.alone:
+        rank_and_size = (0, 1)
+    elif rank_and_size is None:
+        rank_and_size = _default_rank_and_size()
+    rank, size = rank_and_size
+    local_rank, node_rank = local_and_node_rank(os.environ, rank, size)
+    reported = Context(
+        rank=rank,
+        size=size,
+        local_rank=local_rank,
+        node_rank=node_rank,
+        device=torch.device("cpu"),  # The real device depends on the group, which is found next.
+        group=None,
+        source=source,
+    )
+    context = _bind(reported, choice, hint)
+    device = _resolve_device(device, context.group)
+    return replace(context, device=device)
+
+
+def complete_context(
+    reported: Context, choice: GroupChoice, *, hint: str, strategy: object = None
+) -> Context:
+    """Check what a framework reports about this process, and add the process group.
+
+    Args:
+        reported: The global rank, world size, local rank, node rank and device according to the
+            framework, with ``group=None``.
+        choice: The process group that the user has asked for.
+        hint: What error messages advise, as a sentence without its period.
+        strategy: The object whose ``device_mesh`` attribute, if it has one, is the ``DeviceMesh``
+            that the ``mesh_axis`` of ``choice`` refers to.
+
+    Returns:
+        A context with the chosen group, and with the rank and the size within that group.
+
+    Raises:
+        ContextError: As in :func:`find_context`.
+    """
+    reported = replace(reported, device=with_index(reported.device))
+    return _bind(reported, choice, hint=hint, strategy=strategy)
+
+
+def _default_rank_and_size() -> tuple[int, int]:
+    world = default_group()
+    if world is None:
+        return 0, 1
+    return world.rank(), world.size()
+
+
+def _default_device(group: ProcessGroup | None) -> torch.device:
+    """Return the accelerator, without an index, if there is one and the group can use it."""
+    kind = accelerator_kind()
+    if group is not None:
+        is_cpu_only = dist.get_backend(group) in ("gloo", "cpu:gloo", "mpi")
+        if is_cpu_only or kind == "mps":  # torch.distributed has no backend for MPS.
+            return torch.device("cpu")
+    return torch.device(kind or "cpu")
+
+
+def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> torch.device:
+    """Fill in a missing device type or index from the process group."""
+    if device is None:
+        device = _default_device(group)
+    if group is None:
+        return with_index(device)
+    bound = group.bound_device_id
+    if bound is not None and device == torch.device(bound.type):
+        return bound
+    return with_index(device)
+
+
+def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
+    """Validate a runtime's context and fill in its process group.
+
+    Args:
+        reported: The context according to the runtime, without a group.
+        choice: The user's choice of process group.
+        hint: The remedy to suggest in error messages.
+        strategy: The strategy of the Trainer or Fabric, which may have a device mesh.
+
+    Raises:
+        ContextError: If the runtime, the launcher and ``torch.distributed`` are inconsistent, or
+            if this process cannot use the chosen group.
+    """
+    check_not_in_dataloader_worker()
+    if choice.alone:
+        if reported.size > 1:
+            raise rank_error(
+                reported,
+                "alone=True",
+                f"expected a single-process {reported.source}, got {reported.size} processes",
+                "remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work",
+                kind=ContextError,
+            )
+        return reported
+    default = default_group()
+    group = choice.find(strategy)
+    if default is None:
+        _check_single_process(reported, hint)
+        return reported
+    _Process.has_had_group = True
+    if group is not None:
+        _check_member(group, reported)
+        return replace(reported, rank=group.rank(), size=group.size(), group=group)
+    _check_matches_default_group(reported, hint)
+    return replace(reported, group=default)
+
+
+def check_not_in_dataloader_worker() -> None:
+    """Raise a ContextError if this is a DataLoader worker process.
+
+    A forked worker would use its parent's sockets, and a spawned one would exchange with itself.
+    """
+    worker = torch.utils.data.get_worker_info()
+    if worker is not None:
+        raise ContextError(
+            f"cannot exchange in a DataLoader worker (worker {worker.id} of {worker.num_workers})."
+            " Exchange in the training process, or use num_workers=0"
+        )
+
+
+def _check_single_process(reported: Context, hint: str) -> None:
+    """Raise if a process without a process group is part of a multi-process job."""
+    if reported.size > 1:
+        raise ContextError(
+            f"no process group: the {reported.source} runs {reported.size} processes, but"
+            f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
+        )
+    if _Process.has_had_group:  # The launcher's job has ended, and this process goes on by itself.
+        return
+    launch = find_launch(os.environ)
+    reason = unused_torchrun(os.environ)
+    where: Launch | Context = reported
+    if launch is not None and launch.size > 1:
+        reason = f"{launch.launcher} started {launch.size} processes"
+        where = launch
+    if reason:
+        raise ContextError(
+            f"no process group: {reason}, but the {reported.source} runs each process as an"
+            f" independent job {at_rank(where)}. {hint}. If independent jobs are intended, use a"
+            " separate Exchange for them, and pass alone=True to its adapter"
+        )
+
+
+def _check_matches_default_group(reported: Context, hint: str) -> None:
+    """Raise unless the runtime reports the rank and the size of the default process group."""
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    if reported.rank != rank or reported.size != size:
+        raise ContextError(
+            f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
+            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank"
+            f" {rank} of {size}. {hint}. Alternatively, pass"
+            " group=torch.distributed.group.WORLD or alone=True to the adapter"
+        )
+
+
+def _check_member(group: ProcessGroup, reported: Context) -> None:
+    """Raise unless ``group`` still exists and contains this process."""
+    if not isinstance(group, dist.ProcessGroup):  # new_group() returns a sentinel to non-members.
+        raise rank_error(
+            reported,
+            "group=",
+            "this process is not a member of the given group",
+            "use the Exchange only on the ranks of the group",
+            kind=ContextError,
+        )
+    try:
+        dist.get_backend(group)
+    except ValueError:
+        raise rank_error(
+            reported,
+            "group=",
+            "the given group has been destroyed",
+            "create a new group and adapter",
+            kind=ContextError,
+        ) from None
+
+
+def _global_rank() -> RankAndSize:
+    """Return the place of this process in the default process group."""
+    return RankAndSize(rank=dist.get_rank(), size=dist.get_world_size())
+
+
+def _is_group(candidate: object) -> bool:
+    """Return whether ``candidate`` is a process group or the ``NON_GROUP_MEMBER`` sentinel."""
+    is_sentinel = candidate == dist.GroupMember.NON_GROUP_MEMBER
+    return is_sentinel or isinstance(candidate, dist.ProcessGroup)
+
+
+def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
+    """Return the group of one dimension of the strategy's mesh, or None for the default group."""
+    kind = "no Trainer or Fabric" if strategy is None else type(strategy).__name__
+    mesh = cast("DeviceMesh | None", getattr(strategy, "device_mesh", None))
+    if mesh is None:
+        if axis is None:
+            return None
+        raise ContextError(
+            f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"
+            " mesh_axis=, or use a strategy that has one, such as ModelParallelStrategy"
+        )
+    names = list(mesh.mesh_dim_names or ())
+    if axis in names:
+        return mesh.get_group(axis)
+    if axis is not None:
+        raise ContextError(
+            f"mesh_axis={axis!r}: expected one of {names}, the dimensions of {kind}'s device mesh"
+        )
+
+    # The default group is right only if every rank has a batch of its own.
+    sizes = dict(zip(names, mesh.shape, strict=False))
+    has_tensor_parallelism = sizes.get("tensor_parallel", 1) != 1
+    split_dimensions = sum(size > 1 for size in mesh.shape)
+    if not has_tensor_parallelism and split_dimensions <= 1:
+        return None
+    raise ContextError(
+        f"mesh_axis is required, because ranks of {kind}'s device mesh {sizes} may hold copies of"
+        f" the same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
+        " mesh_axis='data_parallel' to the adapter to exchange between different batches, or"
+        " group=lambda: torch.distributed.group.WORLD to exchange over all ranks"
+    )

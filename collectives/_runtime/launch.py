@@ -1,0 +1,283 @@
+"""Reads the environment variables that torchrun, srun, mpirun and Kubeflow set.
+
+PyTorch's ``env://`` initialization only understands those of torchrun. ``WORLD_SIZE`` and
+``LOCAL_RANK`` without ``RANK`` do not identify a launcher, because Lightning sets these two in the
+subprocesses that it manages itself.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from typing import TYPE_CHECKING, NamedTuple
+
+from .._utils.reporting import at_rank
+from ..errors import ContextError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Launch(NamedTuple):
+    """A launcher's description of the current process.
+
+    Args:
+        launcher: The name of the launcher, for error messages.
+        rank: The global rank.
+        size: The world size.
+        local_rank: The rank on this node, or None if the launcher does not provide it.
+        node_rank: The index of this node.
+        one_host: Whether all processes are known to run on this node.
+        job: The job ID, or an empty string if the launcher does not provide one.
+    """
+
+    launcher: str
+    rank: int
+    size: int
+    local_rank: int | None
+    node_rank: int
+    one_host: bool
+    job: str
+
+
+class _Variables(NamedTuple):
+    """The names of a launcher's environment variables. An empty name means that it has none."""
+
+    launcher: str
+    rank: str
+    size: str
+    local_rank: str
+    local_size: str
+    node_rank: str
+    job: tuple[str, ...]
+
+
+# In order of precedence: if srun starts torchrun or mpirun, the inner launcher assigns the ranks.
+_LAUNCHERS = (
+    _Variables(
+        launcher="torchrun",
+        rank="RANK",
+        size="WORLD_SIZE",
+        local_rank="LOCAL_RANK",
+        local_size="LOCAL_WORLD_SIZE",
+        node_rank="GROUP_RANK",
+        job=("TORCHELASTIC_RUN_ID",),
+    ),
+    _Variables(
+        launcher="Open MPI",
+        rank="OMPI_COMM_WORLD_RANK",
+        size="OMPI_COMM_WORLD_SIZE",
+        local_rank="OMPI_COMM_WORLD_LOCAL_RANK",
+        local_size="OMPI_COMM_WORLD_LOCAL_SIZE",
+        node_rank="",
+        job=("PMIX_NAMESPACE",),
+    ),
+    _Variables(
+        launcher="mpirun (PMI)",
+        rank="PMI_RANK",
+        size="PMI_SIZE",
+        local_rank="MPI_LOCALRANKID",
+        local_size="MPI_LOCALNRANKS",
+        node_rank="",
+        job=("PMI_JOBID",),
+    ),
+    _Variables(
+        launcher="srun",
+        rank="SLURM_PROCID",
+        size="SLURM_STEP_NUM_TASKS",
+        local_rank="SLURM_LOCALID",
+        local_size="",
+        node_rank="SLURM_NODEID",
+        job=("SLURM_JOB_ID", "SLURM_STEP_ID"),
+    ),
+)
+# A default port is chosen from these, which lie below the ephemeral ports.
+_DEFAULT_PORTS = range(15_000, 32_000)
+
+
+def find_launch(environ: Mapping[str, str]) -> Launch | None:
+    """Return the launcher's description of this process, or None if no launcher started it.
+
+    A launcher that also provides the local rank is preferred, because ``srun --mpi=pmi2`` sets
+    PMI's rank and size but only SLURM's local rank.
+    """
+    first = None
+    for names in _LAUNCHERS:
+        launch = _read_launch(names, environ)
+        if launch is not None and launch.local_rank is not None:
+            return launch
+        first = first or launch
+    return first
+
+
+def job_id(environ: Mapping[str, str], world_size: int) -> str:
+    """Return an ID that all ranks of a job share, or an empty string if there is none.
+
+    The launcher's ID qualifies only if it has started all ranks. A script may instead combine
+    several launches, such as one ``srun`` step per host, by computing the ranks itself.
+    """
+    launch = find_launch(environ)
+    if launch is None or launch.size != world_size:
+        return ""
+    # Such a script may have overwritten WORLD_SIZE, but torchrun keeps its own count, too.
+    started_by_torchrun = _get_int(environ, "ROLE_WORLD_SIZE")
+    if started_by_torchrun not in (None, world_size):
+        return ""
+    return launch.job
+
+
+def local_and_node_rank(environ: Mapping[str, str], rank: int, size: int) -> tuple[int, int]:
+    """Return ``(local_rank, node_rank)`` for a process with the given rank and world size.
+
+    Without launcher variables, assume a single node, as with ``torch.multiprocessing.spawn``.
+    """
+    launch = find_launch(environ)
+    if launch is not None and (launch.rank, launch.size) == (rank, size):
+        local_rank = launch.local_rank
+        node_rank = launch.node_rank
+    else:  # Lightning's subprocess launcher sets these two variables.
+        local_rank = _get_int(environ, "LOCAL_RANK")
+        node_rank = _get_int(environ, "NODE_RANK") or 0
+    if local_rank is None:
+        local_rank = rank
+    return local_rank, node_rank
+
+
+def unfinished_launch(environ: Mapping[str, str]) -> str:
+    """Describe launcher variables that are incomplete or invalid, or return an empty string.
+
+    Ignoring such variables would silently run each process as an independent job.
+    """
+    problem = unused_torchrun(environ)
+    if problem:
+        return problem
+    if find_launch(environ) is not None:
+        return ""
+    defaults = {names.rank: "0" for names in _LAUNCHERS}
+    defaults.update(WORLD_SIZE="1", LOCAL_RANK="0")
+    unexpected = []
+    for name, default in defaults.items():
+        value = environ.get(name, default)
+        if value != default:
+            unexpected.append(f"{name}={value}")
+    if not unexpected:
+        return ""
+    return f"the environment sets {', '.join(unexpected)}, but no valid rank and world size"
+
+
+def unused_torchrun(environ: Mapping[str, str]) -> str:
+    """Describe torchrun options that are set without torchrun, or return an empty string.
+
+    Kubeflow passes torchrun's arguments as ``PET_*`` variables. If the pods run ``python`` instead,
+    each would train independently, unless ``RANK`` is set and there is one process per pod.
+    """
+    if "LOCAL_RANK" in environ:
+        return ""
+    options = ["PET_NNODES", "PET_NPROC_PER_NODE"]
+    if "RANK" in environ:
+        options.remove("PET_NNODES")
+    for name in options:
+        maximum = environ.get(name, "").rpartition(":")[2]  # Elastic jobs use "min:max".
+        if maximum.isdecimal() and int(maximum) > 1:
+            return f"{name}={environ[name]} is for torchrun, which did not start this process"
+    return ""
+
+
+def address_of(launch: Launch, environ: Mapping[str, str]) -> tuple[str, int]:
+    """Return the ``(host, port)`` of the rendezvous, which is the same on all ranks.
+
+    ``MASTER_ADDR`` and ``MASTER_PORT`` take precedence. The default host is localhost for a
+    single-node job, and the first SLURM node otherwise. The default port is a hash of the job ID.
+
+    Raises:
+        ContextError: If the port is invalid or the address of rank 0 is unknown.
+    """
+    host = environ.get("MASTER_ADDR")
+    port = environ.get("MASTER_PORT")
+    if port is not None and not _is_port(port):
+        raise ContextError(f"MASTER_PORT: expected a number from 1 to 65535, got {port!r}")
+    job = launch.job
+    if launch.one_host:
+        host = host or "127.0.0.1"
+        job = job or f"parent {os.getppid()}"
+    else:
+        host = host or _first_slurm_host(environ)
+    if not host or not (port or job):
+        raise ContextError(
+            f"{launch.launcher} did not provide the address of rank 0 {at_rank(launch)}: expected"
+            " MASTER_ADDR and MASTER_PORT. Set both to an address of rank 0 that all ranks can"
+            " reach"
+        )
+    if port:
+        return host, int(port)
+    index = zlib.crc32(job.encode()) % len(_DEFAULT_PORTS)
+    return host, _DEFAULT_PORTS[index]
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and 0 < int(text) < 2**16
+
+
+def _first_slurm_host(environ: Mapping[str, str]) -> str:
+    """Return the first host of SLURM's node list, such as ``gpu07`` for ``gpu[07-09],login1``."""
+    hosts = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")
+    prefix = r"([^,\[]*)"
+    first_number = r"(?:\[([^\],-]*)[^\]]*\])?"  # This matches [07-09], and captures 07.
+    suffix = r"([^,\[]*)"
+    match = re.match(prefix + first_number + suffix, hosts)
+    if match is None:
+        return ""
+    return "".join(match.groups(default=""))
+
+
+def _read_launch(names: _Variables, environ: Mapping[str, str]) -> Launch | None:
+    rank = _get_int(environ, names.rank)
+    size = _world_size(names, environ)
+    if rank is None or size is None or rank >= size:
+        return None
+    local_rank = _get_int(environ, names.local_rank)
+    local_size = _get_int(environ, names.local_size)
+    if names.launcher == "torchrun" and local_rank is None and "KUBERNETES_PORT" in environ:
+        # A PyTorchJob without torchrun runs one process per pod.
+        return Launch(
+            "Kubeflow", rank, size, local_rank=0, node_rank=rank, one_host=size == 1, job=""
+        )
+    node_rank = _get_int(environ, names.node_rank)
+    if node_rank is None:
+        node_rank = 0
+        if local_size:  # MPI provides no node rank, so assume that it fills nodes in order.
+            first_rank_of_node = rank - (local_rank or 0)
+            node_rank = first_rank_of_node // local_size
+    one_host = size in (1, local_size)
+    if names.launcher == "srun":
+        node_counts = (environ.get("SLURM_STEP_NUM_NODES"), environ.get("SLURM_NNODES"))
+        one_host = one_host or "1" in node_counts
+    parts = [environ.get(name, "none") for name in names.job]  # torchrun's default is "none".
+    job = ".".join(part for part in parts if part != "none")
+    return Launch(
+        names.launcher,
+        rank,
+        size,
+        local_rank=local_rank,
+        node_rank=node_rank,
+        one_host=one_host,
+        job=job,
+    )
+
+
+def _world_size(names: _Variables, environ: Mapping[str, str]) -> int | None:
+    """Return the number of processes that the launcher started.
+
+    An sbatch script sees the ``SLURM_NTASKS`` of the whole allocation, although it is a single
+    process. It is recognized by ``ENVIRONMENT=BATCH`` and the absence of a job step.
+    """
+    size = _get_int(environ, names.size)
+    if size is None and names.launcher == "srun" and environ.get("ENVIRONMENT") != "BATCH":
+        return _get_int(environ, "SLURM_NTASKS")
+    return size
+
+
+def _get_int(environ: Mapping[str, str], name: str) -> int | None:
+    value = environ.get(name, "")
+    return int(value) if value.isdecimal() else None

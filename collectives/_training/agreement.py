@@ -1,0 +1,155 @@
+"""Lets all ranks compare small values on the host, and reach the same verdict."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import numpy as np
+
+from .._network.rendezvous import group_store
+from .._operations.pytrees.metadata import (
+    MAX_MESSAGE_BYTES,
+    Subject,
+    all_reduce_max,
+    gather_bytes,
+    gather_sizes,
+)
+from .._protocol.records import parse
+from .._utils.reporting import at_rank
+from ..errors import ExchangeError, ExchangeTimeout
+from ..exchange import Exchange
+from ..topology._group import whole_group
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
+
+    from .._runtime.context import Adapter, Context
+    from ..errors import CollectivesError
+
+T = TypeVar("T")
+
+
+class _WithoutSteps:
+    """An adapter without its optional methods."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self._adapter = adapter
+
+    def context(self) -> Context:
+        return self._adapter.context()
+
+
+def companion(exchange: Exchange) -> Exchange:
+    """Return an Exchange over the same ranks, for the library's own calls between steps.
+
+    It compares no step numbers, adds nothing to the statistics, and outlives ``close()``. Between
+    steps, a rank may write a checkpoint, so it has the timeout of the process group.
+    """
+    settings = exchange.endpoint.settings
+    return Exchange(settings.topology, _WithoutSteps(settings.adapter), verify=settings.verify)
+
+
+def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:
+    """Return the ``value`` of each rank.
+
+    Args:
+        exchange: An Exchange over all ranks.
+        operation: The call to name in error messages.
+        value: What this rank contributes.
+        kind: The type that the value of every rank must have, as in ``records.parse``.
+    """
+    group = whole_group(exchange.topology, exchange.rank)
+    messages = gather_bytes(exchange, group, Subject(operation), json.dumps(value).encode())
+    values = []
+    for rank, message in enumerate(messages):
+        what = f"{operation} {at_rank(exchange)}: the message of rank {rank}"
+        values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
+    return values
+
+
+def gather_integers(exchange: Exchange, operation: str, *values: int) -> list[list[int]]:
+    """Return the non-negative integers of each rank, in half the time of :func:`gather_json`."""
+    group = whole_group(exchange.topology, exchange.rank)
+    return gather_sizes(exchange, group, Subject(operation), values)
+
+
+def max_integers(exchange: Exchange, operation: str, *values: int) -> list[int]:
+    """Return the maximum of each integer over the ranks. The messages do not grow with them."""
+    group = whole_group(exchange.topology, exchange.rank)
+    own = np.array(values, dtype=np.int64)
+    maxima: list[int] = all_reduce_max(exchange, group, Subject(operation), own).tolist()
+    return maxima
+
+
+def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bool:
+    """Return whether all ranks pass the same JSON value. Only a checksum travels."""
+    checksum = zlib.crc32(json.dumps(value).encode())
+    return all(other == [checksum] for other in gather_integers(exchange, operation, checksum))
+
+
+def missing_somewhere(
+    exchange: Exchange, operation: str, items: Mapping[str, str]
+) -> list[tuple[str, str]]:
+    """Return the pairs of a name and a text that some ranks pass and others do not."""
+    pairs = sorted(items.items())
+    if is_equal_everywhere(exchange, operation, pairs):
+        return []
+    by_rank = [set(own) for own in gather_json(exchange, operation, pairs, list[tuple[str, str]])]
+    return sorted(set.union(*by_rank) - set.intersection(*by_rank))
+
+
+def run_on_all_ranks(
+    exchange: Exchange, operation: str, function: Callable[[], T], kind: type[CollectivesError]
+) -> T:
+    """Call ``function`` and wait for the other ranks. If it raises on one, all of them raise."""
+    try:
+        result = function()
+    except Exception as error:
+        text = f"{type(error).__name__}: {str(error)[:2000]}"
+        printable = text.encode(errors="backslashreplace").decode()
+        gather_json(exchange, operation, printable, str | None)
+        raise
+    for rank, problem in enumerate(gather_json(exchange, operation, None, str | None)):
+        if problem is not None:
+            raise kind(
+                f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."
+            )
+    return result
+
+
+def meet_despite_failure(exchange: Exchange, operation: str) -> None:
+    """Wait for all ranks, even if an exception has brought some of them here.
+
+    The others may be waiting in an exchange, which then fails. Once they have handled that error
+    and come here too, all ranks connect anew.
+
+    Raises:
+        ExchangeError: A rank has died or cannot be reached, so it will not come.
+    """
+    communicator = exchange.endpoint.communicator
+    if communicator.connection.failure is None:
+        try:
+            gather_integers(exchange, operation)
+        except ExchangeTimeout:
+            raise
+        except ExchangeError:
+            pass
+        else:
+            return
+    failure = communicator.connection.shared_failure
+    if failure is not None and failure.is_rank_lost:
+        raise failure.to_error(
+            f"{failure.summary}.\nWithout that rank, {operation} is not possible"
+            f" {at_rank(exchange)}. Restart from the last checkpoint."
+        )
+    communicator.release(f"called {operation} after a failure")
+    gather_integers(exchange, operation)
+
+
+def counters(group: ProcessGroup) -> Store:
+    """Return a store in which ranks can count each other without waiting for those that do not."""
+    return group_store(group, "counters")

@@ -1,0 +1,1 @@
+"""Samplers, uneven numbers of batches, and the outputs of an evaluation."""

@@ -1,0 +1,264 @@
+"""Data loops that end at the same step on all ranks, even if the ranks have uneven inputs.
+
+A rank that runs out of batches would leave the others waiting in the next exchange. The ranks
+therefore agree on the number of steps: before the loop if all loaders have a length, and before
+every step otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
+
+import numpy as np
+from torch.utils.data import DataLoader, IterableDataset
+
+from ..._engine.endpoint import Endpoint
+from ..._operations.pytrees.metadata import Subject, all_reduce_max
+from ..._utils.classes import is_instance
+from ..._utils.compiler import disable_compile
+from ..._utils.reporting import rank_error
+from ..._utils.values import format_arguments
+from ...errors import ArgumentError, ExchangeError
+from ...topology._group import whole_group
+
+if TYPE_CHECKING:
+    from ...exchange import Exchange
+
+T = TypeVar("T")
+When = Literal["first", "last"]
+
+_EXHAUSTED: Final = object()  # None cannot be the sentinel, because it is a valid batch.
+_UNSIZED: Final = -1  # Stands in for the length of a loader that has none.
+
+
+@overload
+def even_steps(
+    loader: DataLoader[T], exchange: Exchange, *, when: When = "first"
+) -> DataLoader[T]: ...
+
+
+@overload
+def even_steps(
+    loader: Iterable[T],
+    exchange: Exchange,
+    *,
+    when: Literal["first"] = "first",
+) -> Iterable[T]: ...
+
+
+@overload
+def even_steps(
+    loader: Iterable[T], exchange: Exchange, *, when: Literal["last"]
+) -> Iterable[T | None]: ...
+
+
+def even_steps(
+    loader: Iterable[T], exchange: Exchange, *, when: When = "first"
+) -> Iterable[T | None]:
+    """Wrap ``loader`` so that it yields the same number of batches on every rank.
+
+    A wrapped ``DataLoader`` is still an instance of its class. Lightning and Fabric therefore add
+    their ``DistributedSampler``, reshuffle it every epoch and checkpoint its state as usual.
+
+    All ranks must iterate, with the same ``when``. If all loaders have a length, the ranks agree on
+    the number of steps when the loop starts, and ``len()`` returns that number. Before the first
+    loop, ``len()`` is itself a collective call. If a loader has no length, reads an
+    ``IterableDataset`` or can resume in mid-epoch (it has ``load_state_dict``), the ranks agree
+    before every step. An agreement takes ``ceil(log3(world_size))`` small CPU exchanges and does
+    not synchronize the device.
+
+    Break out of the loop on all ranks at the same step, or on none. A rank that alone breaks out
+    fails the job by the next step of its peers. To stop all ranks on a condition that only one of
+    them observes, end that rank's iterator::
+
+        even_steps(itertools.takewhile(lambda _: not done(), loader), exchange)
+
+    Args:
+        loader: This rank's ``DataLoader``, or any other iterable.
+        exchange: An exchange over the ranks that step together.
+        when: With ``"first"``, the loop ends as soon as one rank runs out of batches. With
+            ``"last"``, it ends when all have. An exhausted rank then gets ``None`` and must still
+            take part in the step's exchanges, for example with zeros. The loader of an
+            ``IterableDataset`` then has no ``len()``.
+
+    Returns:
+        An iterable over the batches that also has the attributes of ``loader``.
+
+    Raises:
+        ArgumentError: If ``len(loader)`` does not match the number of batches that it yields, or
+            if ``loader`` is a Lightning ``CombinedLoader``.
+        ExchangeError: If another rank fails or breaks out of its loop.
+
+    Example:
+        >>> def program(adapter, when):
+        ...     exchange = Exchange(Ring, adapter)
+        ...     batches = ["abc", "ab", "abcd"][exchange.rank]
+        ...     return list(even_steps(batches, exchange, when=when))
+        >>> simulate(3, program, "first")
+        [['a', 'b'], ['a', 'b'], ['a', 'b']]
+        >>> simulate(3, program, "last")
+        [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
+    """
+    if not isinstance(getattr(exchange, "endpoint", None), Endpoint):
+        raise ArgumentError(
+            f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
+        )
+    if when not in ("first", "last"):
+        raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
+    if is_instance(loader, "CombinedLoader"):
+        raise ArgumentError(
+            "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
+            " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
+        )
+    wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
+    return wrap(loader, exchange, when)
+
+
+def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[Any]:
+    """Return a view of ``loader`` that shares its state but iterates in step with other ranks."""
+    base: Any = type(loader)
+
+    class EvenStepsDataLoader(base):  # type: ignore[misc]
+        __slots__ = ("_steps",)
+        _steps: _EvenSteps
+
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+            # Lightning and Fabric inject a sampler by calling type(loader)(..., sampler=...).
+            return _wrap_dataloader(base(*args, **kwargs), exchange, when)
+
+        def __iter__(self) -> Iterator[Any]:
+            return iter(self._steps)
+
+        def __len__(self) -> int:
+            return len(self._steps)
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return _wrap_dataloader, (self._steps.__wrapped__, exchange, when)
+
+    view = object.__new__(EvenStepsDataLoader)
+    # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.
+    object.__setattr__(view, "__dict__", vars(loader))
+    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, when))
+    return view
+
+
+class _EvenSteps:
+    """An iterable that yields the same number of items on all ranks."""
+
+    def __init__(self, loader: Any, exchange: Exchange, when: When) -> None:
+        self.__wrapped__ = loader
+        self._exchange = exchange
+        self._when = when
+        self._num_steps: int | None = None
+        self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        # Whether len() may differ from the number of batches. Once the ranks have agreed on a
+        # length, this tells whether that is so on any of them.
+        self._inexact = self._is_stream or hasattr(loader, "load_state_dict")
+        if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
+            # Lightning detects these methods with a protocol check, which bypasses __getattr__.
+            self.state_dict = loader.state_dict
+            self.load_state_dict = loader.load_state_dict
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.__wrapped__, name)
+
+    def __len__(self) -> int:
+        if self._num_steps is None:
+            self._num_steps = self._agree_on_length()
+        if self._num_steps == _UNSIZED:
+            raise TypeError("even_steps: the loader of at least one rank has no len()")
+        return self._num_steps
+
+    @disable_compile
+    def __iter__(self) -> Iterator[Any]:
+        if self._num_steps is None:
+            # This matches the len() call of a progress bar that only some ranks display.
+            self._agree_on_length()
+        self._num_steps = self._agree_on_length()
+        batches = iter(self.__wrapped__)
+        step = self._exchange.endpoint.communicator.step
+        if self._num_steps == _UNSIZED or self._inexact:
+            return step.iterate(self._iterate_unsized(batches))
+        return step.iterate(self._iterate_sized(batches, self._num_steps))
+
+    def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
+        length = len(self.__wrapped__)
+        for index in range(min(length, num_steps)):
+            batch = next(batches, _EXHAUSTED)
+            if batch is _EXHAUSTED:
+                self._raise_wrong_length(length, f"only {index}")
+            yield batch
+        # Exhaust the iterator as a plain loop would, because samplers may update their state then.
+        has_extra = length <= num_steps and next(batches, _EXHAUSTED) is not _EXHAUSTED
+        if has_extra and self._when == "last":
+            self._raise_wrong_length(length, "more")
+        yield from [None] * (num_steps - length)
+
+    def _iterate_unsized(self, batches: Iterator[Any]) -> Iterator[Any]:
+        batch = next(batches, _EXHAUSTED)
+        while self._agree("next step", int(batch is not _EXHAUSTED)):
+            if batch is _EXHAUSTED:
+                yield None
+            else:
+                yield batch
+                batch = next(batches, _EXHAUSTED)
+
+    def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
+        error = rank_error(
+            self._exchange,
+            "even_steps",
+            f"len(loader) is {length}, but the loader yielded {actual} batches",
+            "correct its __len__, or remove it so that the ranks agree before every step",
+        )
+        if self._exchange.size > 1:
+            self._exchange.abort(str(error))
+        raise error
+
+    def _agree_on_length(self) -> int:
+        # Lightning stops after len() batches, which must not drop samples if that is an estimate.
+        hide_length = self._is_stream and self._when == "last"
+        length = _UNSIZED
+        if not hide_length:
+            length = loader_length(self.__wrapped__)
+        return self._agree("lengths", length)
+
+    @disable_compile
+    def _agree(self, topic: str, count: int) -> int:
+        """Return the smallest ("first") or largest ("last") batch count over all ranks.
+
+        The result is ``_UNSIZED`` if any count is.
+        """
+        exchange = self._exchange
+        # An earlier failure must not get the advice below.
+        exchange.endpoint.communicator.check_ready()
+        group = whole_group(exchange.topology, exchange.rank)
+        subject = Subject("even_steps", format_arguments(when=self._when, topic=topic))
+        try:
+            # The maximum of the negated counts gives their minimum in the same exchange.
+            own = np.array([count, -count, self._inexact], dtype=np.int64)
+            largest, negated_smallest, inexact = all_reduce_max(exchange, group, subject, own)
+        except ExchangeError as error:
+            error.args = (
+                f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
+                " same step. Before the first loop, len() must also be called on all ranks. To"
+                " read batches on one rank only, iterate over the unwrapped loader.",
+            )
+            raise
+        self._inexact = bool(inexact)
+        smallest = -int(negated_smallest)
+        if self._when == "first" or smallest == _UNSIZED:
+            return smallest
+        return int(largest)
+
+
+def loader_length(loader: Any) -> int:
+    """Return the number of batches of a loader, or a negative number if it has no length."""
+    if isinstance(loader, Iterator):  # len(iter(DataLoader(...))) includes consumed batches.
+        return _UNSIZED
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return _UNSIZED

@@ -1,0 +1,115 @@
+"""Data loading for ranks that work on the same samples."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeVar
+
+import torch.distributed as dist
+from torch.utils.data import Dataset, DistributedSampler
+
+from ..._protocol.plan import find_axis
+from ..._utils.call_site import find_call_site
+from ..._utils.reporting import rank_error
+from ...topology._group import group_along
+from .replay import ReplicatedSampler
+
+if TYPE_CHECKING:
+    from ..._protocol.plan import Axis
+    from ...exchange import Exchange
+    from ...topology._group import Group
+
+T = TypeVar("T")
+
+
+def distributed_sampler(
+    dataset: Dataset[T] | Sequence[T],
+    exchange: Exchange,
+    *,
+    replicate: Axis | Sequence[Axis] = None,
+    shuffle: bool = True,
+    seed: int = 0,
+    drop_last: bool = False,
+) -> DistributedSampler[T]:
+    """Return a ``DistributedSampler`` that gives the same samples to the ranks along an axis.
+
+    In tensor, context and domain parallelism, the ranks that share a sample must all load it. The
+    remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
+    sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
+
+    These ranks must also draw the same random augmentations. To seed the workers of a
+    ``DataLoader`` by replica, pass it ``generator=torch.Generator().manual_seed(sampler.rank)``. Do
+    not use Lightning's ``seed_everything(workers=True)``, which seeds them by global rank.
+
+    Args:
+        dataset: A map-style dataset.
+        exchange: An Exchange over all ranks of the job, even if the model uses one over a subgroup.
+            Its process group must exist, so in Lightning call this function in
+            ``train_dataloader``, not in ``__init__``.
+        replicate: The mesh axis or axes along which samples are replicated. It may be omitted if
+            the topology has only one axis.
+        shuffle: Whether to shuffle the samples.
+        seed: The seed for shuffling, which must be the same on all ranks.
+        drop_last: If the samples do not divide evenly among the data-parallel replicas, drop the
+            remainder. By default, some samples are repeated instead.
+
+    Raises:
+        ArgumentError: The dataset is not map-style, or ``exchange`` spans only a subgroup.
+        TopologyError: The topology has no such axis.
+
+    Example:
+        >>> def program(adapter):
+        ...     exchange = Exchange(Mesh((2, 2), axes=("dp", "cp")), adapter)
+        ...     return list(distributed_sampler(range(4), exchange, replicate="cp", shuffle=False))
+        >>> simulate(4, program)
+        [[0, 2], [0, 2], [1, 3], [1, 3]]
+    """
+    context = exchange.endpoint.settings.adapter.context()
+    # A simulation or alone=True has no group, and is a job by itself.
+    if context.group is not None and context.size < dist.get_world_size():
+        # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
+            f" {exchange.size}, which does not tell whether the others need the same samples or"
+            " different ones",
+            "give distributed_sampler an Exchange over all ranks, such as"
+            " Exchange.from_device_mesh(mesh) for the whole mesh, and name in replicate= the axes"
+            " whose ranks share a sample; or use torch's DistributedSampler(dataset, num_replicas,"
+            " rank) with the data-parallel size and rank",
+        )
+    if not hasattr(dataset, "__len__"):
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected a map-style dataset, got {type(dataset).__name__}",
+            "shard an iterable dataset by the data-parallel coordinate in"
+            " exchange.topology.coords(exchange.rank)",
+        )
+    replicas = find_replicas(exchange, replicate, "distributed_sampler")
+    exchange.endpoint.note_read(find_call_site())
+    return ReplicatedSampler(
+        dataset,  # type: ignore[arg-type]
+        num_replicas=len(replicas.ranks),
+        rank=replicas.position,
+        shuffle=shuffle,
+        seed=seed,
+        drop_last=drop_last,
+    )
+
+
+def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
+    """Return this rank's counterpart in each data-parallel replica, which has other samples.
+
+    Args:
+        exchange: An Exchange over a Ring or a Mesh.
+        replicate: The axis or axes whose ranks share a sample, as in ``distributed_sampler``.
+        operation: The operation to name in a ``TopologyError``.
+    """
+    if isinstance(replicate, str) or not isinstance(replicate, Sequence):
+        replicate = [replicate]
+    mesh, _ = find_axis(exchange.topology, 0, operation)
+    replicated = {mesh.axis_index(axis, operation) for axis in replicate}
+    other_axes = [axis for axis in range(len(mesh.axes)) if axis not in replicated]
+    return group_along(mesh, exchange.rank, other_axes, operation)

@@ -1,0 +1,246 @@
+"""Creates and destroys the default process group, and tells other ranks when this one leaves."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import distributed as dist
+
+# These names are public, although they are missing from __all__.
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+
+from .._engine.registry import registry
+from .._network.rendezvous import Rendezvous
+from .._runtime.bind import default_group
+from .._runtime.device import pick_device
+from .._runtime.launch import Launch, address_of, find_launch, unfinished_launch
+from .._runtime.settings import check_timeout
+from .._runtime.store import connect_store, single_process_store
+from .._runtime.timeouts import CallTimeoutError, call_with_timeout
+from .._utils.reporting import at_rank
+from ..errors import CollectivesError, ContextError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch.distributed import ProcessGroup
+
+# With this margin in seconds, the rendezvous raises first. Its error names the missing ranks.
+_TIMEOUT_MARGIN = 2
+
+
+class Job:
+    """Owns the default process group, from :meth:`start` until :meth:`end` or :meth:`abort`.
+
+    Unlike ``init_process_group`` alone, it understands the environments of torchrun, srun, mpirun
+    and Kubeflow, names the ranks that do not arrive, and can be interrupted with Ctrl-C. A copy of
+    a job owns no group.
+
+    Args:
+        source: The name of the adapter in error messages.
+        device: The device of this rank. Defaults to the local accelerator, if there is one.
+        backend: The backend for ``init_process_group``. Defaults to gloo on the CPU, and to
+            PyTorch's default on an accelerator.
+        timeout: The timeout in seconds for starting, for ending, and of the new process group.
+
+    Raises:
+        ArgumentError: If ``timeout`` is not a positive number.
+
+    Example:
+        >>> job = Job("MyAdapter", backend="gloo")
+        >>> job.start(rank_and_size=(0, 1))  # Under a launcher, omit the argument.
+        >>> torch.distributed.is_initialized()
+        True
+        >>> job.end("finished training")
+        >>> torch.distributed.is_initialized()
+        False
+    """
+
+    def __init__(
+        self,
+        source: str,
+        *,
+        device: torch.device | None = None,
+        backend: str | None = None,
+        timeout: float = 1800.0,
+    ) -> None:
+        self._source = source
+        self._device = device
+        self._backend = backend
+        self._timeout = check_timeout(timeout)
+        self._group: ProcessGroup | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        """Exclude the process group, which cannot be copied."""
+        return {**self.__dict__, "_group": None}
+
+    @property
+    def owns_group(self) -> bool:
+        """Whether :meth:`start` has created a process group, and the job has not ended since."""
+        return self._group is not None
+
+    def check_launcher(self) -> None:
+        """Raise a ContextError if the launcher's environment variables are incomplete or invalid.
+
+        Each process would otherwise run as a job of its own. :meth:`start` calls this.
+        """
+        problem = unfinished_launch(os.environ)
+        if problem:
+            raise ContextError(
+                f"{self._source}: {problem}. Launch the script with torchrun, or set RANK,"
+                " WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
+            )
+
+    def start(self, *, rank_and_size: tuple[int, int] | None = None) -> None:
+        """Create the default process group, and select the device. All ranks must call this.
+
+        Nothing happens if there is a default group already, or if the rank is unknown because no
+        launcher has started this process.
+
+        Args:
+            rank_and_size: The global rank and the world size of a job on one host, if no launcher
+                provides them, as with ``torch.multiprocessing.spawn``.
+
+        Raises:
+            ContextError: If the environment is invalid, or if not all ranks connect in time.
+        """
+        if default_group() is not None:
+            return
+        launch = self._find_launch(rank_and_size)
+        if launch is None:
+            return
+        device = self._pick_device(launch)
+        self._init_process_group(launch, device)
+        _set_device(device)
+        self._group = default_group()
+
+    def end(self, reason: str) -> None:
+        """Wait until all ranks have called this, and destroy the group that the job has created.
+
+        Hold no reference to the group, which would keep its threads and sockets alive.
+
+        Args:
+            reason: What ranks that still exchange with this one are told. It is the predicate of a
+                sentence, such as ``"finished training"``.
+
+        Raises:
+            PeerLost: If another rank has failed or does not arrive in time.
+        """
+        group = self._group
+        self._group = None
+        if group is None or group is not default_group():
+            return
+        registry.shut_down(group, reason, self._timeout)
+        del group  # This reference would keep the group alive as well.
+        registry.destroy_default_group()
+
+    def abort(self, exception: BaseException) -> None:
+        """Tell the other ranks of every process group that ``exception`` is ending this process.
+
+        Their exchanges raise ``PeerLost``. After ``sys.exit(0)``, only those that wait for this
+        rank do. This process cannot exchange afterward. The group is not destroyed, because that
+        could block while other ranks are still in a collective.
+        """
+        self._group = None
+        departure = _describe_departure(exception)
+        registry.leave_all(departure.reason, failed=departure.failed)
+
+    def _find_launch(self, rank_and_size: tuple[int, int] | None) -> Launch | None:
+        if rank_and_size is None:
+            self.check_launcher()
+            return find_launch(os.environ)
+        rank, size = rank_and_size
+        return Launch("the script", rank, size, local_rank=rank, node_rank=0, one_host=True, job="")
+
+    def _pick_device(self, launch: Launch) -> torch.device:
+        if self._device is None and self._backend in ("gloo", "mpi"):
+            return torch.device("cpu")
+        return pick_device(launch.local_rank, self._device)
+
+    def _init_process_group(self, launch: Launch, device: torch.device) -> None:
+        """Initialize the default group in a helper thread, because its waits ignore Ctrl-C."""
+        is_cpu = device.type == "cpu"
+        default_backend = "gloo" if is_cpu else None
+
+        def initialize() -> None:
+            store = self._make_store(launch)
+            _set_device(device)  # The current device is thread-local.
+            dist.init_process_group(
+                self._backend or default_backend,
+                store=store,
+                rank=launch.rank,
+                world_size=launch.size,
+                timeout=timedelta(seconds=self._timeout),
+                device_id=None if is_cpu else device,
+            )
+
+        here = at_rank(launch)
+        try:
+            call_with_timeout(initialize, self._timeout + _TIMEOUT_MARGIN)
+        except CallTimeoutError:
+            host, port = address_of(launch, os.environ)
+            raise ContextError(
+                f"{self._source}: expected all ranks to connect at {host}:{port} within"
+                f" {self._timeout:g} s {here}. Check the logs of the other ranks, or change"
+                " MASTER_PORT if another program is using it"
+            ) from None
+        except (CollectivesError, RuntimeError, ValueError, AssertionError) as error:
+            message = f"{self._source}: cannot initialize the process group {here}: {error}"
+            if "connectFullMesh" in str(error):
+                message += (
+                    ". To find the cause, run `python -m collectives doctor` in place of the script"
+                )
+            raise ContextError(message) from error
+
+    def _make_store(self, launch: Launch) -> Store:
+        if launch.size == 1:
+            return single_process_store()
+        try:
+            return self._rendezvous(launch)
+        except dist.DistNetworkError:
+            # This rank may have reached the previous group's store just before rank 0 closed it.
+            return self._rendezvous(launch)
+
+    def _rendezvous(self, launch: Launch) -> Store:
+        """Wait for all ranks, and return a store whose keys are private to this attempt.
+
+        Otherwise, gloo could read addresses from before a torchrun restart (pytorch#135712).
+        """
+        store = PrefixStore(self._source, connect_store(launch, self._timeout))
+        outcome = Rendezvous(store, launch.rank, launch.size).run(self._timeout)
+        return PrefixStore(outcome.run, store)
+
+
+def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> None:
+    """Tell the other ranks of some process groups that ``exception`` has ended this rank's work.
+
+    It acts as :meth:`Job.abort` does, but other groups remain usable if the exception is caught. If
+    it is not, their ranks learn of it when this process exits.
+
+    Args:
+        groups: The process groups that the exception concerns. There may be none.
+        exception: The exception, whose type and text the other ranks show.
+    """
+    departure = _describe_departure(exception)
+    registry.leave(groups, departure.reason, failed=departure.failed)
+
+
+class _Departure(NamedTuple):
+    """Why this rank leaves, and whether that fails even the ranks that are not waiting for it."""
+
+    reason: str
+    failed: bool
+
+
+def _describe_departure(exception: BaseException) -> _Departure:
+    if isinstance(exception, SystemExit) and not exception.code:
+        return _Departure("exited", failed=False)
+    return _Departure(f"raised {type(exception).__name__}: {exception}", failed=True)
+
+
+def _set_device(device: torch.device) -> None:
+    if device.type != "cpu":
+        torch.get_device_module(device).set_device(device)

@@ -1,0 +1,253 @@
+"""Keeps ``DistributedDataParallel`` from hanging, or refusing a model, when ranks differ."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+
+from ..._protocol.records import add_to_counter, read_counter
+from ..._utils.reporting import RankAndSize, at_rank, rank_error
+from ..._utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
+from ...errors import ContextError, ExchangeMismatch
+from ..agreement import counters, gather_json, missing_somewhere
+from .gradients import before_accumulation, copy_from_first
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from torch.nn.parallel import DistributedDataParallel
+    from torch.utils.hooks import RemovableHandle
+
+    from ..._utils.reporting import Ranked
+    from ...exchange import Exchange
+
+# One counter in the store holds two counts. With 3 idle ranks, of which 1 has gradients from an
+# earlier pass, it is 3 + 1 * _ACCUMULATED.
+_ACCUMULATED = 2**32
+
+
+def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and buffers that DDP would keep equal on all ranks."""
+    ignored = ignored_by_ddp(module)
+    named = [*module.named_parameters(), *module.named_buffers()]
+    return {name: x for name, x in named if name not in ignored}
+
+
+def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters among :func:`shared_tensors`."""
+    return {name: x for name, x in shared_tensors(module).items() if isinstance(x, nn.Parameter)}
+
+
+def needs_ddp(module: nn.Module) -> bool:
+    """Return whether a module has a trainable parameter that DDP does not ignore.
+
+    Otherwise, ``DistributedDataParallel`` refuses the module. It ignores rank-local parts once they
+    have been prepared.
+    """
+    return any(x.requires_grad for x in shared_parameters(module).values())
+
+
+def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> None:
+    """Raise on all ranks unless they have the same shared tensors.
+
+    DDP compares only the shapes, so it would take one rank's stage for a copy of another's.
+    """
+    shapes = {}
+    for name, x in tensors.items():
+        shapes[name] = "" if nn.parameter.is_lazy(x) else f" of shape {tuple(x.shape)}"
+    missing = missing_somewhere(exchange, "compare_models", shapes)
+    if missing:
+        differing = [name + shape for name, shape in missing]
+        name, _ = missing[0]
+        owner = name.rpartition(".")[0] or name
+        raise rank_error(
+            exchange,
+            "DDP",
+            f"only some ranks have {abbreviate(differing)}, which would be copied from rank 0 and"
+            " averaged",
+            "name every part that differs between ranks, as in"
+            f' rank_local(self, self.exchange, "{owner}", samples="split")',
+            kind=ExchangeMismatch,
+        )
+
+
+def replace_ddp(module: nn.Module, exchange: Exchange) -> list[RemovableHandle]:
+    """Do what DDP would for a module whose shared parameters are all frozen, if it has any.
+
+    Returns:
+        Hooks that raise if one of these parameters is trained after all.
+    """
+    copy_from_first(exchange, shared_tensors(module))
+    if exchange.size == 1:
+        return []
+    where = RankAndSize(exchange.rank, exchange.size)
+    handles = []
+    for name, parameter in shared_parameters(module).items():
+        handles += before_accumulation([parameter], partial(_refuse_gradient, where, name))
+    return handles
+
+
+def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None:
+    raise rank_error(
+        where,
+        "backward",
+        f"{name} was frozen when training started, so DDP does not average its gradient",
+        "unfreeze it between two runs, or leave it unfrozen and start with a learning rate of 0",
+        kind=ContextError,
+    )
+
+
+class ReductionGuard:
+    """Watches which gradients reach DDP, because the other ranks wait for those of this one.
+
+    DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches none of
+    them, this class starts it instead. If it reaches only some, DDP can never finish without
+    ``find_unused_parameters``, so this class raises. All ranks must construct it together.
+
+    Attributes:
+        has_seen_gradient: Whether a backward pass has given one of DDP's parameters a gradient.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
+        self.has_seen_gradient = False
+        self._ddp = ddp
+        self._where = RankAndSize(exchange.rank, exchange.size)
+        shared = shared_parameters(ddp.module)
+        self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
+        self._reached: set[str] = set()
+        # The keys in the store start with rank 0's token, so those of earlier runs do not count.
+        tokens = gather_json(exchange, "start_training", secrets.token_hex(8), str)
+        self._run = tokens[0]
+        self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
+        self._splits_backward = False  # Gradients have come after such a reduction.
+        self._must_complete = False  # DDP expects a gradient for each parameter in this step.
+        self._reductions = 0
+        self._previous_key: str | None = None
+        self._handles = []
+        for name, parameter in self._parameters.items():
+            accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
+            self._handles.append(accumulator.register_prehook(partial(self._record, name)))
+
+    def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
+        self._reached.add(name)
+        if gradients[0] is not None:
+            self.has_seen_gradient = True
+        if self._has_reduced_nothing:
+            # The gradients come in a second pass after all, as with a gradient cache. DDP's own
+            # hook runs next, and would ignore them.
+            self._has_reduced_nothing = False
+            self._splits_backward = True
+            self._ddp.reducer.prepare_for_backward([])
+
+    def start_backward(self) -> None:
+        """Forget the previous backward pass."""
+        self._reached.clear()
+        self._has_reduced_nothing = False
+
+    def finish_backward(self, *, on_all_ranks: bool) -> None:
+        """Take part in DDP's reduction if this rank's backward pass has not.
+
+        Args:
+            on_all_ranks: Whether the other ranks are known to have run a backward pass too.
+        """
+        ddp = self._ddp
+        self._must_complete = ddp.require_backward_grad_sync and uses_ddp_reducer(ddp)
+        if self._must_complete and (self._reached or on_all_ranks):
+            self._reductions += 1
+            if not self._reached and not self._splits_backward:
+                self._reduce_without_gradients()
+                self._reached.clear()
+
+    def end_step(self) -> None:
+        """Call this before the gradients are used, after which no further pass can add to them."""
+        self.check_complete()
+        self._must_complete = False
+        self._has_reduced_nothing = False
+
+    def check_complete(self) -> None:
+        """Raise if DDP still waits for some gradients."""
+        is_partial = 0 < len(self._reached) < len(self._parameters)
+        if not self._must_complete or not is_partial or self._ddp.find_unused_parameters:
+            return
+        unused = [name for name in self._parameters if name not in self._reached]
+        # The ranks that have used them would otherwise never learn of this error.
+        self._run_hooks([self._parameters[name] for name in unused])
+        raise rank_error(
+            self._where,
+            "backward",
+            f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
+            " gradients",
+            'pass strategy="ddp_find_unused_parameters_true" to the Trainer',
+            kind=ContextError,
+        )
+
+    def _reduce_without_gradients(self) -> None:
+        """Enter the reduction, and undo it if it turns out that no rank needed it.
+
+        The other ranks cannot be asked beforehand, since they may be waiting in the all-reduce. So
+        the ranks without gradients count each other in the store.
+        """
+        parameters = [x for x in self._parameters.values() if x.requires_grad]
+        if not parameters:
+            return
+        group = self._ddp.process_group
+        store = counters(group)
+        key = f"{self._run}/{self._reductions}"
+        has_accumulated = any(x.grad is not None for x in parameters)
+        what = f"backward {at_rank(self._where)}: the count of idle ranks in the store"
+        add_to_counter(store, key, 1 + _ACCUMULATED * has_accumulated, what)
+        self._run_hooks(parameters)
+        device = parameters[0].device
+        if device.type != "cpu":  # The count is final only once the all-reduce has ended.
+            torch.accelerator.current_stream(device).synchronize()
+        count = read_counter(store, key, what)
+        with_accumulated, idle_ranks = divmod(count, _ACCUMULATED)
+        if idle_ranks == group.size():
+            self._has_reduced_nothing = True
+            rebuild_ddp_buckets(self._ddp)
+            if with_accumulated == 0:
+                for parameter in parameters:
+                    parameter.grad = None  # DDP has written zeros, on which Adam would step.
+        if self._previous_key is not None:
+            store.delete_key(self._previous_key)
+        self._previous_key = key
+
+    def _run_hooks(self, parameters: Sequence[Tensor]) -> None:
+        with torch.enable_grad():
+            output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+        if self._ddp.find_unused_parameters:
+            self._ddp.reducer.prepare_for_backward([output])  # It had found them all unused.
+        if output.requires_grad:
+            output.backward()
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for handle in self._handles:
+            handle.remove()
+
+
+class _NoGradient(torch.autograd.Function):
+    """Depends on parameters, but gives them no gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, *parameters: Tensor) -> Tensor:
+        ctx.count = len(parameters)
+        return torch.zeros((), device=parameters[0].device)
+
+    @staticmethod
+    def backward(ctx: Any, _gradient: Tensor) -> tuple[None, ...]:
+        count: int = ctx.count
+        return (None,) * count
+
+
+def abbreviate(names: Sequence[str]) -> str:
+    """Return the first few names, for an error message."""
+    shown = ", ".join(names[:4])
+    if len(names) > 4:
+        return f"{shown} and {len(names) - 4} more"
+    return shown

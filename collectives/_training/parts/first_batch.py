@@ -1,0 +1,72 @@
+"""Checks on the first batch of a run that the ranks get the samples that ``rank_local`` names."""
+
+from __future__ import annotations
+
+import numbers
+import zlib
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._utils.reporting import rank_error
+from ..._utils.values import checksum, leaves
+from ...errors import ExchangeMismatch
+from ..agreement import gather_integers
+
+if TYPE_CHECKING:
+    from ...exchange import Exchange
+    from .selection import Place, Selection
+
+
+def compare_batches(batch: object, selection: Selection, place: Place, exchange: Exchange) -> None:
+    """Raise on all ranks if their batches contradict ``samples=``. All ranks must call this."""
+    if selection.samples == "own" or place.parts == 1:
+        return
+    sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
+    # Batches that look equal may still differ in a value that cannot be read.
+    is_comparable = any(sums) if selection.samples == "same" else bool(sums) and all(sums)
+    own = zlib.crc32(repr(sums).encode()) if is_comparable else 0
+
+    # The ranks along the axis are those that have the same position among their copies.
+    rows = gather_integers(exchange, "compare_batches", place.copies.position, own)
+    models: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    for rank, (position, value) in enumerate(rows):
+        if value:
+            models[position][rank] = value
+    for by_rank in models.values():
+        are_equal = len(set(by_rank.values())) == 1
+        if selection.samples == "same" and not are_equal:
+            problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
+            remedy = (
+                "pass sampler=collectives.distributed_sampler(dataset, exchange,"
+                f" replicate={selection.axis!r}) to every DataLoader, and seed random augmentations"
+                " alike on these ranks. If all ranks of the job need the same batches,"
+                ' use_distributed_sampler=False also works. If they divide a dataset, pass "split"'
+            )
+        elif selection.samples == "split" and are_equal and len(by_rank) == place.parts:
+            problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
+            remedy = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
+        else:
+            continue
+        remedy += '. For anything else, pass samples="own"'
+        raise rank_error(exchange, "rank_local", problem, remedy, kind=ExchangeMismatch)
+
+
+def _checksum(leaf: object) -> int:
+    """Return a positive checksum of a value, or 0 if it cannot be read."""
+    if isinstance(leaf, Tensor) and _is_plain(leaf):
+        return 1 + checksum([leaf])
+    if isinstance(leaf, str | bytes | numbers.Number | np.ndarray | np.generic):
+        array = np.asarray(leaf)
+        if not array.dtype.hasobject:  # The bytes of an object are its address.
+            return 1 + zlib.crc32(array.tobytes())
+    return 0
+
+
+def _is_plain(x: Tensor) -> bool:
+    is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # Such as a DTensor.
+    is_special = is_wrapper or x.is_meta or x.is_nested or x.is_quantized
+    return x.layout is torch.strided and not is_special

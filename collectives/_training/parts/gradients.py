@@ -1,0 +1,201 @@
+"""Scales, averages and measures the gradients of parameters that differ between ranks."""
+
+from __future__ import annotations
+
+import weakref
+from enum import IntEnum
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.utils.hooks import unserializable_hook
+
+from ..._operations.pytrees.metadata import Subject, all_reduce_max
+from ..._protocol.messages import differentiable
+from ..._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
+from ..._utils.values import format_arguments
+from ..overrides import override, restore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from torch.utils.hooks import RemovableHandle
+
+    from ...exchange import Exchange
+    from ...topology._group import Group
+
+    AccumulationHook = Callable[[Tensor | None], Tensor | None]
+
+_BUCKET_BYTES = 25 << 20  # The default of DDP.
+
+
+def before_accumulation(leaves: Iterable[Tensor], hook: AccumulationHook) -> list[RemovableHandle]:
+    """Let ``hook`` replace each gradient just before it is added to the ``grad`` of a leaf.
+
+    A hook on the tensor would also change the result of ``torch.autograd.grad``. One on its
+    accumulator would be lost when the tensor moves to another device. So the former installs the
+    latter, which autograd calls next.
+    """
+    handles = []
+    for leaf in leaves:
+        if not differentiable(leaf.dtype):
+            continue
+        # A frozen parameter accepts no hook, but needs one in case it is unfrozen later.
+        requires_grad = leaf.requires_grad
+        leaf.requires_grad_()
+        tensor_hook = _AccumulatorHook(leaf, hook)
+        handles.append(leaf.register_hook(unserializable_hook(tensor_hook)))
+        leaf.requires_grad_(requires_grad)
+    return handles
+
+
+class _AccumulatorHook:
+    """A tensor hook that gives the accumulator of a leaf a hook for its next call."""
+
+    def __init__(self, leaf: Tensor, hook: AccumulationHook) -> None:
+        self._leaf = weakref.ref(leaf)
+        self._hook = hook
+        self._handle: RemovableHandle | None = None
+
+    def __call__(self, _gradient: Tensor | None) -> None:
+        self._remove()  # torch.autograd.grad has not called the previous one.
+        leaf = self._leaf()
+        if leaf is not None and leaf.requires_grad:
+            self._handle = get_gradient_edge(leaf).node.register_prehook(self._accumulate)
+
+    def _accumulate(self, gradients: tuple[Tensor | None]) -> tuple[Tensor | None]:
+        self._remove()
+        return (self._hook(gradients[0]),)
+
+    def _remove(self) -> None:
+        if self._handle is not None:
+            self._handle.remove()
+            self._handle = None
+
+
+class _GradientKind(IntEnum):
+    NONE = 0
+    SPARSE = 1
+    DENSE = 2
+
+
+def _kind(gradient: Tensor | None) -> _GradientKind:
+    if gradient is None:
+        return _GradientKind.NONE
+    return _GradientKind.SPARSE if gradient.is_sparse else _GradientKind.DENSE
+
+
+@torch.no_grad()
+def average_gradients(
+    exchange: Exchange, copies: Group, parameters: Mapping[str, Tensor], model: int
+) -> None:
+    """Average ``grad`` over the ranks of a group. It stays ``None`` if it is on all of them.
+
+    ``model`` tells the calls for different models apart.
+    """
+    own_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
+    subject = Subject("average_gradients", format_arguments(model=model))
+    kinds = all_reduce_max(exchange, copies, subject, own_kinds)
+    gradients = {}
+    for (name, parameter), kind in zip(parameters.items(), kinds, strict=True):
+        if kind == _GradientKind.SPARSE:
+            parameter.grad = _average_sparse(exchange, copies, parameter)
+        elif kind == _GradientKind.DENSE:
+            own = parameter.grad
+            parameter.grad = torch.zeros_like(parameter) if own is None else own.to_dense()
+            gradients[name] = parameter.grad
+    for bucket in _buckets(gradients):
+        means = bucket
+        for axis in copies.axes:
+            means = exchange.all_reduce(means, "mean", axis=axis)
+        for name, gradient in bucket.items():
+            gradient.copy_(means[name])
+
+
+def _average_sparse(exchange: Exchange, copies: Group, parameter: Tensor) -> Tensor:
+    """Return the mean of gradients whose rows are sparse, as those of an embedding are."""
+    if parameter.grad is None:
+        rows = torch.empty(0, dtype=torch.int64, device=parameter.device)
+        values = parameter.new_empty(0, *parameter.shape[1:])
+    else:
+        own = parameter.grad.coalesce()
+        (rows,) = own.indices()
+        values = own.values()
+    for axis in copies.axes:
+        rows, values = exchange.all_gather((rows, values), axis=axis)
+    values /= len(copies.ranks)
+    return torch.sparse_coo_tensor(rows[None], values, parameter.shape, check_invariants=False)
+
+
+@torch.no_grad()
+def copy_from_first(
+    exchange: Exchange, tensors: Mapping[str, Tensor], axes: Sequence[int | None] = (None,)
+) -> None:
+    """Overwrite tensors with those of the first rank along ``axes``, by default of rank 0."""
+    for bucket in _buckets(tensors):
+        for axis in axes:
+            received = exchange.broadcast(bucket, 0, axis=axis, shapes="same")
+            for name, x in bucket.items():
+                # As in DDP, a graph that has saved a buffer must remain usable.
+                with preserve_version_counter(x):
+                    x.copy_(received[name])
+
+
+def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
+    """Group tensors, so that small ones share a message and memory does not double."""
+    bucket: dict[str, Tensor] = {}
+    size = 0
+    for name, x in tensors.items():
+        bucket[name] = x
+        size += x.numel() * x.element_size()  # Sparse tensors have no nbytes.
+        if size >= _BUCKET_BYTES:
+            yield bucket
+            bucket = {}
+            size = 0
+    if bucket:
+        yield bucket
+
+
+def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.device) -> Tensor:
+    """Return the norm of this rank's gradients as a ``float64[1]``, even if it has none."""
+    gradients = [x.grad for x in parameters if x.grad is not None]
+    if not gradients:
+        return torch.zeros(1, dtype=torch.float64, device=device)
+    return nn.utils.get_total_norm(gradients, norm_type).to(device, torch.float64).reshape(1)
+
+
+def share_overflows(scaler: object, exchange: Exchange | None) -> None:
+    """Make a ``GradScaler`` skip a step on all ranks or on none. ``None`` undoes that."""
+    if exchange is None:
+        restore(scaler, SCALER_UNSCALE_METHOD)
+    else:
+        override(scaler, SCALER_UNSCALE_METHOD, partial(_unscale, exchange))
+
+
+def _unscale(
+    exchange: Exchange,
+    _scaler: object,
+    unscale: Callable[..., dict[torch.device, Tensor]],
+    optimizer: object,
+    inverse_scale: Tensor,
+    *args: Any,
+) -> dict[torch.device, Tensor]:
+    overflows = torch.zeros_like(inverse_scale)
+    for found in unscale(optimizer, inverse_scale, *args).values():
+        overflows += found.to(overflows.device)
+    with torch.no_grad():
+        return {overflows.device: exchange.all_reduce(overflows, "max")}
+
+
+def checksums(tensors: Iterable[Tensor]) -> list[int]:
+    """Return integers that are equal for equal tensors. This synchronizes the device."""
+    sums = []
+    for x in tensors:
+        # Unlike a sum of floats, a sum of integers does not depend on the order of its terms.
+        dtype = torch.int32 if x.dtype.itemsize >= 4 else torch.uint8
+        bits = x.detach().flatten().contiguous().view(dtype)
+        sums.append(int(bits.sum(dtype=dtype)))
+    return sums

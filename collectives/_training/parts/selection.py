@@ -1,0 +1,246 @@
+"""Which tensors of a model are rank-local, and whether the job is fit for that."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor, nn
+from torch import distributed as dist
+
+from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import ignored_by_ddp, is_sharded_by_others, set_ignored_by_ddp
+from ...errors import ContextError
+from ...topology._group import group_along
+from ..agreement import gather_json
+from .ddp import abbreviate
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from torch.nn.parallel import DistributedDataParallel
+
+    from ...exchange import Exchange
+    from ...topology._group import Group
+
+
+class Place(NamedTuple):
+    """The place of one rank among the parts of a model.
+
+    On ``Mesh((2, 3), axes=("data", "expert"))`` with ``axis="expert"``, rank 4 holds part 1 of 3,
+    and the copies of that part are on ranks 1 and 4.
+
+    Args:
+        part: The index of the part that this rank holds.
+        parts: The number of different parts.
+        copies: The ranks that hold the same part.
+    """
+
+    part: int
+    parts: int
+    copies: Group
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The arguments of ``rank_local`` or ``independent_replicas``.
+
+    Args:
+        module: The whole model.
+        names: Patterns for the local tensors, or for the submodules that hold them.
+        axis: The mesh axis along which the parts differ, or ``None`` if all ranks differ.
+        independent: Whether each part is a whole model with a loss of its own.
+        samples: Which samples the parts need: ``"split"``, ``"same"`` or ``"own"``.
+        dims: Patterns for the local tensors that are slices, with the dimension of each.
+    """
+
+    module: nn.Module
+    names: tuple[str, ...]
+    axis: str | None
+    independent: bool
+    samples: str = "own"
+    dims: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def operation(self) -> str:
+        """The function that the user has called."""
+        if self.independent:
+            return "independent_replicas"
+        return "rank_local"
+
+    def includes(self, key: str) -> bool:
+        """Return whether a key of ``state_dict()`` or ``named_modules()`` matches a name."""
+        return any(_matches(key, name) for name in self.names)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the local parameters and buffers, under each of their names if they are tied."""
+        module = self.module
+        tensors: dict[str, Tensor] = {}
+        tensors.update(module.named_parameters(remove_duplicate=False))
+        tensors.update(module.named_buffers(remove_duplicate=False))
+        chosen = set()
+        for key, x in tensors.items():
+            if self.includes(key):
+                chosen.add(id(x))
+        return {key: x for key, x in tensors.items() if id(x) in chosen}
+
+    def find_dims(self) -> dict[int, int]:
+        """Return the dimension of each local tensor that is a slice, under its ``id``."""
+        tensors = self.tensors()
+        by_tensor = {}
+        for pattern, dim in self.dims.items():  # A later pattern takes precedence.
+            for key, x in tensors.items():
+                if _matches(key, pattern):
+                    by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
+        return by_tensor
+
+    def find_place(self, exchange: Exchange) -> Place:
+        """Return the place of this rank."""
+        rank = exchange.rank
+        topology = exchange.topology
+        if self.axis is None:
+            only_this_rank = group_along(topology, rank, [])
+            return Place(part=rank, parts=exchange.size, copies=only_this_rank)
+
+        index = topology.axis_index(self.axis, self.operation)
+        along_axis = group_along(topology, rank, [index])
+        shape = along_axis.mesh.shape
+        other_axes = [axis for axis in range(len(shape)) if axis != index]
+        return Place(
+            part=along_axis.position,
+            parts=len(along_axis.ranks),
+            copies=group_along(topology, rank, other_axes),
+        )
+
+    def hide_from_ddp(self) -> None:
+        """Keep a DDP wrapper that is created later from copying and averaging the tensors."""
+        names = list(self.tensors())
+        _ignore_in_ddp(self.module, names)
+        # DDP may wrap a submodule instead, such as the generator of a GAN.
+        for key, inner in self.module.named_modules():
+            if inner is self.module:
+                continue
+            prefix = f"{key}."
+            own = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+            if own:
+                _ignore_in_ddp(inner, own)
+
+    def hide_later_buffers(self, ddp: DistributedDataParallel) -> None:
+        """Keep DDP from copying buffers that a part registers later, such as a pruning mask."""
+        ddp.parameters_to_ignore = _NamesAndPatterns(ddp.parameters_to_ignore, self.names)
+
+    # ---- checks ----------------------------------------------------------------------------------
+
+    def check_ranks(self, exchange: Exchange) -> None:
+        """Raise unless all ranks of the job agree, and some rank has each name."""
+        self._check_spans_job(exchange)
+        own_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
+        kind = tuple[list[str], str]
+        options = []
+        missing = {*self.names, *self.dims}
+        for found, option in gather_json(exchange, self.operation, own_report, kind):
+            options.append(option)
+            missing.difference_update(found)
+        if len(set(options)) > 1:
+            problem = f"the ranks differ in axis= or samples=: [{', '.join(options)}]"
+            raise rank_error(exchange, self.operation, problem, "pass the same on all of them")
+        if missing and not self.independent:
+            children = [name for name, _ in self.module.named_children()]
+            raise rank_error(
+                exchange,
+                self.operation,
+                f"no rank has a local parameter or buffer under {sorted(missing)}",
+                f"use the names of named_parameters(); the submodules here are {children}",
+            )
+
+    def _check_spans_job(self, exchange: Exchange) -> None:
+        group = exchange.endpoint.settings.adapter.context().group
+        if group is not None and group.size() < dist.get_world_size():
+            raise rank_error(
+                exchange,
+                self.operation,
+                f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
+                f" {group.size()}",
+                "to combine parts with data parallelism, give the Exchange a Mesh, and pass axis=",
+            )
+
+    def _names_with_tensors(self) -> list[str]:
+        """Return the names under which this rank has a parameter or buffer."""
+        keys = list(self.tensors())
+        found = []
+        for name in (*self.names, *self.dims):
+            has_tensor = any(_matches(key, name) for key in keys)
+            if has_tensor:
+                found.append(name)
+        return found
+
+    def check_modules(self, exchange: Exchange) -> None:
+        """Raise if a local tensor has no values, or other code takes it for a replica."""
+        for key, x in self.tensors().items():
+            if nn.parameter.is_lazy(x) or x.is_meta:
+                problem = f"{key} is lazy or on the meta device"
+                remedy = "give it its values first, with a forward pass or to_empty()"
+                raise rank_error(exchange, self.operation, problem, remedy)
+        for key, inner in self.module.named_modules():
+            syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
+            if syncs_all_ranks and self.includes(key) and exchange.size > 1:
+                raise rank_error(
+                    exchange,
+                    self.operation,
+                    f"{key} differs between ranks, but is a SyncBatchNorm over all of them",
+                    "pass sync_batchnorm=False, and convert only the shared submodules",
+                )
+            if is_sharded_by_others(inner):
+                problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
+                remedy = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
+                raise rank_error(exchange, self.operation, problem, remedy, kind=ContextError)
+
+    def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
+        """Raise if a DDP wrapper treats the local tensors as replicas."""
+        local = {id(x) for x in self.tensors().values()}
+        named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
+        copied = []
+        for key, x in named:
+            is_local = id(x) in local
+            if is_local and key not in ddp.parameters_to_ignore:
+                copied.append(key)
+        if copied:
+            raise rank_error(
+                exchange,
+                self.operation,
+                f"DDP has overwritten {abbreviate(copied)} with the values of rank 0",
+                "mark the whole module that DDP wraps, before it does. Under Fabric, pass an"
+                " Exchange with a FabricAdapter",
+                kind=ContextError,
+            )
+
+
+class _NamesAndPatterns(set[str]):
+    """A set that also contains every name that matches one of some patterns."""
+
+    def __init__(self, names: Iterable[str] = (), patterns: tuple[str, ...] = ()) -> None:
+        super().__init__(names)
+        self._patterns = patterns
+
+    def __contains__(self, key: object) -> bool:
+        if super().__contains__(key):
+            return True
+        name = str(key).removeprefix("_orig_mod.")
+        return any(_matches(name, pattern) for pattern in self._patterns)
+
+
+def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
+    """Add tensors to those that DDP ignores, under every name by which it may know them."""
+    ignored = ignored_by_ddp(module)
+    for name in names:
+        ignored.add(name)
+        ignored.add(f"_orig_mod.{name}")  # DDP may wrap the result of torch.compile.
+        if "." not in name:
+            ignored.add(f".{name}")  # DDP's reducer puts a dot before a parameter of the root.
+    set_ignored_by_ddp(module, ignored)
+
+
+def _matches(key: str, name: str) -> bool:
+    """Return whether a pattern matches a key, or one of the submodules on the way to it."""
+    return fnmatchcase(key, name) or fnmatchcase(key, f"{name}.*")

@@ -1,0 +1,299 @@
+"""Measures the traffic of a training loop, and summarizes that of all ranks in a table."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import TYPE_CHECKING, NamedTuple
+
+from .._engine.statistics import Statistics
+
+if TYPE_CHECKING:
+    from ..exchange import Exchange
+
+# A rank that is idle for less than this share of its time is not held up by anyone.
+_MIN_IDLE_SHARE = 0.02
+# A rank stands out if it has caused this many times as much waiting as any other.
+_MIN_LEAD = 2
+_COLUMNS = ("operation", "calls", "bytes", "waiting", "waited for")
+_NOTES = (
+    "Calls and bytes (sent and received) include the backward pass. Waiting is a share of the",
+    "training time, measured on the host. The traffic of DDP and FSDP themselves is not counted.",
+)
+
+
+class Usage(NamedTuple):
+    """How one rank has used one operation.
+
+    Args:
+        calls: The number of exchanges.
+        nbytes: The bytes that were sent and received.
+        waited: The seconds for which the host was blocked.
+        idle: The part of ``waited`` before the peers arrived, as opposed to the transfer.
+        elapsed: The seconds for which the rank was measured.
+        peer: The global rank for whose arrival this rank has waited longest, if for any.
+    """
+
+    calls: int
+    nbytes: int
+    waited: float
+    idle: float
+    elapsed: float
+    peer: int | None
+
+    @property
+    def wait_share(self) -> float:
+        """The share of the measured time for which the host was blocked."""
+        if self.elapsed <= 0:
+            return 0.0
+        return self.waited / self.elapsed
+
+
+# For each global rank, its usage of each operation.
+UsageByRank = Mapping[int, Mapping[str, Usage]]
+
+
+class Meter:
+    """Adds up the time, and the traffic of some Exchange objects, except while it is paused.
+
+    The traffic of a period is an Exchange's counters at its end minus those at its start, so an
+    exchange costs nothing here. If a counter is 10 at :meth:`resume`, the total becomes -10. If it
+    is 25 at :meth:`pause`, the total becomes 15.
+    """
+
+    def __init__(self) -> None:
+        self._totals: defaultdict[str, Statistics] = defaultdict(Statistics)
+        self._sources: dict[weakref.ref[Exchange], Mapping[str, Statistics]] = {}
+        self._seconds = 0.0
+        self._running_since: float | None = time.monotonic()
+
+    def add(self, exchange: Exchange) -> None:
+        """Count the traffic of ``exchange`` from now on, without keeping it alive."""
+        reference = weakref.ref(exchange)
+        if reference in self._sources:
+            return
+        self._sources[reference] = exchange.endpoint.statistics
+        if self._running_since is not None:
+            _merge(self._totals, exchange.endpoint.statistics, sign=-1)
+
+    def drop_freed(self) -> None:
+        """Keep only the totals of the Exchange objects that no longer exist."""
+        for reference in list(self._sources):
+            if reference() is None:
+                source = self._sources.pop(reference)
+                if self._running_since is not None:
+                    _merge(self._totals, source)
+
+    def pause(self) -> None:
+        """Stop counting, unless the meter is paused already."""
+        if self._running_since is None:
+            return
+        self._totals = self._read_totals()
+        self._seconds = self.seconds()
+        self._running_since = None
+
+    def resume(self) -> None:
+        """Continue counting, unless the meter is running already."""
+        if self._running_since is not None:
+            return
+        for source in self._sources.values():
+            _merge(self._totals, source, sign=-1)
+        self._running_since = time.monotonic()
+
+    def seconds(self) -> float:
+        """Return for how long the meter has run."""
+        if self._running_since is None:
+            return self._seconds
+        return self._seconds + time.monotonic() - self._running_since
+
+    def usage(self) -> dict[str, Usage]:
+        """Return the usage of each operation that was called while the meter ran."""
+        seconds = self.seconds()
+        usages = {}
+        for operation, statistics in self._read_totals().items():
+            if statistics.exchanges > 0:
+                usages[operation] = _summarize(statistics, seconds)
+        return usages
+
+    def _read_totals(self) -> defaultdict[str, Statistics]:
+        totals: defaultdict[str, Statistics] = defaultdict(Statistics)
+        _merge(totals, self._totals)
+        if self._running_since is not None:
+            for source in self._sources.values():
+                _merge(totals, source)
+        return totals
+
+
+def _merge(
+    totals: defaultdict[str, Statistics], source: Mapping[str, Statistics], *, sign: int = 1
+) -> None:
+    for operation, statistics in list(source.items()):
+        totals[operation].merge(statistics, sign=sign)
+
+
+def _summarize(statistics: Statistics, seconds: float) -> Usage:
+    by_peer = statistics.waited_by_peer
+    return Usage(
+        calls=statistics.exchanges,
+        nbytes=statistics.bytes_sent + statistics.bytes_received,
+        waited=max(statistics.waited, 0.0),  # Rounding may have left a tiny negative difference.
+        idle=sum(by_peer.values()),
+        elapsed=seconds,
+        peer=max(by_peer, key=by_peer.__getitem__, default=None),
+    )
+
+
+# ---- finding the straggler -----------------------------------------------------------------------
+
+
+def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
+    """Return the rank that has caused most of the waiting in ``operation``, if one stands out.
+
+    The peer that a rank waits for may only be late because it had to wait itself. In this ring,
+    rank 2 is slow, but ranks 0 and 4 never exchange with it::
+
+        0 --waits for--> 1 --waits for--> 2 <--waits for-- 3 <--waits for-- 4
+
+    Each rank's waiting is therefore charged to the rank at the end of such a chain.
+
+    Args:
+        ranks: For each global rank, its usage of each operation.
+        operation: The name of the operation.
+    """
+    caused: defaultdict[int, float] = defaultdict(float)
+    for rank, usages in ranks.items():
+        usage = usages.get(operation)
+        if usage is None:
+            continue
+        is_held_up = usage.idle > _MIN_IDLE_SHARE * usage.elapsed
+        if not is_held_up:
+            continue
+        cause = _follow_waits(ranks, rank, operation)
+        if cause is not None:
+            caused[cause] += usage.idle
+    if not caused:
+        return None
+    straggler = max(caused, key=caused.__getitem__)
+    longest = caused.pop(straggler)
+    runner_up = max(caused.values(), default=0.0)
+    if longest < _MIN_LEAD * runner_up:
+        return None
+    return straggler
+
+
+def _follow_waits(ranks: UsageByRank, rank: int, operation: str) -> int | None:
+    """Return the rank at the end of the chain of waits that starts with ``rank``.
+
+    There is none if the chain is a cycle, as it is among ranks that take turns at being late, or if
+    it leads to a rank whose counters are unknown.
+    """
+    visited = set()
+    while (rank, operation) not in visited:
+        visited.add((rank, operation))
+        peer = ranks[rank][operation].peer
+        if peer is None or peer not in ranks:
+            return None
+        delayed_in = _find_delay(ranks, rank, peer, operation)
+        if delayed_in is None:
+            return peer
+        rank = peer
+        operation = delayed_in
+    return None
+
+
+def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
+    """Return the operation in which ``peer`` was held up, if that is why ``rank`` waited for it."""
+    own = ranks[rank]
+    delays = {}
+    for name, usage in ranks[peer].items():
+        if name == operation:
+            delays[name] = usage.idle
+        elif usage.peer != rank:
+            # Another operation makes the peer late only if it waits there for longer than the rank.
+            own_idle = 0.0
+            if name in own:
+                own_idle = own[name].idle
+            delays[name] = max(usage.idle - own_idle, 0.0)
+    total_delay = sum(delays.values())
+    waited_for_peer = own[operation].idle
+    if total_delay < waited_for_peer / 2:
+        return None  # For the most part, the peer was slow by itself.
+    return max(delays, key=delays.__getitem__, default=None)
+
+
+# ---- the table -----------------------------------------------------------------------------------
+
+
+def report(meter: Meter, world: Exchange | None) -> str:
+    """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
+    own = meter.usage()
+    if world is None:
+        # One rank cannot tell whether its peers were slow or were held up, so none is named.
+        unattributed = {operation: usage._replace(peer=None) for operation, usage in own.items()}
+        return format_table({0: unattributed}, title="Exchanges of this rank")
+    rows = {operation: list(usage) for operation, usage in own.items()}
+    gathered = world.all_gather([rows])
+    ranks: dict[int, dict[str, Usage]] = {}
+    for rank, rows_of_rank in zip(
+        world.endpoint.communicator.connection.global_ranks, gathered, strict=True
+    ):
+        ranks[rank] = {}
+        for operation, row in rows_of_rank.items():
+            ranks[rank][operation] = Usage._make(row)
+    return format_table(ranks, title="Exchanges, averaged over the ranks that call each operation")
+
+
+def format_table(ranks: UsageByRank, *, title: str) -> str:
+    """Return a table with the longest waits first, or an empty string if nothing was called."""
+    by_operation: defaultdict[str, list[Usage]] = defaultdict(list)
+    for usages in ranks.values():
+        for operation, usage in usages.items():
+            by_operation[operation].append(usage)
+    if not by_operation:
+        return ""
+    shares = {}
+    for operation, callers in by_operation.items():
+        shares[operation] = fmean(usage.wait_share for usage in callers)
+
+    rows = [_COLUMNS]
+    longest_first = sorted(shares, key=shares.__getitem__, reverse=True)
+    for operation in longest_first:
+        callers = by_operation[operation]
+        calls = fmean(usage.calls for usage in callers)
+        nbytes = fmean(usage.nbytes for usage in callers)
+        straggler = find_straggler(ranks, operation)
+        row = (
+            operation,
+            f"{calls:,.0f}",
+            _format_bytes(nbytes),
+            f"{shares[operation]:.1%}",
+            "-" if straggler is None else f"rank {straggler}",
+        )
+        rows.append(row)
+    lines = _align(rows)
+    return "\n".join([f"{title}:", "", *lines, "", *_NOTES])
+
+
+def _align(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return a line for each row, with the first column flush left and the others flush right."""
+    columns = zip(*rows, strict=True)
+    widths = [max(map(len, column)) for column in columns]
+    lines = []
+    for row in rows:
+        cells = [cell.rjust(width) for cell, width in zip(row, widths, strict=True)]
+        cells[0] = row[0].ljust(widths[0])
+        lines.append("   ".join(cells))
+    return lines
+
+
+def _format_bytes(nbytes: float) -> str:
+    if nbytes < 1024:
+        return f"{nbytes:.0f} B"
+    for unit in ("KiB", "MiB", "GiB"):
+        nbytes /= 1024
+        if nbytes < 1024:
+            return f"{nbytes:.1f} {unit}"
+    return f"{nbytes / 1024:,.1f} TiB"

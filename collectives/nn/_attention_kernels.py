@@ -1,0 +1,600 @@
+"""Attention kernels that expose the log-sum-exp (``lse``) of the scores.
+
+``forward`` takes ``(query, key, value)`` and returns ``(output, lse)``. Keys and values may have
+fewer heads than the query. ``backward`` takes ``(grad_output, query, key, value, output, lse)``,
+where ``output`` and ``lse`` may be the result of attending to more keys, and returns the gradients
+of query, key and value. All kernels use memory linear in the sequence length. Tensors have the
+shape ``(batch_size, heads, seq_len, head_dim)``, and ``lse`` lacks the last of these dimensions.
+
+No public function of torch accepts such an ``output`` and ``lse``, so these are the operators
+behind ``scaled_dot_product_attention``. Those of CUDA check themselves at their first use.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import accumulate
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.backends import cuda
+from torch.nn.attention import SDPBackend
+from torch.nn.functional import pad
+
+from .._utils.capture import is_capturing, upload
+from .._utils.torch_internals import sdpa_backend, sdpa_operators
+from ._self_check import passes_self_check
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    Tensors = Sequence[Tensor]
+    KernelFunction = Callable[..., Tensors]
+
+_QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
+_LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
+_FLASH_ALIGNMENT = 8  # Unlike SDPA, the flash operator does not pad head_dim to a multiple of this.
+
+
+class Kernel(NamedTuple):
+    """A forward function and its backward. Both take ``is_causal`` and ``scale`` by keyword.
+
+    With ``upcast``, fp16 and bf16 inputs are converted to float32 first. Otherwise the kernel
+    rounds the results of each tile to their dtype, which loses accuracy where tiles cancel.
+    """
+
+    name: str
+    forward: KernelFunction
+    backward: KernelFunction
+    upcast: bool = False
+
+
+class PackedLengths(NamedTuple):
+    """Describes sequences that are laid end to end in a batch of one.
+
+    Attributes:
+        query_bounds: Where the queries of each sequence begin, followed by their total number.
+        key_bounds: The same for the keys.
+        max_queries: An upper bound of the number of queries in a sequence.
+        max_keys: The same for the keys.
+    """
+
+    query_bounds: Tensor
+    key_bounds: Tensor
+    max_queries: int
+    max_keys: int
+
+    @staticmethod
+    def on_device(
+        queries: Sequence[int], keys: Sequence[int], device: torch.device
+    ) -> PackedLengths:
+        """Copy the lengths of the sequences to a device, without waiting for it."""
+        query_bounds = [0, *accumulate(queries)]
+        key_bounds = [0, *accumulate(keys)]
+        table = torch.tensor([query_bounds, key_bounds], dtype=torch.int32, device="cpu")
+        bounds = upload(table, device)
+        # With a bound of 1, the kernel takes a path for decoding, which rearranges the heads.
+        max_queries = max(*queries, 2)
+        return PackedLengths(
+            query_bounds=bounds[0],
+            key_bounds=bounds[1],
+            max_queries=max_queries,
+            max_keys=max(keys),
+        )
+
+
+# ---- the choice of a kernel ----------------------------------------------------------------------
+
+
+def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
+    """Return the kernel that SDPA would choose, or the next one if that fails its self-check."""
+    has_one_head_dim = query.size(3) == value.size(3)
+    if query.is_cpu and has_one_head_dim:
+        return _CPU_FLASH
+    is_empty = not query.numel() or not key.numel()
+    if not query.is_cuda or is_empty:
+        return _UNFUSED
+    for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
+        compare = partial(_compare_dense, kernel)
+        if _passes(kernel.name, compare, query, key, value):
+            return kernel
+    return _UNFUSED
+
+
+def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
+    """Return whether :func:`packed_kernel` may be used beside a kernel."""
+    if kernel is not _FLASH:
+        return False
+    if is_capturing():  # A replay would read indices that have long been freed.
+        return False
+    return _passes("variable-length flash attention", _compare_packed, query, key, value)
+
+
+def packed_kernel(lengths: PackedLengths) -> Kernel:
+    """Return a kernel in which each query attends only to the keys of its own sequence."""
+    forward = partial(_packed_forward, lengths)
+    backward = partial(_packed_backward, lengths)
+    return Kernel("variable-length flash attention", forward, backward)
+
+
+def _cuda_candidates(
+    query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool
+) -> list[Kernel]:
+    """Return the fused kernels that are enabled and support the inputs, SDPA's choice first."""
+    grouped = _sdpa_params(query, key, value, enable_gqa=True)
+    # The memory-efficient kernel gets repeated keys, so it is asked about equal numbers of heads.
+    one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
+    repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
+    candidates = {}
+    is_aligned = query.size(3) % _FLASH_ALIGNMENT == 0
+    if is_aligned and cuda.can_use_flash_attention(grouped):
+        candidates[SDPBackend.FLASH_ATTENTION] = _FLASH
+    if cuda.can_use_efficient_attention(repeated):
+        candidates[SDPBackend.EFFICIENT_ATTENTION] = _EFFICIENT
+    if allows_cudnn and cuda.can_use_cudnn_attention(grouped):
+        candidates[SDPBackend.CUDNN_ATTENTION] = _CUDNN
+    if len(candidates) < 2:  # SDPA might have no choice at all, and raise.
+        return list(candidates.values())
+
+    preferred = sdpa_backend(query, key, value)
+    backends = sorted(candidates, key=lambda backend: backend != preferred)
+    return [candidates[backend] for backend in backends]
+
+
+def _sdpa_params(query: Tensor, key: Tensor, value: Tensor, *, enable_gqa: bool) -> cuda.SDPAParams:
+    mask = None
+    dropout_p = 0.0
+    is_causal = False
+    return cuda.SDPAParams(query, key, value, mask, dropout_p, is_causal, enable_gqa)
+
+
+# ---- flash attention -----------------------------------------------------------------------------
+
+
+def _cpu_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+    forward, _ = sdpa_operators("cpu")
+    return forward(*qkv, is_causal=is_causal, scale=scale)
+
+
+def _cpu_backward(*tensors: Tensor, is_causal: bool, scale: float) -> Tensors:
+    _, backward = sdpa_operators("cpu")
+    return backward(*tensors, dropout_p=0.0, is_causal=is_causal, scale=scale)
+
+
+def _flash_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+    forward, _ = sdpa_operators("flash")
+    output, lse, *_ = forward(*qkv, is_causal=is_causal, scale=scale)
+    return output, lse
+
+
+def _flash_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
+    _, backward = sdpa_operators("flash")
+    rng_state = query.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
+    return backward(
+        grad,
+        query,
+        key,
+        value,
+        output,
+        lse,
+        cum_seq_q=None,
+        cum_seq_k=None,
+        max_q=query.size(2),
+        max_k=key.size(2),
+        dropout_p=0.0,
+        is_causal=is_causal,
+        philox_seed=rng_state,
+        philox_offset=rng_state.new_empty(()),
+        scale=scale,
+    )
+
+
+def _packed_forward(lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+    forward, _ = sdpa_operators("packed")
+    output, lse, *_ = forward(
+        *[_tokens_first(x) for x in qkv],
+        *lengths,
+        dropout_p=0.0,
+        is_causal=is_causal,
+        return_debug_mask=False,
+        scale=scale,
+    )
+    return _as_batch(output), lse.unsqueeze(0)
+
+
+def _packed_backward(
+    lengths: PackedLengths, *tensors: Tensor, is_causal: bool, scale: float
+) -> Tensors:
+    _, backward = sdpa_operators("packed")
+    *inputs, lse = tensors
+    rng_state = lse.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
+    grads = backward(
+        *[_tokens_first(x) for x in inputs],
+        lse.squeeze(0),
+        *lengths,
+        dropout_p=0.0,
+        is_causal=is_causal,
+        rng_state=rng_state,
+        unused=rng_state.new_empty(()),
+        scale=scale,
+    )
+    return [_as_batch(grad) for grad in grads]
+
+
+def _tokens_first(x: Tensor) -> Tensor:
+    """View ``(1, heads, tokens, head_dim)`` as ``(tokens, heads, head_dim)``."""
+    return x.squeeze(0).transpose(0, 1)
+
+
+def _as_batch(x: Tensor) -> Tensor:
+    """Invert :func:`_tokens_first`."""
+    return x.transpose(0, 1).unsqueeze(0)
+
+
+# ---- cuDNN ---------------------------------------------------------------------------------------
+
+
+def _cudnn_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+    forward, _ = sdpa_operators("cudnn")
+    output, lse, *_ = forward(
+        *qkv, attn_bias=None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
+    )
+    return output, lse.squeeze(3)
+
+
+def _cudnn_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
+    _, backward = sdpa_operators("cudnn")
+    seed = query.new_empty((), dtype=torch.int64)  # Its value matters only with dropout.
+    # torch finds its cached plan by the strides of query, key and value, although the plan also
+    # fixes those of the output and of its gradient. These must therefore follow from the query's.
+    return backward(
+        grad_out=_dense_like(grad, query),
+        query=query,
+        key=key,
+        value=value,
+        out=_dense_like(output, query),
+        logsumexp=lse.unsqueeze(3),
+        philox_seed=seed,
+        philox_offset=seed,
+        attn_bias=None,
+        cum_seq_q=None,
+        cum_seq_k=None,
+        max_q=query.size(2),
+        max_k=key.size(2),
+        dropout_p=0.0,
+        is_causal=is_causal,
+        scale=scale,
+    )
+
+
+def _dense_like(x: Tensor, like: Tensor) -> Tensor:
+    """Return ``x`` without gaps in memory, and with its dimensions in the order of ``like``."""
+    outer_dims = sorted(range(3), key=like.stride, reverse=True)
+    memory_order = (*outer_dims, 3)
+    dense = x.permute(memory_order).contiguous()
+    return dense.movedim((0, 1, 2, 3), memory_order)  # This undoes the permutation.
+
+
+# ---- kernels that need one key head for each query head ------------------------------------------
+
+
+def _efficient_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+    forward, _ = sdpa_operators("efficient")
+    output, lse, *_ = forward(
+        *qkv, attn_bias=None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
+    )
+    num_queries = output.size(2)
+    return output, lse.narrow(dim=2, start=0, length=num_queries)
+
+
+def _efficient_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
+    _, backward = sdpa_operators("efficient")
+    if torch.version.hip is None:
+        missing = -lse.size(2) % _LSE_ALIGNMENT
+        lse = pad(lse, (0, missing), value=torch.inf)
+    seed = torch.zeros((), dtype=torch.int64, device="cpu")  # Its value matters only with dropout.
+    # The kernel assumes that the output is stored as (batch_size, seq_len, heads, head_dim).
+    output = output.transpose(1, 2).contiguous().transpose(1, 2)
+    *grads, _grad_bias = backward(
+        grad,
+        query,
+        key,
+        value,
+        attn_bias=None,
+        out=output,
+        logsumexp=lse,
+        philox_seed=seed,
+        philox_offset=seed,
+        dropout_p=0.0,
+        grad_input_mask=[True, True, True, False],
+        is_causal=is_causal,
+        scale=scale,
+    )
+    return grads
+
+
+def _unfused_forward(
+    query: Tensor, key: Tensor, value: Tensor, *, is_causal: bool, scale: float
+) -> Tensors:
+    outputs = []
+    lses = []
+    for _, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
+        outputs.append(scores.softmax(dim=3) @ value)
+        lses.append(scores.logsumexp(dim=3))
+    output = torch.cat(outputs, dim=2)
+    lse = torch.cat(lses, dim=2)
+    return output, lse
+
+
+def _unfused_backward(
+    grad: Tensor,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    output: Tensor,
+    lse: Tensor,
+    *,
+    is_causal: bool,
+    scale: float,
+) -> Tensors:
+    grad_query = torch.zeros_like(query)
+    grad_key = torch.zeros_like(key)
+    grad_value = torch.zeros_like(value)
+    # The backward of softmax subtracts the weighted mean of grad_weights over all keys, including
+    # those of other tiles. That mean equals grad @ output.
+    mean_grad_weight = (grad * output).sum(dim=3, keepdim=True)
+    for rows, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
+        rows_query = query[:, :, rows]
+        rows_grad = grad[:, :, rows]
+        rows_lse = lse[:, :, rows, None]
+        rows_mean = mean_grad_weight[:, :, rows]
+
+        weights = (scores - rows_lse).exp()
+        grad_weights = rows_grad @ value.mT
+        grad_scores = weights * (grad_weights - rows_mean) * scale
+        grad_query[:, :, rows] = grad_scores @ key
+        grad_key += grad_scores.mT @ rows_query
+        grad_value += weights.mT @ rows_grad
+    return grad_query, grad_key, grad_value
+
+
+def _chunked_scores(
+    query: Tensor, key: Tensor, *, is_causal: bool
+) -> Iterator[tuple[slice, Tensor]]:
+    """Yield chunks of query indices, each with its attention scores against all keys."""
+    for start in range(0, query.size(2), _QUERY_CHUNK):
+        rows = slice(start, start + _QUERY_CHUNK)
+        scores = query[:, :, rows] @ key.mT
+        if is_causal:
+            future = scores.new_ones(scores.shape[2:], dtype=torch.bool)
+            future = future.triu(diagonal=start + 1)  # Row i of the chunk is query start + i.
+            scores.masked_fill_(future, -torch.inf)
+        yield rows, scores
+
+
+def _repeating_heads(kernel: Kernel) -> Kernel:
+    """Give a kernel grouped heads, by copying each key and value head for its query heads."""
+
+    def forward(query: Tensor, key: Tensor, value: Tensor, **options: object) -> Tensors:
+        heads = query.size(1)
+        key = _repeat_heads(key, heads)
+        value = _repeat_heads(value, heads)
+        return kernel.forward(query, key, value, **options)
+
+    def backward(*tensors: Tensor, **options: object) -> Tensors:
+        grad, query, key, value, output, lse = tensors
+        heads = query.size(1)
+        key_heads = key.size(1)
+        # The copies are not named, so that they are freed before their gradients are summed.
+        grad_query, grad_key, grad_value = kernel.backward(
+            grad,
+            query,
+            _repeat_heads(key, heads),
+            _repeat_heads(value, heads),
+            output,
+            lse,
+            **options,
+        )
+        grad_key = _sum_repeated_heads(grad_key, key_heads)
+        grad_value = _sum_repeated_heads(grad_value, key_heads)
+        return grad_query, grad_key, grad_value
+
+    return kernel._replace(forward=forward, backward=backward)
+
+
+def _repeat_heads(x: Tensor, heads: int) -> Tensor:
+    """Repeat each head until there are ``heads``. For 4, the heads a, b become a, a, b, b."""
+    if x.size(1) == heads:
+        return x
+    copies = heads // x.size(1)
+    return x.repeat_interleave(copies, dim=1)
+
+
+def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
+    """Return the gradient of the ``heads`` original heads, summed in at least float32."""
+    if grad.size(1) == heads:
+        return grad
+    by_head = torch.unflatten(grad, dim=1, sizes=(heads, -1))
+    dtype = torch.promote_types(grad.dtype, torch.float32)
+    return by_head.sum(dim=2, dtype=dtype)
+
+
+_CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
+if torch.__version__ < "2.9":  # Given grouped heads, this kernel accesses memory out of bounds.
+    _CPU_FLASH = _repeating_heads(_CPU_FLASH)
+_FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
+_CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
+_EFFICIENT = _repeating_heads(
+    Kernel("memory-efficient attention", _efficient_forward, _efficient_backward)
+)
+_UNFUSED = _repeating_heads(
+    Kernel("unfused attention", _unfused_forward, _unfused_backward, upcast=True)
+)
+
+
+# ---- self-checks ---------------------------------------------------------------------------------
+
+# The numbers of queries and keys in each sequence of a test, with and without a causal mask. They
+# are no multiples of any block size.
+_TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
+_RESULT_NAMES = ("the output", "lse", "the query's gradient", "the key's", "the value's")
+
+
+class _Problem(NamedTuple):
+    """What a kernel is checked for. It is tested with other lengths and numbers of heads."""
+
+    device: torch.device
+    dtype: torch.dtype
+    head_dim: int
+    value_dim: int
+    is_grouped: bool
+
+
+class _KernelResults(NamedTuple):
+    """The results of a kernel and the right ones, in the order of ``_RESULT_NAMES``."""
+
+    actual: Tensors
+    expected: Tensors
+
+
+def _passes(
+    name: str,
+    compare: Callable[[_Problem, bool], _KernelResults],
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+) -> bool:
+    """Check a kernel for inputs like these. ``compare`` tests it with or without a causal mask."""
+    is_grouped = key.size(1) != query.size(1)
+    problem = _Problem(
+        device=query.device,
+        dtype=query.dtype,
+        head_dim=query.size(3),
+        value_dim=value.size(3),
+        is_grouped=is_grouped,
+    )
+
+    def compare_all() -> dict[str, tuple[Tensor, Tensor]]:
+        results = {}
+        for is_causal in _TEST_LENGTHS:
+            actual, expected = compare(problem, is_causal)
+            pairs = zip(actual, expected, strict=True)
+            for result, pair in zip(_RESULT_NAMES, pairs, strict=True):
+                results[f"{result} with is_causal={is_causal}"] = pair
+        return results
+
+    heads = "grouped heads" if is_grouped else "heads"
+    description = f"{name} for {heads} of size {problem.head_dim} and {problem.value_dim}"
+    return passes_self_check(description, query.device, query.dtype, compare_all)
+
+
+def _compare_dense(
+    kernel: Kernel,
+    problem: _Problem,
+    is_causal: bool,  # noqa: FBT001
+) -> _KernelResults:
+    queries, keys = _TEST_LENGTHS[is_causal][0]
+    inputs = _test_inputs(problem, batch_size=2, queries=queries, keys=keys)
+    tiles = [_as_tile(x, problem) for x in inputs]
+    actual = _run_test(kernel, tiles, is_causal=is_causal)
+    expected = _run_test(_UNFUSED, inputs, is_causal=is_causal)
+    return _KernelResults(actual, expected)
+
+
+def _compare_packed(
+    problem: _Problem,
+    is_causal: bool,  # noqa: FBT001
+) -> _KernelResults:
+    query_counts = []
+    key_counts = []
+    sequences = []
+    results = []
+    for queries, keys in _TEST_LENGTHS[is_causal]:
+        query_counts.append(queries)
+        key_counts.append(keys)
+        inputs = _test_inputs(problem, batch_size=1, queries=queries, keys=keys)
+        sequences.append(inputs)
+        results.append(_run_test(_UNFUSED, inputs, is_causal=is_causal))
+
+    lengths = PackedLengths.on_device(query_counts, key_counts, problem.device)
+    kernel = packed_kernel(lengths)
+    packed = [_as_tile(x, problem) for x in _concatenate(sequences)]
+    actual = _run_test(kernel, packed, is_causal=is_causal)
+    expected = _concatenate(results)
+    return _KernelResults(actual, expected)
+
+
+def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:
+    """Lay the corresponding tensors of several sequences end to end."""
+    return [torch.cat(tensors, dim=2) for tensors in zip(*sequences, strict=True)]
+
+
+def _test_inputs(problem: _Problem, batch_size: int, queries: int, keys: int) -> list[Tensor]:
+    """Return a gradient, query, key and value in float64, which the dtype represents exactly."""
+    heads = 4
+    key_heads = 2 if problem.is_grouped else heads
+    shapes = [
+        (batch_size, heads, queries, problem.value_dim),
+        (batch_size, heads, queries, problem.head_dim),
+        (batch_size, key_heads, keys, problem.head_dim),
+        (batch_size, key_heads, keys, problem.value_dim),
+    ]
+    generator = torch.Generator("cpu").manual_seed(0)
+    inputs = []
+    for shape in shapes:
+        x = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
+        rounded = x.to(problem.dtype)
+        inputs.append(rounded.double())
+    return inputs
+
+
+def _as_tile(x: Tensor, problem: _Problem) -> Tensor:
+    """Copy a test input to the device. Like a tile, it becomes a slice of a larger tensor."""
+    head_dim = x.size(3)
+    larger = pad(x, (head_dim, 0, 1, 1))  # This adds channels in front, and a token at each end.
+    larger = larger.to(problem.device, problem.dtype)
+    return larger[:, :, 1:-1, head_dim:]
+
+
+def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tensor]:
+    grad, query, key, value = inputs
+    scale = 1.5 / query.size(3) ** 0.5  # This differs from the default.
+    output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
+    # Other keys would have changed both results, and the backward must use them as they are given.
+    merged_output = output / 2
+    merged_lse = (lse + 1).contiguous()
+    grads = kernel.backward(
+        grad, query, key, value, merged_output, merged_lse, is_causal=is_causal, scale=scale
+    )
+    return [output, lse, *grads]

@@ -1,0 +1,314 @@
+"""Refuses the encoders for which a gradient cache would silently compute something else."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.nn.parallel import DistributedDataParallel
+
+from .._utils.call_site import CallSite, find_call_site
+from .._utils.reporting import RankAndSize, rank_error
+from .._utils.torch_internals import (
+    active_ddp,
+    batch_norm_rows,
+    disable_dispatch_modes,
+    is_reentrant_checkpoint_node,
+    is_replicated_in_place,
+    is_sharded_by_others,
+    set_global_pre_hook,
+    tensor_version,
+)
+from ..errors import ArgumentError, CollectivesError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from torch.autograd.graph import Node
+
+_BATCH_NORMS = (
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.LazyBatchNorm1d,
+    nn.LazyBatchNorm2d,
+    nn.LazyBatchNorm3d,
+    nn.SyncBatchNorm,
+)
+_EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
+_INSTANCE_NORMS = (
+    nn.InstanceNorm1d,
+    nn.InstanceNorm2d,
+    nn.InstanceNorm3d,
+    nn.LazyInstanceNorm1d,
+    nn.LazyInstanceNorm2d,
+    nn.LazyInstanceNorm3d,
+)
+
+# Comparing the outputs of the two passes synchronizes an accelerator. There, only the first calls
+# from each line are compared, and then those whose number is a power of two.
+_COMPARED_CALLS = 8
+_calls_by_site: Counter[CallSite] = Counter()
+# The relative difference of the two passes that rounding explains. The kernels of an accelerator
+# may add in another order each time, and in 16 bits.
+_TOLERANCE_ON_CPU = 1e-4
+_TOLERANCE_ON_ACCELERATOR = 5e-2
+_MASK_MAGNITUDE = 1e4  # Values such as -1e9 mask scores, and would hide the difference of the rest.
+_PASS_CHANGES_AS_ARGUMENTS = (
+    "the encoder runs again in the backward pass, so pass whatever changes before then as an"
+    " argument, such as a loop variable that a lambda reads, and select adapters inside the encoder"
+)
+
+
+def cache_error(problem: str, remedy: str = "") -> CollectivesError:
+    """Return the exception for a problem. It names the rank if there is a process group."""
+    if dist.is_initialized():
+        where = RankAndSize(rank=dist.get_rank(), size=dist.get_world_size())
+        return rank_error(where, "gradient_cache", problem, remedy)
+    message = f"gradient_cache: {problem}"
+    if remedy:
+        message = f"{message}; {remedy}"
+    return ArgumentError(message)
+
+
+class _BufferState(NamedTuple):
+    """A buffer of a layer, as it was at some time."""
+
+    layer: nn.Module
+    name: str
+    tensor: Tensor
+    version: int
+
+    @property
+    def was_modified(self) -> bool:
+        return _version(self.tensor) != self.version
+
+    @property
+    def was_reassigned(self) -> bool:
+        """Whether a similar tensor has taken its place. A table that has grown does not count."""
+        current = getattr(self.layer, self.name, None)
+        if current is self.tensor or not isinstance(current, Tensor):
+            return False
+        has_same_shape = current.shape == self.tensor.shape
+        has_same_dtype = current.dtype == self.tensor.dtype
+        return has_same_shape and has_same_dtype and current.device == self.tensor.device
+
+
+class EncoderWatch:
+    """Finds and checks the layers of an encoder during one call of ``gradient_cache``.
+
+    A function or a method does not list its layers, so a global hook finds them as they are called.
+    """
+
+    def __init__(self, encoder: object) -> None:
+        self._layers: set[nn.Module] = set()
+        self._buffers: list[_BufferState] = []
+        self._called_layers: set[nn.Module] = set()  # Only those with trainable parameters.
+        self._is_first_pass = True
+        call_site = find_call_site()
+        if torch.is_grad_enabled():
+            _calls_by_site[call_site] += 1
+        number = _calls_by_site[call_site]
+        self._may_synchronize = number <= _COMPARED_CALLS or number.bit_count() == 1
+        if isinstance(encoder, nn.Module):
+            self.add_module(encoder)
+        # A method such as `ddp.forward` bypasses the hook. It need not use all of its submodules.
+        owner = getattr(encoder, "__self__", None)
+        if isinstance(owner, nn.Module):
+            _check_layer(owner)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Check each module before this thread calls it, and the buffers after the block."""
+        with reporting_modules_to(self):
+            yield
+        for state in self._buffers:
+            if state.was_modified or state.was_reassigned:
+                raise cache_error(
+                    f"{type(state.layer).__name__} updates its buffer {state.name!r} when it runs,"
+                    " which would happen twice for each chunk",
+                    "call eval() on this layer, or apply it to the result of gradient_cache",
+                )
+
+    def check_graph(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
+        """Raise for the functions that no hook of a module sees, but the graph of a chunk shows."""
+        is_under_ddp = active_ddp() is not None
+        sample_count = len(inputs[0])
+        visited: set[Node | None] = {tensor.grad_fn for tensor in inputs}
+        pending = [tensor.grad_fn for tensor in outputs]
+        while pending:
+            node = pending.pop()
+            if node is None or node in visited:
+                continue
+            # Instance norm and weight standardization call batch norm on a batch of one.
+            rows = batch_norm_rows(node)
+            if rows > 1 and sample_count > 0 and rows % sample_count == 0:
+                raise cache_error(
+                    "the encoder calls batch_norm with training=True, which would normalize each"
+                    " chunk by its own statistics",
+                    "use running statistics, or apply it to the result of gradient_cache",
+                )
+            if is_under_ddp and is_reentrant_checkpoint_node(node):
+                raise cache_error(
+                    "the encoder uses a reentrant checkpoint, so DDP would reduce the gradients"
+                    " after the first chunk",
+                    "pass use_reentrant=False to checkpoint, or in transformers'"
+                    " gradient_checkpointing_kwargs",
+                )
+            visited.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+
+    def end_first_pass(self) -> None:
+        """Refuse new trainable layers from now on."""
+        self._is_first_pass = False
+
+    def outputs_to_compare(self, outputs: Sequence[Tensor]) -> dict[int, Tensor]:
+        """Return, by their index, the results of a chunk's first pass that must be kept."""
+        kept = {}
+        for index, output in enumerate(outputs):
+            if output.requires_grad and (output.is_cpu or self._may_synchronize):
+                kept[index] = output.detach()
+        return kept
+
+    def check_outputs(self, first: Mapping[int, Tensor], second: Sequence[Tensor]) -> None:
+        """Raise if a chunk's second pass has other results, and would give wrong gradients."""
+        for index, actual in enumerate(second):
+            if index not in first:
+                continue
+            tolerance = _TOLERANCE_ON_CPU if actual.is_cpu else _TOLERANCE_ON_ACCELERATOR
+            difference = _relative_difference(actual, first[index])
+            if difference > tolerance:
+                raise cache_error(
+                    f"the encoder's output has changed by a relative {difference:.2g} since the"
+                    " forward pass",
+                    f"{_PASS_CHANGES_AS_ARGUMENTS}. Draw random numbers from the global generators",
+                )
+
+    def note_call(self, module: nn.Module) -> None:
+        """Check a module that is about to run."""
+        if module in self._called_layers:
+            return
+        if self._is_first_pass:
+            self.add_module(module)
+        is_trained = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
+        if not is_trained:  # The encoder may create such a layer anew in each call.
+            return
+        if not self._is_first_pass:
+            kind = type(module).__name__
+            problem = f"the encoder calls a {kind} that it did not call in the forward pass"
+            remedy = f"{_PASS_CHANGES_AS_ARGUMENTS}. Construct trainable layers outside of it"
+            raise cache_error(problem, remedy)
+        self._called_layers.add(module)
+
+    def add_module(self, module: nn.Module) -> None:
+        """Check a module with all of its layers, because compiled layers may not call the hook."""
+        if module in self._layers:
+            return
+        for layer in module.modules():
+            _check_layer(layer)
+            self._layers.add(layer)
+            for name, buffer in layer.named_buffers(recurse=False):
+                self._buffers.append(_BufferState(layer, name, buffer, _version(buffer)))
+
+
+# The hook is installed while this list has an entry, which is a thread's identifier and its watch.
+_active_watches: list[tuple[int, EncoderWatch]] = []
+_active_watches_lock = threading.Lock()
+_HOOK_KEY = -1
+
+
+@contextmanager
+def reporting_modules_to(watch: EncoderWatch) -> Iterator[None]:
+    """Pass each module that this thread calls to a watch."""
+    entry = (threading.get_ident(), watch)
+    with _active_watches_lock:
+        _active_watches.append(entry)
+        set_global_pre_hook(_HOOK_KEY, _before_forward)
+    try:
+        yield
+    finally:
+        with _active_watches_lock:
+            _active_watches.remove(entry)
+            if not _active_watches:
+                set_global_pre_hook(_HOOK_KEY, None)
+
+
+def _before_forward(module: nn.Module, _args: object) -> None:
+    if torch.compiler.is_dynamo_compiling():
+        _check_layer(module)  # Anything more would break the graph.
+        return
+    for thread, watch in tuple(_active_watches):
+        if thread == threading.get_ident():
+            watch.note_call(module)
+
+
+def _check_layer(layer: nn.Module) -> None:
+    """Raise if a layer cannot run once per chunk and then again."""
+    kind = type(layer).__name__
+    if isinstance(layer, _BATCH_NORMS) and (layer.training or layer.running_mean is None):
+        remedy = (
+            "replace it with GroupNorm or LayerNorm, or apply it to the result of gradient_cache"
+        )
+        if layer.running_mean is not None:
+            remedy = f"call eval() on it so that it uses running statistics, {remedy}"
+        raise cache_error(f"{kind} would normalize each chunk by its own statistics", remedy)
+    if isinstance(layer, _EMBEDDINGS):
+        if layer.scale_grad_by_freq and layer.weight.requires_grad:
+            problem = f"{kind} would scale its gradient by the frequencies in each chunk"
+            raise cache_error(problem, "construct it with scale_grad_by_freq=False")
+        if layer.max_norm is not None:
+            problem = f"{kind} modifies its weight when it runs, because it has a max_norm"
+            raise cache_error(problem, "renormalize the weight after the optimizer's step instead")
+    if isinstance(layer, _INSTANCE_NORMS) and layer.training and layer.track_running_stats:
+        raise cache_error(
+            f"{kind} would update its running statistics twice for each chunk",
+            "call eval() on it, or construct it with track_running_stats=False",
+        )
+    if isinstance(layer, LazyModuleMixin) and layer.has_uninitialized_params():
+        raise cache_error(
+            f"{kind} would initialize itself in the first pass, so the second would differ",
+            "call the encoder once without gradient_cache",
+        )
+    if isinstance(layer, DistributedDataParallel) or is_replicated_in_place(layer):
+        raise cache_error(
+            f"the encoder calls {kind}, which would communicate for each chunk",
+            "pass a DistributedDataParallel or Fabric module itself as the encoder, or call"
+            " gradient_cache inside the forward method of the module that it wraps",
+        )
+    if is_sharded_by_others(layer):
+        raise cache_error(
+            f"FSDP or DeepSpeed shards {kind}, so ranks with unequal numbers of chunks would hang",
+            "use DDP for the encoder",
+        )
+
+
+@torch.no_grad()
+def _relative_difference(actual: Tensor, expected: Tensor) -> float:
+    """Return the relative distance of two tensors, apart from the masked values that both have."""
+    if actual.shape != expected.shape:
+        return torch.inf
+    dtype = torch.complex64 if expected.is_complex() else torch.float32
+    # A selective checkpoint around the call has not seen these operators in the first pass.
+    with disable_dispatch_modes():
+        actual = actual.to(dtype)
+        expected = expected.to(dtype)
+        is_same = torch.isclose(actual, expected, rtol=0, atol=0, equal_nan=True)
+        is_ordinary = expected.abs() < _MASK_MAGNITUDE
+        distance = torch.where(is_same, 0, actual - expected).norm()
+        size = torch.where(is_same & ~is_ordinary, 0, expected).norm()
+        if distance == 0:
+            return 0.0
+        return float((distance / size).nan_to_num(nan=torch.inf))
+
+
+def _version(tensor: Tensor) -> int:
+    """Return the number of in-place changes, which torch does not count for inference tensors."""
+    if tensor.is_inference():
+        return 0
+    return tensor_version(tensor)

@@ -1,0 +1,156 @@
+"""Tests for the user's environment: old versions, and projects with their own ``adapters``."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from collectives.errors import ContextError
+from tests.support.docs import ROOT
+
+
+def run_project(directory: Path, files: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    """Write the files of a project, and run its ``main.py``."""
+    for name, source in files.items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(source)
+    return subprocess.run(
+        [sys.executable, "main.py"],
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+
+
+# ---- versions ------------------------------------------------------------------------------------
+
+
+def test_an_old_torch_is_refused_before_anything_is_imported_from_it(tmp_path: Path) -> None:
+    files = {"torch.py": "__version__ = '2.7.1+cu126'", "main.py": "import collectives"}
+    error = run_project(tmp_path, files).stderr.splitlines()[-1]
+    assert error.startswith("ImportError")
+    assert "torch 2.8 or newer, but found 2.7.1+cu126" in error
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "options", "adapter"),
+    [
+        ("lightning.pytorch", "LightningModule", {}, LightningAdapter),
+        ("pytorch_lightning", "LightningModule", {}, LightningAdapter),
+        ("lightning.pytorch", "Trainer", {"accelerator": "cpu", "logger": False}, LightningAdapter),
+        ("lightning.fabric", "Fabric", {"accelerator": "cpu"}, FabricAdapter),
+        ("lightning_fabric", "Fabric", {"accelerator": "cpu"}, FabricAdapter),
+    ],
+)
+def test_an_old_lightning_is_refused(
+    module: str,
+    name: str,
+    options: dict[str, object],
+    adapter: type,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    subclass = type("Subclass", (getattr(importlib.import_module(module), name),), {})
+    owner = subclass(**options)
+    package = module.partition(".")[0]
+
+    unused = "pytorch_lightning" if package == "lightning" else "lightning"
+    monkeypatch.setattr(f"{unused}.__version__", "1.9.5")
+    for version in ("2.1.0rc1", "2.1.0", "2.10.0", "10.0.0"):
+        monkeypatch.setattr(f"{package}.__version__", version)
+        adapter(owner)
+
+    monkeypatch.setattr(f"{package}.__version__", "2.0.9.post0")
+    with pytest.raises(ContextError, match=rf"{package} 2\.1 or newer, got 2\.0\.9"):
+        adapter(owner)
+
+
+# ---- the second import path ----------------------------------------------------------------------
+
+NEVER_RUN = "raise RuntimeError('the module of the project was run')"
+
+IMPORT_ALL = """
+from collectives.adapters import FabricAdapter, LightningAdapter, RawDDPAdapter
+"""
+
+SPAWN = """
+import pickle
+from pathlib import Path
+
+import lightning as L
+import torch
+
+from collectives import Exchange, Ring, functional
+from collectives.adapters.lightning import LightningAdapter
+
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+
+    def training_step(self, batch):
+        x = self.weight * (self.global_rank + 1)
+        return self.exchange.shift(x) + functional.shift(x)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1)
+
+
+if __name__ == "__main__":
+    module = L.LightningModule()
+    module.adapter = LightningAdapter(module)
+    Path("module.pickle").write_bytes(pickle.dumps(module))
+    model = Model()
+    trainer = L.Trainer(
+        accelerator="cpu", devices=2, strategy="ddp_spawn", max_steps=1, barebones=True
+    )
+    trainer.fit(model, torch.utils.data.DataLoader(torch.zeros(2)))
+    print(model.weight.item())
+"""
+
+
+@pytest.mark.parametrize("name", ["fabric", "lightning", "raw_ddp"])
+def test_both_import_paths_lead_to_the_same_class(name: str) -> None:
+    first = importlib.import_module(f"adapters.{name}")
+    second = importlib.import_module(f"collectives.adapters.{name}")
+    assert second.__all__ == first.__all__
+    for member in first.__all__:
+        assert getattr(second, member) is getattr(first, member)
+
+
+@pytest.mark.parametrize("own", ["adapters.py", "adapters/__init__.py", "adapters/lightning.py"])
+@pytest.mark.slow_except("adapters.py")
+def test_a_project_may_have_its_own_adapters(own: str, tmp_path: Path) -> None:
+    result = run_project(tmp_path, {own: NEVER_RUN, "main.py": IMPORT_ALL})
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.slow
+def test_a_directory_that_hides_nothing_leaves_one_copy_of_the_classes(tmp_path: Path) -> None:
+    main = IMPORT_ALL + "import adapters.fabric\n"
+    main += "assert adapters.fabric.FabricAdapter is FabricAdapter"
+    result = run_project(tmp_path, {"adapters/lora.py": NEVER_RUN, "main.py": main})
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.slow
+def test_a_project_with_its_own_adapters_trains_in_spawned_ranks(tmp_path: Path) -> None:
+    result = run_project(tmp_path, {"adapters/__init__.py": NEVER_RUN, "main.py": SPAWN})
+    assert result.returncode == 0, result.stderr
+    # The gradients are 2 on rank 0 and 4 on rank 1, and DDP takes their mean.
+    assert float(result.stdout.splitlines()[-1]) == 1 - 3
+    # Nothing hides the top-level package in this process.
+    module = pickle.loads((tmp_path / "module.pickle").read_bytes())
+    assert type(module.adapter) is LightningAdapter

@@ -1,0 +1,197 @@
+"""Tests for the public names and their types."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import pickle
+import subprocess
+import sys
+import textwrap
+from types import ModuleType
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from tests.support.docs import ROOT
+from tests.support.reference import documented_objects
+
+PUBLIC_NAMES = {
+    "adapters.fabric": "FabricAdapter",
+    "collectives.parallel.hf_trainer": "HFTrainerAdapter",
+    "adapters.lightning": "LightningAdapter",
+    "adapters.raw_ddp": "RawDDPAdapter",
+    "collectives": """
+        Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule even_steps
+        Tracker
+        distributed_sampler gather_samples independent_replicas rank_local read_checkpoint
+    """,
+    "collectives.compat": """
+        neighbour_exchange neighbour_exchange_bidir
+        neighbour_exchange_bidir_with_grad neighbour_exchange_with_grad
+    """,
+    "collectives.errors": """
+        ArgumentError CheckpointError CollectivesError ContextError ExchangeClosed ExchangeError
+        ExchangeMismatch ExchangeTimeout GatherWarning KernelWarning MalformedRecord PeerLost
+        PendingDropped
+        TopologyError
+    """,
+    "collectives.functional": """
+        all_gather all_reduce all_to_all broadcast exchange gather halo_exchange halo_reduce permute
+        reduce_scatter scatter shift split sum_gradient
+    """,
+    "collectives.nn": """
+        ClipLoss SigLipLoss gradient_cache local_shard ring_attention scan_states zigzag
+    """,
+    "collectives.parallel": """
+        ShardedTensor context_parallel domain_parallel from_local full_tensor
+        local_map metric_sync_fn remove_parallelism set_gather_debug_mode shard to_local
+    """,
+    "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",
+    "collectives.topology": "Cartesian Graph Mesh Ring Schedule Shift Topology",
+}
+
+EXCHANGE_MEMBERS = """
+    abort all_gather all_reduce all_to_all broadcast close consensus_distance device endpoint
+    exchange from_device_mesh gather gossip_ grad halo_exchange halo_reduce join mark_step
+    neighbor_allgather neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
+    scatter shift size start_exchange start_shift stats topology
+"""
+
+
+def public_names(module: ModuleType) -> set[str]:
+    """Return the names that a package exports, or that a plain module defines or lists."""
+    members = {name: value for name, value in vars(module).items() if not name.startswith("_")}
+    if hasattr(module, "__path__"):
+        return {name for name, value in members.items() if not isinstance(value, ModuleType)}
+    listed = getattr(module, "__all__", ())
+    return {
+        name
+        for name, value in members.items()
+        if name in listed or getattr(value, "__module__", None) == module.__name__
+    }
+
+
+@pytest.mark.parametrize("module", PUBLIC_NAMES)
+def test_public_names(module: str) -> None:
+    assert public_names(importlib.import_module(module)) == set(PUBLIC_NAMES[module].split())
+
+
+@pytest.mark.parametrize("module_name", PUBLIC_NAMES)
+def test_every_public_name_has_one_entry_in_the_reference(module_name: str) -> None:
+    module = importlib.import_module(module_name)
+    documented = documented_objects()
+    for name in PUBLIC_NAMES[module_name].split():
+        assert documented.count(getattr(module, name)) == 1, name
+
+
+def test_public_members_of_exchange() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    exchange.shift(torch.ones(1))
+    names = [name for name in dir(exchange) if not name.startswith("_")]
+    members = {name for name in names if hasattr(exchange, name)}
+    assert members == set(EXCHANGE_MEMBERS.split())
+
+
+def run_script(script: str) -> str:
+    """Return the last line that a new interpreter prints, which starts without our imports."""
+    command = [sys.executable, "-c", textwrap.dedent(script)]
+    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
+    return output.splitlines()[-1]
+
+
+def test_eager_exchanges_do_not_import_dynamo() -> None:
+    script = """
+        import sys, torch
+        import adapters.fabric, adapters.lightning, adapters.raw_ddp, collectives.nn
+        from collectives import Exchange, Ring
+        from collectives.testing import simulate
+
+        def program(adapter):
+            exchange = Exchange(Ring, adapter)
+            x = torch.ones(2, requires_grad=True)
+            shifted = exchange.start_shift(x).wait()
+            exchange.join(exchange.all_gather(shifted).sum()).backward()
+
+        simulate(2, program)
+        print(sorted({"torch._dynamo", "sympy"} & set(sys.modules)))
+    """
+    assert run_script(script) == "[]"
+
+
+@pytest.mark.slow
+def test_importing_dynamo_later_does_not_keep_the_default_group_alive() -> None:
+    script = """
+        import gc, weakref, torch, torch.distributed as dist
+        import collectives
+
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        group = weakref.ref(dist.group.WORLD)
+        torch.optim.SGD([torch.ones(1)])  # This imports Dynamo.
+        dist.destroy_process_group()
+        gc.collect()
+        print(group())
+    """
+    assert run_script(script) == "None"
+
+
+@pytest.mark.slow
+def test_importing_the_library_late_does_not_keep_the_default_group_alive() -> None:
+    script = """
+        import gc, weakref, torch.distributed as dist
+
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        group = weakref.ref(dist.group.WORLD)
+        import collectives
+        dist.destroy_process_group()
+        gc.collect()
+        print(group())
+    """
+    assert run_script(script) == "None"
+
+
+def test_stats_binds_in_compiled_code() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    add_count = torch.compile(lambda x: x + exchange.stats()["exchanges"], backend="eager")
+    assert add_count(torch.ones(1)).item() == 1
+
+
+def test_subclass_keeps_its_attributes_and_its_close() -> None:
+    class Logged(Exchange):
+        settings = "open"
+
+        def close(self) -> None:
+            self.settings = "closed"
+            super().close()
+
+    with Logged(Ring, RawDDPAdapter(device="cpu")) as exchange:
+        pass
+    assert copy.deepcopy(exchange).settings == "closed"
+
+
+def test_shallow_copy_of_an_exchange_is_independent() -> None:
+    original = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    copy.copy(original).close()
+    assert original.shift(torch.ones(1)).item() == 1
+
+
+@pytest.mark.timeout(900)  # Without a cache, mypy first analyzes torch and Lightning.
+@pytest.mark.slow
+def test_mypy_accepts_valid_calls_and_rejects_invalid_ones() -> None:
+    # Running in the root directory shares the settings and the cache of `make lint`.
+    command = [sys.executable, "-m", "mypy", "tests/support/typed_calls.py"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_subscripted_exchange_can_be_copied_and_compiled() -> None:
+    original = Exchange[Ring](Ring, RawDDPAdapter(device="cpu"))
+
+    @torch.compile(backend="eager", fullgraph=True)
+    def shift(exchange: Exchange[Ring], x: torch.Tensor) -> torch.Tensor:
+        return exchange.shift(x) + exchange.topology.size
+
+    for exchange in (original, copy.deepcopy(original), pickle.loads(pickle.dumps(original))):
+        assert shift(exchange, torch.ones(1)).item() == 2

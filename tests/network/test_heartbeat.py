@@ -1,0 +1,331 @@
+"""Drives the real heartbeats of several ranks over a simulated network, on a simulated clock."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import defaultdict
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
+
+from collectives._network import heartbeat
+from collectives._network.heartbeat import Heartbeat, Straggler
+from collectives._network.progress import Cause, Progress, Status, Wait
+from collectives._network.transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
+from collectives._network.watchdog import Watchdog
+from collectives._protocol.description import Description, Label, Moment
+from collectives._protocol.records import encode
+from tests.support.descriptions import long_label
+
+TICK = 0.05
+
+
+@pytest.fixture(autouse=True)
+def ask_after_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "silent_seconds", lambda: 1.0)
+
+
+class FakeLinks:
+    """The links of one rank of a :class:`Job`."""
+
+    def __init__(self, job: Job, rank: int) -> None:
+        self._job = job
+        self._rank = rank
+        self.lock = threading.RLock()
+        self.notices: dict[int, bytes] = {}
+
+    def send_heartbeat(self, peer: int, data: bytes) -> bool:
+        assert len(data) <= MAX_HEARTBEAT_BYTES
+        job = self._job
+        job.messages += 1
+        if {self._rank, peer} not in job.broken:
+            job.in_flight[peer].append((job.now + job.delay, self._rank, data))
+        return True
+
+    def receive_heartbeats(self) -> list[tuple[int, bytes]]:
+        job = self._job
+        messages = job.in_flight[self._rank]
+        job.in_flight[self._rank] = [message for message in messages if message[0] > job.now]
+        return [(sender, data) for due, sender, data in messages if due <= job.now]
+
+    def send_notices(self, data: bytes) -> None:
+        assert len(data) <= MAX_NOTICE_BYTES
+        for rank, links in enumerate(self._job.links):
+            if rank != self._rank:
+                links.notices.setdefault(self._rank, data)
+
+    def confirm_notices(self) -> dict[int, bytes]:
+        return self.notices
+
+
+class Job:
+    """Ranks whose heartbeats and watchdogs take turns."""
+
+    def __init__(self, size: int, round_trip: float = 0.0) -> None:
+        self.now = 1000.0
+        self.delay = round_trip / 2
+        self.messages = 0
+        self.is_one_host = False
+        self.in_flight: defaultdict[int, list[tuple[float, int, bytes]]] = defaultdict(list)
+        self.broken: list[set[int]] = []
+        self.lost: set[int] = set()
+        self.causes: dict[int, Cause] = {}
+        self.store = HashStore()
+        self.progress = [Progress(has_streams=True) for _ in range(size)]
+        self.links = [FakeLinks(self, rank) for rank in range(size)]
+        self.watchdogs = []
+        self.heartbeats = []
+        for rank, progress in enumerate(self.progress):
+            fail = partial(self.causes.__setitem__, rank)
+            watchdog = Watchdog(rank, size, progress, self.store, fail)
+            host: Any = SimpleNamespace(
+                rank=rank, links=self.links[rank], is_on_this_host=lambda _: self.is_one_host
+            )
+            self.watchdogs.append(watchdog)
+            self.heartbeats.append(Heartbeat(host, progress, watchdog, fail))
+            progress.latest = Label(1, Description("shift"), "train.py:1", {})
+
+    def block(self, rank: int, peer: int, **fields: Any) -> None:
+        """Let ``rank`` wait for the envelope of ``peer``, which has got that of ``rank``."""
+        label = Label(2, Description("shift"), "train.py:2", {peer: 1})
+        progress = self.progress[rank]
+        progress.last_sent[peer] = 1
+        progress.latest = label
+        progress.wait = Wait(label, self.now, peer, 1, **{"timeout": 1800, **fields})
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / TICK)):
+            self.now += TICK
+            for rank in range(len(self.progress)):
+                if rank not in self.lost:
+                    self.heartbeats[rank].poll(self.now)
+                    self.watchdogs[rank].poll(self.now)
+
+    def straggler(self, rank: int) -> Straggler:
+        wait = self.progress[rank].wait
+        assert wait is not None
+        straggler = self.heartbeats[rank]._find_straggler(wait, self.now)
+        assert straggler is not None
+        return straggler
+
+
+def chain(size: int, round_trip: float = 0.0) -> Job:
+    """Return a job in which each rank waits for the next one, and the last for none."""
+    job = Job(size, round_trip)
+    for rank in range(size - 1):
+        job.block(rank, rank + 1)
+    return job
+
+
+@pytest.mark.parametrize("round_trip", [0, 0.3, 3])
+def test_lost_rank_is_named_along_the_whole_chain(round_trip: float) -> None:
+    job = chain(6, round_trip)
+    job.lost.add(5)
+    job.run(6 + 10 * round_trip)
+    for rank in range(5):
+        assert job.straggler(rank).text.startswith("rank 4 cannot reach rank 5, which has not")
+    assert job.causes == {}
+
+
+@pytest.mark.parametrize("round_trip", [0, 0.3, 3])
+def test_rank_that_computes_is_never_called_unreachable(round_trip: float) -> None:
+    """The first answers on a very slow network are overdue, until their round trip is known."""
+    job = chain(4, round_trip)
+    job.run(3 + 8 * round_trip)
+    for _ in range(200):
+        job.run(0.25)
+        assert job.straggler(0)[:2] == ("elsewhere", 3)
+
+
+def test_rank_that_holds_the_gil_for_a_moment_of_a_long_wait_is_not_called_unreachable() -> None:
+    job = chain(2)
+    job.run(100)
+    job.lost.add(1)
+    job.run(8)
+    assert job.straggler(0).state == "elsewhere"
+    job.run(8)
+    assert job.straggler(0).state == "unreachable"
+
+
+def test_rank_that_answers_again_is_no_longer_blamed() -> None:
+    job = chain(3)
+    job.lost.add(2)
+    job.run(4)
+    assert job.straggler(0).state == "unreachable"
+    job.lost.clear()
+    job.run(2)
+    assert job.straggler(0)[:2] == ("elsewhere", 2)
+
+
+def test_broken_link_is_told_from_a_lost_host() -> None:
+    job = Job(2)
+    job.broken.append({0, 1})
+    for rank in range(2):
+        job.block(rank, 1 - rank)
+    job.run(5)
+    assert "the network between them is broken" in job.straggler(0).text
+    assert job.causes == {}  # Both have sent their envelopes, so this is no cycle.
+
+
+def test_rank_that_connects_to_a_late_peer_is_not_called_unreachable() -> None:
+    """gloo sends no heartbeat while it connects."""
+    job = Job(3)
+    job.block(0, 1)
+    job.block(1, 2, is_connecting=True)
+    job.broken.append({0, 1})
+    job.run(5)
+    assert job.straggler(0)[:2] == ("elsewhere", 2)
+    assert job.straggler(1)[:2] == ("elsewhere", 2)
+
+
+def test_blocked_signal_handler_is_named_before_the_usual_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    job = chain(3)
+    job.progress[2].signal = ("SIGTERM", 0)
+    with caplog.at_level(logging.WARNING, "collectives"):
+        job.run(2)
+    assert len(caplog.messages) == 2
+    assert all("rank 2 has received SIGTERM" in message for message in caplog.messages)
+
+
+def test_handler_that_has_returned_does_not_shift_the_blame() -> None:
+    job = chain(3)
+    job.progress[1].signal = ("SIGUSR1", 0)
+    job.run(5)
+    assert job.straggler(0)[:2] == ("elsewhere", 2)
+
+
+def test_handler_that_blocks_inside_a_wait_that_is_over_is_named() -> None:
+    job = chain(2)
+    job.progress[0].signal = ("SIGTERM", 0)
+    job.run(3)
+    job.block(1, 0)
+    job.run(3)
+    assert job.straggler(1)[:2] == ("signaled", 0)
+
+
+def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
+    job = chain(2)
+    job.lost.add(1)
+    job.run(8)
+    job.progress[0].wait = None
+    job.lost.clear()
+    job.run(1)
+    job.block(0, 1)
+    job.lost.add(1)
+    job.run(3)
+    assert job.straggler(0).state == "unreachable"
+
+
+@pytest.mark.parametrize("is_one_host", [False, True])
+def test_silence_never_ends_a_wait(is_one_host: bool) -> None:
+    job = Job(2)
+    job.is_one_host = is_one_host
+    job.block(0, 1, timeout=1800)
+    job.lost.add(1)
+    job.run(400)
+    assert job.causes == {}
+    assert job.straggler(0).is_lost != is_one_host
+
+
+def test_rank_that_is_slow_again_and_again_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    job = Job(2)
+    for _ in range(4):
+        job.block(1, 0)
+        job.run(15)
+        job.progress[1].wait = None
+        job.run(1)
+    (message,) = caplog.messages
+    assert message.startswith("rank 0 ")
+    job.block(1, 0)
+    job.run(105)  # This is no longer the usual delay.
+    assert len(caplog.messages) == 2
+
+
+def test_nothing_is_sent_while_exchanges_complete() -> None:
+    job = Job(2)
+    for _ in range(20):
+        job.block(0, 1)
+        job.run(0.9)
+    assert job.messages == 0
+
+
+def test_traffic_per_rank_does_not_depend_on_the_world_size() -> None:
+    per_rank = {}
+    for size in (8, 64):
+        job = chain(size)
+        job.run(5)
+        per_rank[size] = job.messages / (size - 1)
+    assert per_rank[64] == per_rank[8] < 40
+
+
+def test_notice_fails_only_a_rank_that_has_stalled() -> None:
+    """An exchange that is about to complete may be the last one that its rank needs."""
+    job = Job(4)
+    cause = Cause("PeerLost", 3, "rank 3 raised ValueError")
+    job.heartbeats[3].notify(cause)
+    job.block(0, 1)
+    job.run(0.9)
+    assert job.causes == {}
+    job.run(0.3)
+    assert job.causes == {0: cause}
+
+
+def test_long_texts_are_cut_to_fit() -> None:
+    job = chain(2)
+    text = '键"\n' * 10_000
+    job.progress[1].latest = long_label(text)
+    job.run(2)
+    assert job.straggler(0).state == "elsewhere"
+    job.heartbeats[1].notify(Cause("ExchangeMismatch", 1, text, (2**31, 2**31)))
+    received = job.heartbeats[0].received_cause()
+    assert received is not None
+    assert text.startswith(received.text.removesuffix("..."))
+
+
+# ---- untrusted bytes -----------------------------------------------------------------------------
+
+CAUSE = Cause("PeerLost", 1, "rank 1 raised ValueError", (1, 2))
+STATUS = Status("exchange #2", Description("shift"), Moment((1,)), 0, 1, blocks="0 1 1 False")
+WATCHDOG_KEYS = {
+    "status/1": STATUS,
+    "left/0": 1,
+    "cycle/0": 1,
+    "stream/0": [(1, 1)],
+    "stream/1": [(2, 1)],
+    "cause": CAUSE,
+}
+
+
+def stall_with(key: str, value: bytes) -> Job:
+    """Let rank 0 read every key of the watchdog, one of which has this value."""
+    job = Job(3)
+    job.lost.update([1, 2])
+    job.progress[0].closed.append({})
+    for other, record in WATCHDOG_KEYS.items():
+        if other != "cause":
+            job.store.set(other, encode(record).decode())
+    job.store.set(key, value)  # type: ignore[arg-type]  # It also takes bytes.
+    job.run(0.3)
+    job.watchdogs[0].note_question()
+    job.run(1.2)
+    job.block(0, 1)
+    job.run(1.2)
+    return job
+
+
+@pytest.mark.parametrize("key", WATCHDOG_KEYS)
+def test_garbage_under_a_key_of_the_watchdog_is_reported_once_and_fails_nothing(
+    key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for garbage in (b"x", b"\xff", b"null"):
+        caplog.clear()
+        job = stall_with(key, garbage)
+        assert job.causes == {}
+        (message,) = caplog.messages
+        assert f"the value of {key!r} in the store (rank 0 of 3) is malformed" in message

@@ -1,0 +1,230 @@
+"""Tests for the same-host path. Most ranks here are threads, which behave the same."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import signal
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+import pytest
+import torch
+from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
+    FileStore,
+    HashStore,
+)
+
+from collectives._network.transports import same_host
+from collectives._network.transports.same_host import SameHost, connect, host_identity
+from collectives._protocol.transport import (
+    ConnectionLostError,
+    Message,
+    TransportTimeoutError,
+    Work,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+pytestmark = [
+    pytest.mark.skipif(not host_identity(), reason="needs Linux"),
+    pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
+]
+LARGE = 1 << 20
+
+
+def run(size: int, program: Callable[[int, SameHost], None]) -> None:
+    """Call ``program(rank, connections)`` on every rank."""
+    store = HashStore()
+
+    def rank(number: int) -> None:
+        host = connect(store, number, range(size), 20)
+        assert host is not None
+        program(number, host)
+
+    with ThreadPoolExecutor(size) as pool:
+        list(pool.map(rank, range(size)))
+
+
+def data(size: int, value: int = 7) -> torch.Tensor:
+    return torch.full((size,), value, dtype=torch.uint8)
+
+
+def send(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+    return host.post([Message(tensor, peer, receive=False)])[0]
+
+
+def receive(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+    return host.post([Message(tensor, peer, receive=True)])[0]
+
+
+def wait(works: list[Work], seconds: float = 20) -> None:
+    for work in works:
+        work.wait(time.monotonic() + seconds)
+
+
+@pytest.mark.parametrize("size", [2, 3, 5])
+def test_messages_match_by_order_and_complete_in_any_order(size: int) -> None:
+    lengths = [0, 1, 5000, LARGE, 99, 99, 70 << 20 if size == 2 else LARGE]
+
+    def program(rank: int, host: SameHost) -> None:
+        pairs = [(peer, index) for index in range(len(lengths)) for peer in host.connections]
+        received = {pair: data(lengths[pair[1]], 0) for pair in pairs}
+        works = []
+        for peer, index in pairs:
+            works += receive(host, peer, received[peer, index])
+        for peer, index in pairs:
+            works += send(host, peer, data(lengths[index], 10 * rank + index))
+        random.Random(rank).shuffle(works)
+        wait(works)
+        assert len(host.connections) == size - 1
+        for (peer, index), tensor in received.items():
+            assert bool((tensor == 10 * peer + index).all())
+
+    run(size, program)
+
+
+def test_frames_that_do_not_fit_into_the_socket_are_sent_later() -> None:
+    ahead, count = threading.Event(), 5000
+
+    def program(rank: int, host: SameHost) -> None:
+        if rank == 0:
+            works = [work for i in range(count) for work in send(host, 1, data(1, i % 251))]
+            host.send_envelope(1, [b"last"])
+            assert host.connections[1].backlog
+            ahead.set()
+            assert host.receive_envelope(1, time.monotonic() + 20) == b"reply"
+            wait(works)
+        else:
+            assert ahead.wait(20)
+            host.send_envelope(0, [b"reply"])
+            assert host.receive_envelope(0, time.monotonic() + 20) == b"last"
+            for i in range(count):
+                arrived = data(1, 0)
+                wait(receive(host, 0, arrived))
+                assert arrived == i % 251
+
+    run(2, program)
+
+
+def test_size_mismatch_raises() -> None:
+    def program(rank: int, host: SameHost) -> None:
+        if rank == 0:
+            send(host, 1, data(4))
+        else:
+            with pytest.raises(RuntimeError, match="expected 8 bytes from rank 0, got 4"):
+                wait(receive(host, 0, data(8)))
+
+    run(2, program)
+
+
+def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    def deny(*_: int) -> None:
+        raise PermissionError(errno.EPERM, "denied")
+
+    def program(rank: int, host: SameHost) -> None:
+        if rank == 0:
+            send(host, 1, data(4))
+        else:
+            monkeypatch.setattr(same_host, "_read_remote", deny)
+            with pytest.raises(PermissionError):
+                wait(receive(host, 0, data(4)))
+
+    run(2, program)
+
+
+def test_wait_ends_on_timeout_and_on_abort() -> None:
+    def program(rank: int, host: SameHost) -> None:
+        if rank == 0:
+            with pytest.raises(TransportTimeoutError):
+                wait(receive(host, 1, data(4)), seconds=0.1)
+            threading.Timer(0.1, host.abort).start()
+        with pytest.raises(ConnectionLostError):  # on both ranks
+            wait(receive(host, 1 - rank, data(4)))
+
+    run(2, program)
+
+
+def test_killed_peer_is_detected_despite_a_surviving_child(tmp_path: Path) -> None:
+    store, pids = FileStore(str(tmp_path / "store"), 2), FileStore(str(tmp_path / "pids"), 2)
+    child = os.fork()
+    if child == 0:
+        host = connect(store, 1, range(2), 20)
+        assert host is not None
+        host.send_envelope(0, [b"last"])
+        worker = os.fork()  # Fork a child, as a DataLoader does.
+        if worker:
+            pids.set("worker", str(worker))
+        time.sleep(60)
+        os._exit(1)
+    host = connect(store, 0, range(2), 20)
+    assert host is not None
+    worker = int(pids.get("worker"))
+    os.kill(child, signal.SIGKILL)
+    os.waitpid(child, 0)
+    try:
+        # An envelope that was sent before the kill still arrives.
+        assert host.receive_envelope(1, time.monotonic() + 20) == b"last"
+        for start in (send, receive):
+            with pytest.raises(ConnectionLostError, match="rank 1"):
+                wait(start(host, 1, data(LARGE)))
+    finally:
+        os.kill(worker, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_payloads_use_gloo_if_remote_reads_are_denied(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Yama denies ``process_vm_readv`` between siblings. One denial must switch all ranks."""
+    answers = iter([False])
+    monkeypatch.setattr(same_host, "_is_readable", lambda *_: next(answers, True))
+
+    def program(rank: int, host: SameHost) -> None:
+        large = Message(data(LARGE), (rank + 1) % size, receive=False)
+        assert host.post([large]) == ([], [large])
+        host.send_envelope((rank + 1) % size, [b"envelope"])
+        assert host.receive_envelope((rank - 1) % size, time.monotonic() + 20) == b"envelope"
+
+    run(size, program)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    listen = same_host._Connector.listen
+    intruder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+    def listen_and_intrude(self: same_host._Connector, stack: ExitStack) -> same_host._ProcessClaim:
+        endpoint = listen(self, stack)
+        if self._rank == 0:
+            if not (child := os.fork()):
+                if os.geteuid() == 0:
+                    os.setuid(65534)
+                intruder.connect(same_host._socket_name(endpoint.token))
+                intruder.send(b"1")
+                os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+        return endpoint
+
+    def program(rank: int, host: SameHost) -> None:
+        secret = data(4, 0)
+        wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, secret))
+        assert secret.tolist() == [7] * 4
+
+    monkeypatch.setattr(same_host._Connector, "listen", listen_and_intrude)
+    with intruder:
+        run(size, program)
+        with pytest.raises(ConnectionResetError):
+            intruder.recv(100)
+
+
+def test_environment_variable_disables_same_host_transport(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    assert host_identity() == ""

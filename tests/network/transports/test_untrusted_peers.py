@@ -1,0 +1,277 @@
+"""The same-host path reads the memory of authenticated ranks only, and checks every frame."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
+
+from collectives._network.transports import same_host
+from collectives._network.transports.same_host import SameHost, connect, host_identity
+from collectives._protocol.transport import (
+    MAX_EAGER_BYTES,
+    MAX_HEADER_BYTES,
+    ConnectionLostError,
+    Message,
+    TransportTimeoutError,
+)
+from collectives.errors import MalformedRecord
+
+pytestmark = [
+    pytest.mark.skipif(not host_identity(), reason="needs Linux"),
+    pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
+]
+TOKEN = "5" * 32
+SECRET = ctypes.create_string_buffer(TOKEN.encode())  # A forked process has it at this address.
+STEPS = ["listen", "connect", "accept", "probe"]
+
+# ---- authentication ------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The IDs of the processes whose memory has been read."""
+    pids = []
+    read = same_host._read_remote
+
+    def record(pid: int, *args: int) -> None:
+        pids.append(pid)
+        read(pid, *args)
+
+    monkeypatch.setattr(same_host, "_read_remote", record)
+    return pids
+
+
+def unix_socket() -> socket.socket:
+    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+@contextmanager
+def other_process(action: Callable[[], object] = lambda: None) -> Iterator[int]:
+    """Yield the ID of a process that is no rank, once it has run ``action``."""
+    ours, theirs = socket.socketpair()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            action()
+            theirs.send(b"ready")
+            time.sleep(60)
+        finally:
+            os._exit(0)
+    theirs.close()
+    try:
+        assert ours.recv(5) == b"ready"
+        yield pid
+    finally:
+        ours.close()
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def forged_store(rank: int, endpoint: list[object]) -> Any:
+    """Return a store in which someone who is no rank has completed all steps as ``rank``."""
+    store = HashStore()
+    for step in STEPS:
+        store.set(f"{step}/{rank}", "true")
+    store.set(f"listen/{rank}", json.dumps(endpoint))
+    return store
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_process_that_is_only_named_in_the_store_is_not_read(rank: int, reads: list[int]) -> None:
+    with other_process() as victim:
+        store = forged_store(1 - rank, [TOKEN, victim])
+        assert connect(store, rank, range(2), 20) is None
+    assert reads == []
+    assert not store.check([f"probe/{rank}"])
+
+
+def test_store_cannot_test_a_guess_about_memory(reads: list[int]) -> None:
+    """This is the record with which protocol 6 made rank 0 read and compare memory."""
+    with other_process() as victim:
+        store = forged_store(1, [[TOKEN, victim, ctypes.addressof(SECRET)]])
+        with suppress(MalformedRecord):
+            connect(store, 0, range(2), 1)
+    assert reads == []
+    assert not store.check(["connect/0"])
+
+
+@pytest.mark.parametrize("owner", ["another process", "another user"])
+def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) -> None:
+    if owner == "another user" and os.geteuid() != 0:
+        pytest.skip("needs root")
+    token = os.urandom(16).hex()
+
+    def listen() -> None:
+        if owner == "another user":
+            os.setuid(65534)
+        listener.listen()  # The kernel records the process that makes this call.
+
+    with unix_socket() as listener:
+        listener.bind(same_host._socket_name(token))
+        with other_process(listen) as pid:
+            claimed = pid if owner == "another user" else os.getpid()
+            assert connect(forged_store(0, [token, claimed]), 1, range(2), 20) is None
+        with listener.accept()[0] as accepted:
+            assert accepted.recv(100) == b""
+    assert reads == []
+
+
+@pytest.mark.parametrize("name", ["/tmp/.X11-unix/X0", "a" * 200, "\0", TOKEN + "\n"])
+def test_name_of_another_program_is_refused(name: str) -> None:
+    with pytest.raises(MalformedRecord, match=r"'listen/0' that rank 1 read .* expected a token"):
+        connect(forged_store(0, [name, os.getpid()]), 1, range(2), 20)
+
+
+def greeting(rank: int, token: str = TOKEN) -> bytes:
+    return same_host._GREETING.pack(rank, ctypes.addressof(SECRET), token.encode())
+
+
+GREETINGS = {
+    "valid": greeting(1),
+    "from another process": greeting(1),
+    "own rank": greeting(0),
+    "no such rank": greeting(7),
+    "another token": greeting(1, "6" * 32),
+    "short": b"1",
+    "long": greeting(1) + b"1",
+    "none": b"",
+}
+
+
+@pytest.mark.parametrize("case", GREETINGS)
+def test_only_the_rank_itself_is_accepted(
+    case: str, reads: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listen = same_host._Connector.listen
+
+    def listen_and_greet(self: Any, listener: ExitStack) -> Any:
+        endpoint = listen(self, listener)
+        name = same_host._socket_name(endpoint.token)
+        if case == "from another process":
+            stack.enter_context(other_process(lambda: client.connect(name)))
+        else:
+            client.connect(name)
+        if GREETINGS[case]:
+            client.send(GREETINGS[case])
+        return endpoint
+
+    monkeypatch.setattr(same_host._Connector, "listen", listen_and_greet)
+    with ExitStack() as stack, unix_socket() as client:
+        host = connect(forged_store(1, [TOKEN, os.getpid()]), 0, range(2), 20)
+    assert (host is not None) == (case == "valid")
+    assert reads == ([os.getpid()] if case == "valid" else [])
+
+
+class EditedStore:
+    """A store in which rank 2 reads other values for one step of the setup."""
+
+    def __init__(self, store: Any, step: str, edit: Callable[[list[bytes]], list[bytes]]) -> None:
+        self.set = store.set
+        self.wait = store.wait
+        self._store = store
+        self._step = step
+        self._edit = edit
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        values: list[bytes] = self._store.multi_get(keys)
+        return self._edit(values) if keys[0].startswith(self._step) else values
+
+
+def test_ranks_cannot_be_swapped() -> None:
+    store = HashStore()
+    swapped = EditedStore(store, "listen", lambda values: [values[1], values[0], values[2]])
+    stores: list[Any] = [store, store, swapped]
+    with ThreadPoolExecutor(3) as pool:
+        hosts = list(pool.map(lambda rank: connect(stores[rank], rank, range(3), 20), range(3)))
+    assert hosts == [None] * 3
+
+
+# ---- frames --------------------------------------------------------------------------------------
+
+FRAGMENT = b"F" + bytes(same_host._MAX_FRAME_BYTES)
+OFFER = b"P" + same_host._LOCATION.pack(ctypes.addressof(SECRET), 32)
+
+
+@contextmanager
+def connected() -> Iterator[tuple[SameHost, socket.socket]]:
+    """Yield the connections of rank 0, and the raw socket of rank 1."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        ours.settimeout(0)
+        connection = same_host._PeerSocket(0, 1, os.getpid(), ours)
+        yield SameHost({1: connection}, remote_reads=True), theirs
+
+
+BAD_FRAMES = {
+    "acknowledgment for nothing": [b"A"],
+    "short location": [OFFER[:-1]],
+    "long location": [OFFER + b"1"],
+    "unknown kind": [b"?"],
+    "empty fragment": [b"F"],
+    "endless fragments": [FRAGMENT] * 4,
+    "endless envelopes": [b"E"] * 3,
+    "endless offers": [OFFER] * 11,
+    "cut off by the kernel": [b"E" + FRAGMENT + b"more"],
+}
+
+
+@pytest.mark.parametrize("case", BAD_FRAMES)
+def test_bad_frame_raises(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(same_host, "_MAX_UNREAD_OFFERS", 10)
+    *harmless, last = BAD_FRAMES[case]
+    with connected() as (host, peer):
+        for frame in harmless:
+            peer.send(frame)
+            host.connections[1].read()
+        peer.send(last)
+        with pytest.raises(MalformedRecord, match="Unix socket from rank 1 to rank 0"):
+            host.connections[1].read()
+
+
+def test_longest_envelope_arrives() -> None:
+    envelope = os.urandom(MAX_HEADER_BYTES + MAX_EAGER_BYTES)
+    with connected() as (host, peer), ThreadPoolExecutor(1) as pool:
+        peer.settimeout(0)
+        sender = SameHost({0: same_host._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True)
+        sender.send_envelope(0, [envelope])
+        host.send_envelope(1, [b"reply"])
+        reply = pool.submit(sender.receive_envelope, 0, time.monotonic() + 20)
+        assert host.receive_envelope(1, time.monotonic() + 20) == envelope
+        assert reply.result() == b"reply"
+
+
+FRAMES = st.one_of(
+    st.sampled_from([OFFER, b"A", b"E", b"F", b"P"]),
+    st.tuples(st.sampled_from([b"A", b"E", b"F", b"P", b"?"]), st.binary(max_size=17)).map(
+        b"".join
+    ),
+    st.sampled_from([0, 1, 2**63, 2**64 - 1]).map(
+        lambda at: b"P" + same_host._LOCATION.pack(at, 32)
+    ),
+)
+
+
+@given(st.lists(FRAMES, max_size=5))
+def test_any_frames(frames: list[bytes]) -> None:
+    received = torch.zeros(32, dtype=torch.uint8)
+    with connected() as (host, peer):
+        (work,), _ = host.post([Message(received, 1, receive=True)])
+        for frame in frames:
+            peer.send(frame)
+        with suppress(MalformedRecord, ConnectionLostError, TransportTimeoutError):
+            work.wait(deadline=0)
+            assert bytes(received.tolist()) == TOKEN.encode()

@@ -1,0 +1,174 @@
+"""Tests for exchanging pytrees and for detecting pytrees that differ between ranks."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import OrderedDict, UserDict, defaultdict, deque
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+from torch import Tensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Received, Ring
+from collectives._operations.pytrees.flatten import flatten
+from collectives._utils.torch_internals import pytree
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.testing import simulate
+
+
+class Pair(NamedTuple):
+    first: object
+    second: object
+
+
+@dataclasses.dataclass
+class Block:
+    data: object
+    mask: object = None
+
+
+class Quantity:
+    """A registered class whose unit is static data."""
+
+    def __init__(self, value: object, unit: object) -> None:
+        self.value, self.unit = value, unit
+
+    def __repr__(self) -> str:
+        return f"Quantity({self.value}, {self.unit})"
+
+
+pytree.register_pytree_node(
+    Quantity, lambda q: ([q.value], q.unit), lambda values, unit: Quantity(next(iter(values)), unit)
+)
+
+
+def common_trees(a: Tensor, b: Tensor) -> list[object]:
+    return [
+        [a, {"b": {"z": None, "y": b}, "a": (a,)}],
+        OrderedDict(b=a, a=b),
+        Pair(a, [b]),
+        Block({"k": [a, Block(None, b)]}),
+        Quantity({"b": a, "a": Block(b)}, ("m", 2)),
+        Received(a, (b,)),
+        None,
+    ]
+
+
+def all_trees(rank: int) -> list[object]:
+    a, b = torch.tensor(rank), torch.full((2,), rank + 0.5)
+    return [
+        *common_trees(a, b),
+        {1: a, "a": b, (1, 2): None},
+        defaultdict[str, object](list, {"a": a}),
+        UserDict(b=a, a=b),
+        deque([a, b]),
+        b.sort(),
+        (),
+    ]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_structure_is_preserved(size: int) -> None:
+    @torch.no_grad()
+    def program(adapter: Adapter) -> str:
+        exchange = Exchange(Ring, adapter)
+        return repr([exchange.shift(tree) for tree in all_trees(exchange.rank)])
+
+    assert simulate(size, program) == [repr(all_trees((r - 1) % size)) for r in range(size)]
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict, UserDict])
+def test_key_order_and_opaque_static_data_may_differ_between_ranks(kind: Any) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        items = [("a", torch.tensor(1)), ("b", torch.tensor(2))][:: -1 if exchange.rank else 1]
+        received: Any = exchange.shift(Quantity(kind(items), object()))
+        assert list(received.value.items()) == items
+
+    simulate(2, program)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    a, b = torch.tensor(exchange.rank), torch.full((2,), exchange.rank)
+
+    def shift(a: Tensor, b: Tensor) -> list[Tensor]:
+        return flatten(exchange.shift(common_trees(a, b)), exchange, "test").tensors
+
+    expected = shift(a, b)
+    run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift
+    torch.testing.assert_close(run(a, b), expected)
+
+
+@dataclasses.dataclass
+class Image:
+    pixels: Tensor
+
+    def __post_init__(self) -> None:
+        self.pixels = self.pixels / 255
+
+    @cached_property
+    def rows(self) -> int:
+        return len(self.pixels)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Scaled:
+    x: Tensor
+    scale: dataclasses.InitVar[float]
+
+    def __post_init__(self, scale: float) -> None:
+        self.x.mul_(scale)
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+def test_post_init_does_not_run_again(compiled: bool) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
+    assert exchange.size == 1
+
+    def gather(image: Image, scaled: Scaled) -> tuple[Image, Scaled]:
+        return exchange.all_gather((image, scaled), shapes="same")
+
+    run = torch.compile(gather, fullgraph=True, backend="eager") if compiled else gather
+    image, scaled = run(Image(torch.tensor([255.0])), Scaled(torch.ones(1), 2.0))
+    assert image.pixels == 1
+    assert scaled.x == 2
+
+
+def test_attribute_of_a_dataclass_must_be_a_field_or_a_property() -> None:
+    def program(adapter: Adapter, attribute: str) -> int:
+        image = Image(torch.ones(3))
+        setattr(image, attribute, 3)
+        return Exchange(Ring, adapter).all_gather(image).rows
+
+    assert simulate(2, program, "rows") == [6, 6]
+    with pytest.raises(ArgumentError, match=r"'height' of the dataclass Image .* or a property"):
+        simulate(2, program, "height")
+
+
+X = torch.ones(1)
+LAYERS = {f"encoder.layers.{i}.weight": X for i in range(8)}
+MISMATCHES = {
+    "last key of many": ({**LAYERS, "image": X}, {**LAYERS, "text": X}),
+    "key type": ({1: X}, {"1": X}),
+    "last shape of many": ([X] * 20, [*[X] * 19, X[None]]),
+    "position of None": ([*[X] * 99, None, X], [*[X] * 99, X, None]),
+    "static data": (Quantity(X, {"unit": "m"}), Quantity(X, {"unit": "km"})),
+}
+
+
+@pytest.mark.parametrize("operation", ["shift", "all_reduce", "neighbor_allreduce"])
+@pytest.mark.parametrize("case", MISMATCHES)
+@pytest.mark.parametrize("size", [2, 3])
+def test_different_structures_raise_a_mismatch(size: int, case: str, operation: str) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        getattr(exchange, operation)(MISMATCHES[case][exchange.rank == 1])
+
+    with pytest.raises(ExchangeMismatch):
+        simulate(size, program)

@@ -1,0 +1,61 @@
+"""Tests for the interface that adapters use. The tests in ``tests/adapters`` cover the rest."""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives._training.coordinator import flatten_loaders
+from collectives._training.tracker import Tracker
+from collectives._utils.torch_internals import pytree
+from collectives.errors import ExchangeError, PeerLost
+
+
+@pytest.mark.ranks(1)
+def test_tracker_counts_traffic_but_keeps_nothing_of_a_freed_exchange() -> None:
+    tracker = Tracker()
+    for step in range(1, 4):
+        exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+        exchange.shift(torch.ones(1))  # This precedes the tracking, so it is not counted.
+        tracker.track(exchange)
+        tracker.track(exchange)
+        exchange.shift(torch.ones(1))
+        reference = weakref.ref(exchange)
+        del exchange
+        assert tracker.stats()["exchanges"] == step
+        tracker.end_step()
+        assert tracker.stats()["exchanges"] == step
+        assert reference() is None
+        assert (len(tracker._meter._sources), len(tracker._communicators)) == (0, 1)
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("kind", [ValueError, ExchangeError])
+def test_reported_exception_fails_ranks_that_wait_for_others(
+    kind: type[Exception], rank: int
+) -> None:
+    exchange, tracker = Exchange(Ring, RawDDPAdapter(), timeout=20), Tracker()
+    tracker.track(exchange)
+    exchange.all_reduce(torch.ones(1))
+    torch.distributed.barrier()
+    if rank == 0:
+        tracker.report_exception(kind("bad batch"))
+    elif rank == 1:
+        with pytest.raises(PeerLost, match="bad batch"):
+            exchange.permute(torch.ones(1), [(2, 1)])
+    torch.distributed.barrier()
+
+
+def test_loaders_in_a_registered_container_are_found() -> None:
+    @dataclass
+    class Loaders:
+        images: range
+        texts: range
+
+    pytree.register_dataclass(Loaders)
+    assert flatten_loaders([Loaders(range(1), range(2))]) == [range(1), range(2)]
