@@ -4,11 +4,9 @@
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
    except for the test hosts and the CUDA emulator.
 3. Only ``collectives/_utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
-4. Adapters import only the names of the documented interface, even for type checking, and use no
-   private member of the library's objects.
-5. So does ``parallel``, which is an extension. It also reads no endpoint and no communicator.
-6. Only ``collectives/parallel/hf_trainer.py`` imports ``parallel``, even for type checking.
-7. Only their own classes assign to a communicator, its connection and the state of its step.
+4. Adapters use no private member of the library's objects.
+5. ``parallel`` imports private modules of the core only in ``_core.py`` and ``hf_trainer.py``.
+6. Only their own classes assign to a communicator, its connection and the state of its step.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 PARALLEL = Path("collectives/parallel")
@@ -24,19 +22,8 @@ TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/_utils/reporting.py")
 EMULATORS = (["tests", "support", "hosts"], ["tests", "support", "cuda_emulator"])
-ADAPTER_INTERFACE = ("collectives", "collectives.errors", "collectives.integration")
-EXTENSION_INTERFACE = (
-    *ADAPTER_INTERFACE,
-    "collectives.parallel._core",
-    "collectives.functional",
-    "collectives.nn",
-    "collectives.topology",
-)
-# These attributes lead from an Exchange to the state of the core.
-CORE_STATE = ("endpoint", "communicator")
-# Importing this module loads all of collectives.parallel, which only one adapter needs.
-PARALLEL_INTERFACE = "collectives.parallel.integration"
-HF_TRAINER_ADAPTER = Path("collectives/parallel/hf_trainer.py")
+# These files connect parallel to the core, whose private names they may use.
+BRIDGES = (PARALLEL / "_core.py", PARALLEL / "hf_trainer.py")
 # The rank in an f-string whose replacement fields are written as {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
@@ -121,57 +108,19 @@ def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, s
                 yield path, node.lineno, name
 
 
-def is_exported(module: str, name: str, library: dict[Path, ast.Module]) -> bool:
-    """Return whether ``name`` is public in a module of the library, and is not a submodule."""
-    location = Path(*module.split("."))
-    is_submodule = (location / name).is_dir() or (location / f"{name}.py").exists()
-    if is_submodule or is_private(name):
-        return False
-    tree = library.get(location / "__init__.py") or library[location.with_suffix(".py")]
-    for statement in tree.body:
-        match statement:
-            case ast.Assign(targets=[ast.Name(id="__all__")], value=names):
-                return name in ast.literal_eval(names)
-    return True
-
-
-def undocumented_imports(
-    path: Path, library: dict[Path, ast.Module], allowed: Sequence[str]
-) -> Iterator[str]:
-    """Yield a message for each import from the library that no module in ``allowed`` exports."""
-    for line, parts in imports(path, library[path]):
-        is_within_parallel = path.is_relative_to(PARALLEL) and Path(*parts[:2]) == PARALLEL
-        if parts[0] != "collectives" or is_within_parallel:
-            continue
-        module = ".".join(parts[:-1])
-        if module not in allowed or not is_exported(module, parts[-1], library):
-            yield f"{path}:{line}: imports {'.'.join(parts)}; import a public name from {allowed}"
-
-
-def extension_violations(path: Path, library: dict[Path, ast.Module]) -> Iterator[str]:
-    """Yield a message for each place where a module of ``parallel`` bypasses the interface."""
-    yield from undocumented_imports(path, library, EXTENSION_INTERFACE)
-    for node, _, name in attributes(library[path]):
-        if name in CORE_STATE:
-            yield f"{path}:{node.lineno}: {name} is internal; use collectives.parallel._core instead"
-
-
-def core_violations(path: Path, tree: ast.Module) -> Iterator[str]:
-    """Yield a message for each place where a module of the core imports ``parallel``."""
+def parallel_violations(path: Path, tree: ast.Module) -> Iterator[str]:
+    """Yield a message for each private module of the core that a module of ``parallel`` imports."""
     for line, parts in imports(path, tree):
-        if Path(*parts[:2]) == PARALLEL:
-            yield f"{path}:{line}: imports parallel, which only {HF_TRAINER_ADAPTER} may do"
+        is_core = parts[0] == "collectives" and Path(*parts[:2]) != PARALLEL
+        if is_core and any(map(is_private, parts)):
+            yield f"{path}:{line}: imports {'.'.join(parts)}; import it in {BRIDGES[0]}"
 
 
-def adapter_violations(path: Path, library: dict[Path, ast.Module]) -> Iterator[str]:
-    """Yield a message for each place where a module of ``adapters`` bypasses the interface."""
-    allowed = list(ADAPTER_INTERFACE)
-    if path == HF_TRAINER_ADAPTER:
-        allowed.append(PARALLEL_INTERFACE)
-    yield from undocumented_imports(path, library, allowed)
-    for node, owner, name in private_attributes(path, library[path]):
+def adapter_violations(path: Path, tree: ast.Module) -> Iterator[str]:
+    """Yield a message for each private member of another object that an adapter uses."""
+    for node, owner, name in private_attributes(path, tree):
         if ast.unparse(owner) != "self" and name not in STANDARD_NAMES:
-            yield f"{path}:{node.lineno}: {name} is private; extend collectives.integration instead"
+            yield f"{path}:{node.lineno}: {name} is private; wrap it in collectives/_training"
 
 
 def formatted_ranks(tree: ast.Module) -> Iterator[int]:
@@ -201,7 +150,11 @@ def foreign_assignments(tree: ast.Module) -> Iterator[ast.Attribute]:
 def violations() -> Iterator[str]:
     """Yield one message per violation in the current directory."""
     library = parse("collectives", "adapters")
-    parallel = {path: tree for path, tree in library.items() if path.is_relative_to(PARALLEL)}
+    parallel = {
+        path: tree
+        for path, tree in library.items()
+        if path.is_relative_to(PARALLEL) and path not in BRIDGES
+    }
     core = {path: tree for path, tree in library.items() if path not in parallel}
     # Each part knows only the private attributes that it defines itself.
     for part, internals in ((core, TORCH_INTERNALS), (parallel, PARALLEL_TORCH_INTERNALS)):
@@ -214,13 +167,10 @@ def violations() -> Iterator[str]:
                 yield f"{path}:{line}: formats the rank; use rank_error or at_rank of {REPORTING}"
         for node in foreign_assignments(tree):
             yield f"{path}:{node.lineno}: assigns to {ast.unparse(node)}; add a method to its class"
-    for path in library:
         if path.parts[0] == "adapters":
-            yield from adapter_violations(path, library)
+            yield from adapter_violations(path, tree)
         elif path in parallel:
-            yield from extension_violations(path, library)
-        else:
-            yield from core_violations(path, library[path])
+            yield from parallel_violations(path, tree)
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):

@@ -8,14 +8,14 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-import collectives.adapters.raw_ddp
 import torch
 
 import adapters.fabric
 import adapters.lightning
 import adapters.raw_ddp
 import collectives
-import collectives.parallel.hf_trainer
+import collectives.adapters
+import collectives.parallel
 
 FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning"}
 
@@ -49,11 +49,11 @@ def check_use() -> None:
 
 
 def check_second_import_path() -> None:
-    is_same = collectives.adapters.raw_ddp.RawDDPAdapter is adapters.raw_ddp.RawDDPAdapter
+    is_same = collectives.adapters.RawDDPAdapter is adapters.raw_ddp.RawDDPAdapter
     expect(is_same, "the two import paths lead to different classes")
     with tempfile.TemporaryDirectory() as project:
         Path(project, "adapters.py").write_text("raise RuntimeError")
-        command = [sys.executable, "-c", "import collectives.adapters.lightning"]
+        command = [sys.executable, "-c", "from collectives.adapters import LightningAdapter"]
         result = subprocess.run(command, cwd=project, check=False)
     expect(result.returncode == 0, "a project's adapters.py hides collectives.adapters")
 

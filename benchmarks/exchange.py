@@ -21,7 +21,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional
-from collectives._doctor.bench import format_duration, race
+from collectives._cli.bench import format_duration, race
 
 from .harness import (
     BLUE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from ._doctor.doctor import run_doctor
+from ._cli.doctor import run_doctor
 
 
 def main() -> None:

@@ -19,8 +19,7 @@ from datasets import Dataset
 from trl import SFTConfig, SFTTrainer
 
 from collectives import Exchange, Mesh
-from collectives.parallel import context_parallel
-from collectives.parallel.hf_trainer import HFTrainerAdapter
+from collectives.parallel import HFTrainerAdapter, context_parallel
 
 
 def main() -> None:

@@ -21,7 +21,7 @@ TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covaria
 class ExchangeBase(Generic[TopologyT_co]):
     """An Exchange without its operations, which are functions of this class."""
 
-    endpoint: Endpoint
+    _endpoint: Endpoint
 
     @property
     def rank(self) -> int:
@@ -38,19 +38,19 @@ class ExchangeBase(Generic[TopologyT_co]):
     @property
     def device(self) -> torch.device:
         """The device of this rank. Exchanged tensors must be on it or on the CPU."""
-        return self.endpoint.communicator.device
+        return self._endpoint.communicator.device
 
     @property
     def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
         self._read_ranks()
-        return self.endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
+        return self._endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
 
     def _read_ranks(self) -> Communicator:
         """Bind for one of the properties. User code may keep their values, unlike the library."""
-        communicator = self.endpoint.communicator
+        communicator = self._endpoint.communicator
         if communicator.is_alone and not torch.compiler.is_dynamo_compiling():
             line = find_direct_caller(depth=2)
             if line is not None:
-                self.endpoint.note_read(line)
+                self._endpoint.note_read(line)
         return communicator

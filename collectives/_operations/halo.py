@@ -204,7 +204,7 @@ def _reduce_edges(
     total: Tensor = shard.to(dtype, copy=True)
     if before or after:
         plan = halo.plan.reverse()
-        from_left, from_right = communicate(exchange.endpoint, plan, [back, front])
+        from_left, from_right = communicate(exchange._endpoint, plan, [back, front])
         total = _add_to_rows(total, from_left, dim, start=0)
         total = _add_to_rows(total, from_right, dim, start=size - before)
 
@@ -263,7 +263,7 @@ def _exchange_edges(
     size = x.shape[dim]
     unsent_rows = size - before - after
     # A comparison of a dynamic size would restrict the inputs of an exported model.
-    is_exported = exchange.endpoint.communicator.is_alone and is_tracing()
+    is_exported = exchange._endpoint.communicator.is_alone and is_tracing()
     if not is_exported and unsent_rows >= 0:
         # The backward of split allocates one full-size gradient; narrow allocates one per slice.
         first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)
@@ -278,7 +278,7 @@ def _exchange_edges(
     if before or after:
         if dtype is not None:
             edges = [edge.to(dtype) for edge in edges]
-        edges = list(communicate(exchange.endpoint, halo.plan, edges))
+        edges = list(communicate(exchange._endpoint, halo.plan, edges))
     for side, start, rows in halo.mirrors:
         copied_rows = x.narrow(dim, start, rows)
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.

@@ -313,7 +313,7 @@ def gossip_(
         groups = _group_by_dtype(self, "gossip_", params)
         _check_not_averaged(self, params, groups)
         signature = _signature(params, groups)
-        plan, weights = _plan_step(self.endpoint, "gossip_", step, signature)
+        plan, weights = _plan_step(self._endpoint, "gossip_", step, signature)
         _check_mixing(self.topology)
 
         buckets = [_to_bucket(group) for group in groups]
@@ -412,7 +412,7 @@ def _group_by_dtype(self: ExchangeBase, operation: str, params: _Params | Tensor
         if not isinstance(x, Tensor):
             problem = f"params must contain tensors, got {type(x).__name__}"
             raise rank_error(self, operation, problem, "pass a module or a list of tensors")
-        detached = checked(self.endpoint.communicator, operation, x).detach()
+        detached = checked(self._endpoint.communicator, operation, x).detach()
         _check_writable(self, operation, detached)
         group = groups.setdefault(x.dtype, [])
         group.append(detached)
@@ -457,7 +457,7 @@ def _check_not_averaged(self: ExchangeBase, params: _Params, groups: _Groups) ->
     candidates: list[object] = []
     if isinstance(params, Module):
         candidates += params.modules()
-    find_ddp = getattr(self.endpoint.settings.adapter, "ddp", None)
+    find_ddp = getattr(self._endpoint.settings.adapter, "ddp", None)
     if find_ddp is not None:
         candidates.append(find_ddp())
     for ddp in candidates:
@@ -524,12 +524,12 @@ def _check_mixing(topology: Topology) -> None:
 def _plan_and_weights(self: ExchangeBase, operation: str, step: int | None) -> _WeightedPlan:
     """Return the plan and the mixing weights: this rank's own, then one per incoming edge."""
     if not torch.compiler.is_dynamo_compiling():
-        return _plan_step(self.endpoint, operation, step)
+        return _plan_step(self._endpoint, operation, step)
     if not isinstance(self.topology, Schedule):
         step = None
     elif step is not None:
         step %= self.topology.period  # This limits recompilation to one period.
-    return _plan_while_compiling(self.endpoint.handle, operation, specialize(step))
+    return _plan_while_compiling(self._endpoint.handle, operation, specialize(step))
 
 
 @assume_constant_result

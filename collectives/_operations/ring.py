@@ -75,7 +75,7 @@ def ring_pass(
     # The body of a generator would validate its arguments only at the first iteration.
     check_shapes_option(self, "ring_pass", shapes)
     flatten_checked(self, "ring_pass", tree)
-    self.endpoint.communicator.check_ready()
+    self._endpoint.communicator.check_ready()
     return circulate(
         self,
         group,
@@ -133,7 +133,7 @@ def circulate(
         # Python ignores errors in a discarded generator, so the next exchange raises this one.
         # During backward, the exception is a checkpoint's signal to stop recomputing.
         if not inside_backward():
-            exchange.endpoint.communicator.defer(partial(_raise, error))
+            exchange._endpoint.communicator.defer(partial(_raise, error))
 
 
 def plan_hop(

@@ -50,7 +50,7 @@ def to_local(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tens
     if exchange.size == 1 or not (torch.is_grad_enabled() and x.requires_grad):
         return _own_part(exchange, x, dim, sizes)
     if torch.compiler.is_compiling():
-        handle = exchange.endpoint.handle
+        handle = exchange._endpoint.handle
         return cast("Tensor", torch.ops.collectives.to_local(x, handle, dim, sizes))
     return cast("Tensor", _Local.apply(x, exchange, dim, sizes))  # type: ignore[no-untyped-call]
 
@@ -72,7 +72,7 @@ def _replicate_gradient(
 ) -> Tensor:
     """Run the backward of :func:`to_local`. Without an ``identity``, it meets any equal one."""
     identity = identity or dict.fromkeys(range(exchange.size), ANY_FORWARD)
-    with torch.no_grad(), BackwardScope(exchange.endpoint.communicator, identity):
+    with torch.no_grad(), BackwardScope(exchange._endpoint.communicator, identity):
         if sizes is None:
             call = CollectiveCall(exchange, "sum_gradient", gradient, None, op="sum")
             (whole,) = call.run(partial(algorithms.all_reduce, op="sum"))
@@ -108,7 +108,7 @@ class _Local(torch.autograd.Function):
         ctx.arguments = (exchange, dim, sizes)
         ctx.last_sent = None
         if not inside_backward():  # Ranks may differ in what they recompute, and when.
-            progress = exchange.endpoint.communicator.progress
+            progress = exchange._endpoint.communicator.progress
             ctx.last_sent = dict(progress.last_sent)
             ctx.calls = progress.calls_since_exchange()
             ctx.calls.count += 1

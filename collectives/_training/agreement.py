@@ -49,7 +49,7 @@ def companion(exchange: Exchange) -> Exchange:
     It compares no step numbers, adds nothing to the statistics, and outlives ``close()``. Between
     steps, a rank may write a checkpoint, so it has the timeout of the process group.
     """
-    settings = exchange.endpoint.settings
+    settings = exchange._endpoint.settings
     return Exchange(settings.topology, _WithoutSteps(settings.adapter), verify=settings.verify)
 
 
@@ -130,7 +130,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
     Raises:
         ExchangeError: A rank has died or cannot be reached, so it will not come.
     """
-    communicator = exchange.endpoint.communicator
+    communicator = exchange._endpoint.communicator
     if communicator.connection.failure is None:
         try:
             gather_integers(exchange, operation)

@@ -75,9 +75,9 @@ class Meter:
         reference = weakref.ref(exchange)
         if reference in self._sources:
             return
-        self._sources[reference] = exchange.endpoint.statistics
+        self._sources[reference] = exchange._endpoint.statistics
         if self._running_since is not None:
-            _merge(self._totals, exchange.endpoint.statistics, sign=-1)
+            _merge(self._totals, exchange._endpoint.statistics, sign=-1)
 
     def drop_freed(self) -> None:
         """Keep only the totals of the Exchange objects that no longer exist."""
@@ -238,7 +238,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}
     for rank, rows_of_rank in zip(
-        world.endpoint.communicator.connection.global_ranks, gathered, strict=True
+        world._endpoint.communicator.connection.global_ranks, gathered, strict=True
     ):
         ranks[rank] = {}
         for operation, row in rows_of_rank.items():

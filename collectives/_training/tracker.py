@@ -66,7 +66,7 @@ class Tracker:
             counted: Whether its traffic appears in :meth:`stats` and :meth:`report`.
         """
         try:
-            communicator = exchange.endpoint.communicator
+            communicator = exchange._endpoint.communicator
         except (ExchangeClosed, ContextError):
             return
         if communicator.is_alone:
@@ -192,7 +192,7 @@ class Tracker:
         """End the step, remove the profiler and stop tracking. The Exchange objects stay open."""
         if dist.is_initialized():  # The loop has run on one rank of a job, which now goes on.
             for exchange in self._alone:
-                exchange.endpoint.unbind()
+                exchange._endpoint.unbind()
         self._alone.clear()
         self.end_step()
         for communicator in self._usable_communicators():
@@ -217,8 +217,8 @@ def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> N
         world_size: The number of processes of the run that starts.
         device: The device of this process in that run.
     """
-    bound = exchange.endpoint.bound
+    bound = exchange._endpoint.bound
     if bound is None:
         return
     if (bound.size == 1) != (world_size == 1) or bound.device != device:
-        exchange.endpoint.unbind()
+        exchange._endpoint.unbind()

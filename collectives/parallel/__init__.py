@@ -12,7 +12,7 @@ For a CNN with large images or fields, replace the second line::
 
 The ranks that split a sample load the same batch, and each computes a part of it. The model keeps
 its code, its parameters and its ``state_dict``, and :func:`remove_parallelism` undoes the
-conversion.
+conversion. Under a Trainer of transformers or TRL, use :class:`HFTrainerAdapter`.
 
 Inside the model, an activation is a :class:`ShardedTensor`. It has the shape of the whole tensor,
 but stores only this rank's part. :func:`shard` and :func:`from_local` create one, and
@@ -28,10 +28,12 @@ from .context import context_parallel
 from .conversion import remove_parallelism
 from .distribute import from_local, shard, to_local
 from .domain import domain_parallel
+from .hf_trainer import HFTrainerAdapter
 from .metrics import metric_sync_fn
 from .sharded import ShardedTensor, full_tensor, local_map, set_gather_debug_mode
 
 __all__ = [
+    "HFTrainerAdapter",
     "ShardedTensor",
     "context_parallel",
     "domain_parallel",

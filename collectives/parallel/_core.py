@@ -126,7 +126,7 @@ def send_and_receive(
     plan = Plan(operation, _transfers(destinations), _transfers(sources), arguments)
     tensors = [x for _, x in sends]
     expected = [Spec(tuple(shape), like.dtype) for _, shape in receives]
-    return communicate(exchange.endpoint, plan, tensors, expected, device=like.device)
+    return communicate(exchange._endpoint, plan, tensors, expected, device=like.device)
 
 
 def _check_peers(
@@ -206,8 +206,8 @@ def binding_of(exchange: Exchange) -> Binding:
         ContextError: There is no process group, although there should be one.
         TopologyError: The topology does not fit the group.
     """
-    settings = exchange.endpoint.settings
-    communicator = exchange.endpoint.communicator
+    settings = exchange._endpoint.settings
+    communicator = exchange._endpoint.communicator
     return Binding(settings.adapter, settings.verify, communicator.is_alone, id(communicator))
 
 
@@ -216,4 +216,4 @@ def check_capturable(exchange: Exchange, operation: str) -> None:
 
     Each exchange checks this by itself. Call it during a capture to fail before any other work.
     """
-    check_captured_exchange(exchange.endpoint, exchange.endpoint.communicator, operation)
+    check_captured_exchange(exchange._endpoint, exchange._endpoint.communicator, operation)

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from .. import Context, LocalParts
     from .axes import Axis
 
-__all__ = ["HFTrainerAdapter"]
-
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
     " training arguments, or cpu=True to the Accelerator"
@@ -152,7 +150,7 @@ def _replicate_batches(
     """Make an Accelerator give the same batches to the ranks along ``axes``, and count them as one.
 
     This changes the given objects in place. It implements ``replicate=`` of
-    :class:`~collectives.parallel.hf_trainer.HFTrainerAdapter`, which describes the effects and has an example.
+    :class:`HFTrainerAdapter`, which describes the effects and has an example.
 
     Args:
         accelerator: An ``accelerate.Accelerator``.

@@ -197,7 +197,7 @@ def test_failed_rank_delivers_its_last_payload_before_it_exits(
             chain.shift(data())
         monkeypatch.setattr(device, "_EXIT_TIMEOUT", 60)
         monkeypatch.setattr(device, "time", mock.Mock(wraps=time, sleep=lambda _: exiting.touch()))
-        chain.endpoint.communicator.release("exited", at_exit=True)
+        chain._endpoint.communicator.release("exited", at_exit=True)
         assert exiting.exists()
     else:
         wait_for(matched)
@@ -259,7 +259,7 @@ def test_peer_may_finish_while_nccl_still_connects_to_another(
     monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
     y = chain.shift(x)
     if rank == 0:
-        chain.endpoint.communicator.release("exited")
+        chain._endpoint.communicator.release("exited")
     assert y.tolist() == [rank] * 2
 
 

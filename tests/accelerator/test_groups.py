@@ -100,7 +100,7 @@ def test_private_group_ends_with_a_retry_or_with_its_parent(
         check_ring(RawDDPAdapter(group), [0, 1])
         assert len(shut_down) == retries
         dist.barrier()
-        Exchange(Ring, RawDDPAdapter(group)).endpoint.communicator.release("was pruned")
+        Exchange(Ring, RawDDPAdapter(group))._endpoint.communicator.release("was pruned")
     assert len(process_groups()) == groups_of_user
     dist.destroy_process_group(group)
     assert [reference() for reference in shut_down] == [None] * 3

@@ -249,7 +249,7 @@ def test_device_mesh_without_a_matching_group_is_rejected() -> None:
 
 def context_error(_: object = None) -> str:
     with pytest.raises(ContextError) as caught:
-        Exchange(Ring, RawDDPAdapter()).endpoint.bind()
+        Exchange(Ring, RawDDPAdapter())._endpoint.bind()
     return str(caught.value)
 
 

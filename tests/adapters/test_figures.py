@@ -120,7 +120,7 @@ def test_wait_fraction_leaves_out_the_time_of_validation(monkeypatch: pytest.Mon
     class Clocked(Net):
         def training_step(self, batch: Tensor) -> Tensor:
             loss = super().training_step(batch)
-            self.exchange.endpoint.statistics["shift"].waited += 1
+            self.exchange._endpoint.statistics["shift"].waited += 1
             now[0] += 4
             return loss
 

@@ -623,7 +623,7 @@ def test_groups_come_and_go(rank: int) -> None:
             fn.all_reduce(x, group=only_first)
     group = dist.new_group()
     assert fn.all_reduce(x, group=group) == 2
-    endpoint = weakref.ref(find_exchange(group).endpoint)
+    endpoint = weakref.ref(find_exchange(group)._endpoint)
     dist.barrier()
     dist.destroy_process_group(group)
     assert fn.all_reduce(x) == 2

@@ -152,7 +152,7 @@ def check_step(
 
     result, gradient = expected_step(exchange, case, axis, width, frozen, idle)
     found = x.grad
-    if not exchange.endpoint.settings.verify and gradient is None and found is not None:
+    if not exchange._endpoint.settings.verify and gradient is None and found is not None:
         gradient = torch.zeros_like(result[:1]).expand_as(x)  # None travels in the envelope.
     assert_close((y, found), (result, gradient), rtol=1e-12, atol=1e-12, check_device=False)
 
@@ -271,7 +271,7 @@ def test_groups_of_axes_end_with_a_retry_or_with_their_parent(rank: int) -> None
             check_step(mesh, FROM_SECOND, axis)
         assert count_private_groups() == 3
         dist.barrier(group)
-        mesh.endpoint.communicator.release("was pruned")
+        mesh._endpoint.communicator.release("was pruned")
     dist.destroy_process_group(group)
     assert count_private_groups() == 0
 

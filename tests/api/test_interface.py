@@ -20,13 +20,12 @@ from tests.support.reference import documented_objects
 
 PUBLIC_NAMES = {
     "adapters.fabric": "FabricAdapter",
-    "collectives.parallel.hf_trainer": "HFTrainerAdapter",
     "adapters.lightning": "LightningAdapter",
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": """
-        Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule even_steps
-        Tracker
-        distributed_sampler gather_samples independent_replicas rank_local read_checkpoint
+        Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule Tracker
+        distributed_sampler even_steps gather_samples independent_replicas rank_local
+        read_checkpoint
     """,
     "collectives.compat": """
         neighbour_exchange neighbour_exchange_bidir
@@ -46,7 +45,7 @@ PUBLIC_NAMES = {
         ClipLoss SigLipLoss gradient_cache local_shard ring_attention scan_states zigzag
     """,
     "collectives.parallel": """
-        ShardedTensor context_parallel domain_parallel from_local full_tensor
+        HFTrainerAdapter ShardedTensor context_parallel domain_parallel from_local full_tensor
         local_map metric_sync_fn remove_parallelism set_gather_debug_mode shard to_local
     """,
     "collectives.testing": "SimulatedAdapter Simulation Traffic check_adjoint simulate",
@@ -54,7 +53,7 @@ PUBLIC_NAMES = {
 }
 
 EXCHANGE_MEMBERS = """
-    abort all_gather all_reduce all_to_all broadcast close consensus_distance device endpoint
+    abort all_gather all_reduce all_to_all broadcast close consensus_distance device
     exchange from_device_mesh gather gossip_ grad halo_exchange halo_reduce join mark_step
     neighbor_allgather neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
     scatter shift size start_exchange start_shift stats topology

@@ -470,4 +470,4 @@ def test_copy_of_a_submodule_follows_the_trainer_of_a_copied_model(clone: Any) -
     del original
     model.trainer = pl.Trainer(**QUIET)
     for exchange in (model.exchange, model.teacher.exchange):
-        assert exchange.endpoint.settings.adapter.context().source == "Trainer"
+        assert exchange._endpoint.settings.adapter.context().source == "Trainer"

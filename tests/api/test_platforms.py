@@ -25,7 +25,7 @@ def program(adapter):
     return x.grad[0].item()
 
 assert simulate(3, program) == [1, 2, 0]
-print("platform:", collectives._doctor.doctor.sys.platform, flush=True)
+print("platform:", collectives._cli.doctor.sys.platform, flush=True)
 collectives.__main__.main()
 """
 

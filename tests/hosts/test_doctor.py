@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from collectives._doctor.doctor import run_doctor
+from collectives._cli.doctor import run_doctor
 from tests.support.hosts import MASTER_PORT, Cluster, Job
 
 pytestmark = pytest.mark.hosts

@@ -1,4 +1,4 @@
-"""Tests for the functions that ``collectives.parallel._core`` adds. ``parallel`` uses all of them."""
+"""Tests for the functions through which ``parallel`` communicates."""
 
 from __future__ import annotations
 

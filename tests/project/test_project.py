@@ -58,7 +58,7 @@ def test_docstring_examples(module: ModuleType) -> None:
 def test_no_framework_is_imported() -> None:
     program = """
 import sys, collectives.nn, collectives.parallel, collectives.testing
-import adapters.fabric, collectives.parallel.hf_trainer, adapters.lightning, adapters.raw_ddp
+import adapters.fabric, adapters.lightning, adapters.raw_ddp
 roots = {name.split(".")[0] for name in sys.modules}
 assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytest"}, roots
 assert not roots & {"accelerate", "transformers", "trl"}, roots
@@ -100,14 +100,12 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "collectives/peer.py": "f'rank {peer} of {size} did not report'",
         "collectives/own.py": "self._cache = {}; other._cache.clear()",
         "collectives/__init__.py": "from .own import Exchange",
-        "collectives/integration/__init__.py": "__all__ = ['Tracker']",
-        "collectives/parallel/hf_trainer.py": "__all__ = ['replicate_batches']",
-        "collectives/parallel/_core.py": "__all__ = ['rank_error']; exchange.endpoint.communicator",
+        "collectives/parallel/_core.py": "from .._utils.reporting import rank_error; other._cache",
+        "collectives/parallel/hf_trainer.py": "from .._runtime.bind import find_context",
         "collectives/parallel/torch_internals.py": "import torch._C",
         "collectives/parallel/good.py": "from .. import Exchange; from .sharded import rules",
-        "collectives/parallel/sharded/good.py": "from ...extension import rank_error",
-        "adapters/good.py": "from collectives.integration import Tracker; self._cache.clear()",
-        "collectives/parallel/hf_trainer.py": "from collectives.parallel.integration import replicate_batches",
+        "collectives/parallel/sharded/good.py": "from .._core import rank_error",
+        "adapters/good.py": "from collectives._training.job import Job; self._cache.clear()",
         "tests/test_good.py": "from tests.support import docs",
     }
     forbidden = {
@@ -119,21 +117,12 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
         "benchmarks/f.py": "from tests.support import docs",
         "collectives/g.py": "f'failed (rank {rank} of {size})'",
         "adapters/h.py": "('failed (rank'\n f' {dist.get_rank()} of'\n f' {size})')",
-        "adapters/i.py": "if TYPE_CHECKING:\n    from collectives.new_package import Axis",
-        "adapters/j.py": "from collectives import own",
-        "adapters/k.py": "import collectives",
-        "adapters/l.py": "from collectives.integration import registry",
-        "adapters/m.py": "from collectives.parallel.integration import replicate_batches",
-        "adapters/n.py": "exchange._cache.clear()",
-        "collectives/parallel/o.py": "from ..utils.reporting import rank_error",
-        "collectives/parallel/p.py": "if TYPE_CHECKING:\n    from ..own import Exchange",
-        "collectives/parallel/q.py": "from ..extension import communicate",
-        "collectives/parallel/r.py": "exchange.endpoint.settings",
-        "collectives/parallel/s.py": "getattr(request, 'communicator')",
-        "collectives/parallel/t.py": "exchange._cache.clear()",
-        "collectives/parallel/u.py": "import torch._C",
-        "collectives/v.py": "if TYPE_CHECKING:\n    from .parallel import ShardedTensor",
-        "collectives/w.py": "from . import parallel",
+        "adapters/i.py": "exchange._cache.clear()",
+        "collectives/parallel/j.py": "from .._utils.reporting import rank_error",
+        "collectives/parallel/k.py": "if TYPE_CHECKING:\n    from ..topology._group import Group",
+        "collectives/parallel/sharded/l.py": "from ... import _engine",
+        "collectives/parallel/m.py": "exchange._cache.clear()",
+        "collectives/parallel/n.py": "import torch._C",
         "collectives/assigns.py": "self.communicator.step.iteration = 0",
     }
     for name, source in (allowed | forbidden).items():

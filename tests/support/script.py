@@ -28,7 +28,7 @@ __all__ = ["main"]
 def report(folder: Path, net: Net) -> None:
     """Save the rank information, process ID and weights of this process."""
     assert isinstance(net.exchange, Exchange)
-    context = net.exchange.endpoint.settings.adapter.context()
+    context = net.exchange._endpoint.settings.adapter.context()
     ranks = (context.rank, context.size, context.local_rank, context.node_rank)
     torch.save((ranks, os.getpid(), full_weights(net)), folder / f"{context.rank}.pt")
 

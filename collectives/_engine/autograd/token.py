@@ -7,7 +7,7 @@ the outputs::
         @staticmethod
         def forward(ctx, link, token, exchange, x):
             y = ...  # may communicate
-            ctx.scope = BackwardScope(exchange.endpoint.communicator)
+            ctx.scope = BackwardScope(exchange._endpoint.communicator)
             return link.finish_forward(ctx, [y], save=[x])
 
         @staticmethod
@@ -17,7 +17,7 @@ the outputs::
                 grad_x = ...  # must communicate even if grad_y is None
             return None, None, None, grad_x
 
-    (y,) = apply_ordered(Example, exchange.endpoint.communicator, exchange, x)
+    (y,) = apply_ordered(Example, exchange._endpoint.communicator, exchange, x)
 """
 
 from __future__ import annotations

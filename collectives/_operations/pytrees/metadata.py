@@ -68,7 +68,7 @@ def all_reduce_max(
     exchange: ExchangeBase, group: Group, subject: Subject, array: NDArray[Any]
 ) -> NDArray[Any]:
     """Return the elementwise maximum of an array over the ranks of a group."""
-    exchange.endpoint.communicator.check_ready()
+    exchange._endpoint.communicator.check_ready()
     for positions in dissemination(group.position, len(group.ranks)):
         transfers = tuple(Transfer(group.ranks[i], tree=subject.tree) for i in positions)
         plan = Plan(subject.name, sends=transfers, receives=transfers, arguments=subject.arguments)
@@ -109,7 +109,7 @@ def transpose_sizes(
 
     Source: Bruck et al. 1997, "Efficient algorithms for all-to-all communications".
     """
-    exchange.endpoint.communicator.check_ready()
+    exchange._endpoint.communicator.check_ready()
     size = len(group.ranks)
     # Wherever a row is, its index in the table tells the offset from its source to its destination.
     offsets = np.arange(size) - size // 2
@@ -253,7 +253,7 @@ def reject_metadata(
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
     error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
-    exchange.endpoint.communicator.connection.leave(f"raised ExchangeError: {error}", failed=True)
+    exchange._endpoint.communicator.connection.leave(f"raised ExchangeError: {error}", failed=True)
     return error
 
 
@@ -299,7 +299,7 @@ def _exchange_arrays(
     with disable_transforms():
         tensors = [torch.from_numpy(array) for array in arrays]
         call = prepare_call(
-            exchange.endpoint,
+            exchange._endpoint,
             plan,
             tuple([spec_of(x) for x in tensors]),
             [spec_of(torch.from_numpy(array)) for array in like],

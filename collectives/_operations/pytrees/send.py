@@ -58,7 +58,7 @@ def send_trees(
         fill: The value of the tensors that have no sender.
         shapes: See :func:`~collectives._operations.p2p.shift`.
     """
-    endpoint = exchange.endpoint
+    endpoint = exchange._endpoint
     if _are_bare_tensors(trees, like, default_like, shapes):
         tensors = cast("Sequence[Tensor]", trees)
         return _in_formats_of(tensors, communicate(endpoint, plan, tensors, fill=fill))
@@ -89,7 +89,7 @@ def start_trees(
     shapes: Shapes = "same",
 ) -> Pending[list[Any]]:
     """Start an asynchronous :func:`send_trees`."""
-    endpoint = exchange.endpoint
+    endpoint = exchange._endpoint
     if _are_bare_tensors(trees, like, default_like, shapes):
         tensors = cast("Sequence[Tensor]", trees)
         wait = start_communicate(endpoint, plan, tensors, fill=fill)
@@ -126,7 +126,7 @@ def flatten_checked(exchange: ExchangeBase, operation: str, tree: object) -> Fla
     flat = flatten(tree, exchange, operation)
     if torch.compiler.is_compiling():
         return flat
-    communicator = exchange.endpoint.communicator
+    communicator = exchange._endpoint.communicator
     if flat.values and is_capturing():
         raise rank_error(
             communicator,
@@ -227,7 +227,7 @@ def _prepare(
     incoming = [_resembling(exchange, template, meta_device) for template in templates]
     if not torch.compiler.is_compiling():
         specs = [spec for tree in incoming for spec in tree.tensors]
-        check_fill(exchange.endpoint.communicator, operation, specs, fill)
+        check_fill(exchange._endpoint.communicator, operation, specs, fill)
 
     if shapes == "discover":
         incoming = _discover(exchange, plan, trees, outgoing, incoming)

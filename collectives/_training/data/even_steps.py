@@ -100,7 +100,7 @@ def even_steps(
         >>> simulate(3, program, "last")
         [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
     """
-    if not isinstance(getattr(exchange, "endpoint", None), Endpoint):
+    if not isinstance(getattr(exchange, "_endpoint", None), Endpoint):
         raise ArgumentError(
             f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
         )
@@ -179,7 +179,7 @@ class _EvenSteps:
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = iter(self.__wrapped__)
-        step = self._exchange.endpoint.communicator.step
+        step = self._exchange._endpoint.communicator.step
         if self._num_steps == _UNSIZED or self._inexact:
             return step.iterate(self._iterate_unsized(batches))
         return step.iterate(self._iterate_sized(batches, self._num_steps))
@@ -233,7 +233,7 @@ class _EvenSteps:
         """
         exchange = self._exchange
         # An earlier failure must not get the advice below.
-        exchange.endpoint.communicator.check_ready()
+        exchange._endpoint.communicator.check_ready()
         group = whole_group(exchange.topology, exchange.rank)
         subject = Subject("even_steps", format_arguments(when=self._when, topic=topic))
         try:

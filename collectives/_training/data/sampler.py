@@ -64,7 +64,7 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
-    context = exchange.endpoint.settings.adapter.context()
+    context = exchange._endpoint.settings.adapter.context()
     # A simulation or alone=True has no group, and is a job by itself.
     if context.group is not None and context.size < dist.get_world_size():
         # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
@@ -88,7 +88,7 @@ def distributed_sampler(
             " exchange.topology.coords(exchange.rank)",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
-    exchange.endpoint.note_read(find_call_site())
+    exchange._endpoint.note_read(find_call_site())
     return ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),

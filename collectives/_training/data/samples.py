@@ -266,7 +266,7 @@ def _prepare(
 def _check_count(outputs: Sequence[Any], count: int, loader: Any, exchange: Exchange) -> None:
     """Check the number of outputs, given that the sampler yields ``count`` batches."""
     # A loop may stop early. Only a runtime that runs the loop itself can tell where it does.
-    count_batches = getattr(exchange.endpoint.settings.adapter, "count_batches", None)
+    count_batches = getattr(exchange._endpoint.settings.adapter, "count_batches", None)
     scheduled = None
     if count_batches is not None:
         scheduled = count_batches(loader)
@@ -376,7 +376,7 @@ def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tupl
     if any(is_instance(x, "ShardedTensor") for x in tensors):
         remedy = "call collectives.parallel.full_tensor on the output before you append it"
         raise SampleError(f"{name} has a ShardedTensor", remedy)
-    tensors = [checked(exchange.endpoint.communicator, _NAME, x) for x in tensors]
+    tensors = [checked(exchange._endpoint.communicator, _NAME, x) for x in tensors]
     is_array = isinstance(leaf, np.ndarray)
     if is_tensor_or_array(leaf):
         (leaf,) = tensors

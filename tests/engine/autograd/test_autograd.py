@@ -144,7 +144,7 @@ def inference_mode(exchange: Exchange) -> None:
 
 
 def valid_programs_do_not_raise(exchange: Exchange) -> None:
-    x, other = leaf(exchange), Exchange(Ring, exchange.endpoint.settings.adapter, name="other")
+    x, other = leaf(exchange), Exchange(Ring, exchange._endpoint.settings.adapter, name="other")
     for _ in range(2):  # join is optional when every result is used.
         exchange.shift(x).sum().backward()
     exchange.mark_step()
@@ -208,7 +208,7 @@ def penalty_that_only_rank_0_uses(exchange: Exchange) -> None:
 def gradient_of_some_inputs_completes_every_exchange(exchange: Exchange) -> None:
     x, other = leaf(exchange), leaf(exchange)
     envelopes, right = (
-        exchange.endpoint.communicator.progress.last_sent,
+        exchange._endpoint.communicator.progress.last_sent,
         (exchange.rank + 1) % exchange.size,
     )
     before = envelopes.get(right, 0)

@@ -44,7 +44,7 @@ def check_constants_leave_no_trace(adapter: Adapter) -> None:
     results += [ClipLoss(ring)(x, x, 1.0), SigLipLoss(ring)(x, x, 1.0, 0.0)]
     assert not any(y.requires_grad for y in results)
     assert ring.grad(results[-1], []) == ()
-    assert ring.endpoint.communicator.order.last_token() is None
+    assert ring._endpoint.communicator.order.last_token() is None
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])

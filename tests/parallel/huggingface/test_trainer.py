@@ -29,6 +29,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError, ExchangeMismatch, TopologyError
 from collectives.parallel import (
+    HFTrainerAdapter,
     ShardedTensor,
     context_parallel,
     domain_parallel,
@@ -38,7 +39,6 @@ from collectives.parallel import (
     to_local,
 )
 from collectives.parallel.conversion import find_conversions
-from collectives.parallel.hf_trainer import HFTrainerAdapter
 from tests.support import accelerator
 from tests.support.docs import blocks, run_command
 from tests.support.language_models import relative_error, small_model
