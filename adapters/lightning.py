@@ -3,17 +3,8 @@
 It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports neither.
 
 An Exchange calls the methods of :class:`LightningAdapter` (see :class:`~collectives.Adapter`):
-``context`` and ``attach`` when it is first used, and ``step`` in every exchange. The other
-direction, in which the Trainer's events reach the Exchange, starts in ``_lightning/callback.py``::
-
-    _lightning/callback     the callback that joins the loss, and drives the next four modules
-    _lightning/safeguards   keeps fit from hanging when the ranks differ
-    _lightning/batches      compares the ranks' numbers of batches
-    _lightning/signals      defers SIGTERM and SLURM's requeue signal to the end of a batch
-    _lightning/traffic      logs the traffic
-    _lightning/strategy     wraps, clips and saves a model with rank-local parts
-    _lightning/state        reads the ranks and the data loaders of a Trainer
-    _lightning/internals    has all private names of Lightning, and the feature that needs each
+``context`` when it is first used, ``attach`` once in each run, and ``step`` in every exchange. The
+other direction, in which the Trainer's events reach the Exchange, is in the package ``_lightning``.
 """
 
 from __future__ import annotations
@@ -33,7 +24,14 @@ from collectives._utils.classes import has_attributes, is_instance
 from collectives.errors import ArgumentError, ContextError
 
 from ._lightning import internals
-from ._lightning.callback import configure_callbacks, connect, find_trainer, install_callback
+from ._lightning.callback import (
+    configure_callbacks,
+    connect,
+    find_trainer,
+    follow,
+    install_callback,
+    read_position,
+)
 from ._lightning.state import (
     check_lightning_version,
     count_evaluation_batches,
@@ -207,8 +205,8 @@ class LightningAdapter:
             device = self._module.device
         return find_context(self._choice, source="process group", hint=_TRAINER_HINT, device=device)
 
-    def attach(self, exchange: Exchange) -> None:
-        """Register an Exchange with the Trainer. It calls this when it binds to a process group.
+    def attach(self, exchange: Exchange) -> bool:
+        """Register an Exchange with the running Trainer, and return whether there is one.
 
         Raises:
             ContextError: If the module has rank-local parts, but is inside another LightningModule.
@@ -216,15 +214,14 @@ class LightningAdapter:
         self._references.exchanges.add(exchange)
         trainer = self._running_trainer()
         if trainer is None:
-            return
+            return False
         parts = find_parts(self._module)
         if parts is not None and trainer.lightning_module is not self._module:
             raise ContextError(
                 f"{parts.operation}: the marked module is not the one that the Trainer runs, so DDP"
                 " takes its parts for replicas; mark the outer LightningModule instead"
             )
-        callback = install_callback(trainer)
-        callback.tracker.track(exchange)
+        return follow(trainer, exchange)
 
     def step(self) -> tuple[int, ...]:
         """Return the Trainer's progress, which ranks compare in every exchange.
@@ -239,13 +236,7 @@ class LightningAdapter:
         trainer = self._running_trainer()
         if trainer is None:
             return ()
-        # Each run has a new callback, and the Tuner replaces all callbacks for a while. So the
-        # current one may not yet know the Exchange objects that were attached earlier.
-        callback = install_callback(trainer)
-        for exchange in list(self._references.exchanges):
-            callback.tracker.track(exchange)
-        callback.end_previous_batch(trainer)
-        return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
+        return read_position(trainer)
 
     def adopt(self, parts: LocalParts) -> None:
         """Make the Trainer wrap, clip and save a module with rank-local parts.

@@ -17,7 +17,7 @@ import inspect
 import math
 import warnings
 import zlib
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import TYPE_CHECKING, Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -32,16 +32,18 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from collectives._training.coordinator import flatten_loaders
+from collectives._training.agreement import gather_integers
 from collectives._utils.classes import is_instance
+from collectives._utils.reporting import rank_error
 from collectives.errors import ExchangeMismatch
 
 from . import internals
+from .state import flatten_loaders
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from collectives._training.coordinator import Coordinator
+    from collectives import Exchange
 
 NO_VALIDATION = 0
 UNKNOWN_VALIDATION = 1
@@ -68,36 +70,57 @@ class _Position(IntEnum):
     AFTER_TRAINING = 3
 
 
+class _Lockstep(Enum):
+    """What the ranks know of each other's progress.
+
+    Each epoch starts in the first state, until the ranks have parted. The last two states alternate
+    from then on.
+    """
+
+    NEW_EPOCH = auto()  # They have yet to compare the lengths of their loaders.
+    EQUAL_LENGTHS = auto()  # They need not compare their batches.
+    SAME_POSITION = auto()  # The lengths differ or are unknown, so they compare every batch.
+    ABOUT_TO_PART = auto()  # The latest comparison has shown a difference.
+    PARTED = auto()  # They may be in different epochs, but have ended the latest batch together.
+    ACCUMULATING = auto()  # They have parted, and are together again only at the next step.
+
+
 class EvenBatches:
     """Compares the progress of all ranks of a Trainer through their training batches.
 
     Args:
         trainer: The Trainer.
-        coordinator: The coordinator of all of its ranks, each of which must make the same calls.
-
-    Attributes:
-        has_parted: Whether the ranks have parted, so that they may be in different epochs.
-        is_aligned: Whether all ranks have ended the latest batch together. Ranks that have parted
-            may accumulate different numbers of batches, and then only step together.
+        world: An Exchange over all of its ranks, each of which must make the same calls.
     """
 
-    def __init__(self, trainer: Any, coordinator: Coordinator) -> None:
-        self.has_parted = False
-        self.is_aligned = True
+    def __init__(self, trainer: Any, world: Exchange) -> None:
         self._trainer = trainer
-        self._coordinator = coordinator
+        self._world = world
+        self._state = _Lockstep.NEW_EPOCH
         self._lengths: list[int] = []  # Each rank's, once they have been compared in this epoch.
-        self._compares_batches = False  # Whether the lengths differ or are unknown.
-        self._has_started_batch = False
-        self._may_part = False  # Whether the ranks have differed in the latest comparison.
-        self._step_at_batch_start: int = trainer.global_step
+        self._step_at_batch_start: int | None = None  # It is None between batches.
+
+    @property
+    def has_parted(self) -> bool:
+        """Whether the ranks may be in different epochs."""
+        return self._state in (_Lockstep.PARTED, _Lockstep.ACCUMULATING)
+
+    @property
+    def is_aligned(self) -> bool:
+        """Whether all ranks have ended the latest batch together, so that they may communicate."""
+        return self._state is not _Lockstep.ACCUMULATING
+
+    @property
+    def _compares_batches(self) -> bool:
+        return self._state in (_Lockstep.SAME_POSITION, _Lockstep.ABOUT_TO_PART)
 
     def start_training(self) -> None:
         """Notice ranks that resume from their own checkpoints, which they saved after parting."""
         trainer = self._trainer
         own = (trainer.current_epoch, trainer.fit_loop.batch_idx + 1)
-        rows = self._coordinator.gather_integers(_OPERATION, *own)
-        self.has_parted = any(row != rows[0] for row in rows)
+        rows = gather_integers(self._world, _OPERATION, *own)
+        if _differ(rows):
+            self._state = _Lockstep.PARTED
 
     def start_batch(self, index: int, *, exchanges: bool = False) -> None:
         """Check whether only some ranks have this batch, or would step their optimizers after it.
@@ -106,17 +129,15 @@ class EvenBatches:
             index: The index of the batch in its epoch.
             exchanges: Whether the loss of the previous batch has depended on an exchange.
         """
-        self._has_started_batch = True
         self._step_at_batch_start = self._trainer.global_step
-        if not self.has_parted:
+        if self._state is _Lockstep.NEW_EPOCH:
+            self._compare_lengths()
+        if self._compares_batches:
             self._compare_batch(index, exchanges=exchanges)
-        if self.has_parted and self.is_aligned:
+        if self._state is _Lockstep.PARTED:
             self._raise_unless_equal(self._gather(_Position.BEFORE_A_BATCH))
 
     def _compare_batch(self, index: int, *, exchanges: bool) -> None:
-        self._compare_lengths()
-        if not self._compares_batches:
-            return
         trainer = self._trainer
         position = _Position.BEFORE_A_BATCH
         if trainer.is_last_batch:
@@ -132,42 +153,50 @@ class EvenBatches:
 
     def end_batch(self, index: int) -> None:
         """Take part in this batch's comparison, even if Lightning skipped it for being ``None``."""
-        if not self._has_started_batch:
+        if self._step_at_batch_start is None:
             self.start_batch(index)
-        self._has_started_batch = False
         trainer = self._trainer
         has_stepped = trainer.global_step != self._step_at_batch_start
-        self.is_aligned = not self.has_parted or has_stepped or trainer.accumulate_grad_batches == 1
+        self._step_at_batch_start = None
+        if self.has_parted:
+            is_together = has_stepped or trainer.accumulate_grad_batches == 1
+            self._state = _Lockstep.PARTED if is_together else _Lockstep.ACCUMULATING
 
-    def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
-        """Run the validation that may follow a batch, and check whether the ranks part there."""
-        trainer = self._trainer
-        # With dataloader_iter, the last batch is known only after its step.
-        is_late = self._compares_batches and _takes_iterator(trainer.lightning_module.training_step)
-        if self.has_parted or not (self._may_part or is_late):
-            validate(fetcher)
+    def before_validation(self, loop: Any) -> None:
+        """Check whether only some ranks validate after this batch."""
+        if not self._may_part_after_batch():
             return
+        trainer = self._trainer
         validates = self._gather(internals.validates_now(loop))
         if _differ(validates):
             # The validation may communicate, so an error cannot wait for its end.
             ends_alone = _differ(self._gather(loop.done)) and _waits_after_epoch(trainer)
             self._part(validates, hangs=ends_alone or _saves(trainer, after_epoch=False))
-            validate(fetcher)
+
+    def after_validation(self, loop: Any) -> None:
+        """Check whether only some ranks end their epoch after this batch."""
+        if not self._may_part_after_batch():
             return
-        validate(fetcher)
         is_done = self._gather(loop.done)
         if _differ(is_done):
-            self._part(is_done, hangs=_waits_after_epoch(trainer))
+            self._part(is_done, hangs=_waits_after_epoch(self._trainer))
+
+    def _may_part_after_batch(self) -> bool:
+        if self._state is _Lockstep.SAME_POSITION:
+            # With dataloader_iter, the last batch is known only after its step.
+            return _takes_iterator(self._trainer.lightning_module.training_step)
+        return self._state is _Lockstep.ABOUT_TO_PART
 
     def end_epoch(self) -> None:
         """Check whether another rank goes on. A stream can end without notice, before its len()."""
         trainer = self._trainer
-        self._has_started_batch = False
+        self._step_at_batch_start = None
         if self.has_parted:
             if _saves(trainer, after_epoch=True):
                 self._raise_unless_equal(self._gather(_Position.AFTER_THE_EPOCH))
             return
-        self._compare_lengths()
+        if self._state is _Lockstep.NEW_EPOCH:
+            self._compare_lengths()
         # A rank that alone stops early waits here, where a wait is reported and has an end.
         has_stopped_early = trainer.fit_loop.batch_idx + 1 < min(self._lengths)
         if self._compares_batches or has_stopped_early:
@@ -175,7 +204,8 @@ class EvenBatches:
             if _differ(positions):
                 self._part(positions, hangs=_waits_after_epoch(trainer))
         self._lengths = []
-        self._may_part = False
+        if self._state is not _Lockstep.PARTED:
+            self._state = _Lockstep.NEW_EPOCH
 
     def end_training(self) -> None:
         """Raise if another rank has a further batch, in which it would wait for this one."""
@@ -184,8 +214,6 @@ class EvenBatches:
 
     def _compare_lengths(self) -> None:
         """Compare once per epoch. A run that resumes in mid-epoch has no on_train_epoch_start."""
-        if self._lengths:
-            return
         trainer = self._trainer
         loaders = flatten_loaders(trainer.train_dataloader)
         own_length = _UNKNOWN
@@ -194,7 +222,8 @@ class EvenBatches:
         self._lengths = self._gather(own_length)
         is_known = _UNKNOWN not in self._lengths
         is_uneven = _differ(self._lengths)
-        self._compares_batches = is_uneven or not is_known
+        is_equal = is_known and not is_uneven
+        self._state = _Lockstep.EQUAL_LENGTHS if is_equal else _Lockstep.SAME_POSITION
         shortest = min(self._lengths)
         is_doomed = is_known and is_uneven and _waits_after_epoch(trainer)
         if is_doomed and trainer.is_global_zero and not _may_stop(trainer, shortest):
@@ -206,19 +235,19 @@ class EvenBatches:
     def _compare_positions(self, own: _Position) -> list[int]:
         # A fractional val_check_interval makes the ranks validate after different batches.
         interval = _finite(self._trainer.val_check_batch)
-        rows = self._coordinator.gather_integers(_OPERATION, own, interval)
-        self._may_part = any(row != rows[0] for row in rows)
+        rows = gather_integers(self._world, _OPERATION, own, interval)
+        self._state = _Lockstep.ABOUT_TO_PART if _differ(rows) else _Lockstep.SAME_POSITION
         return [position for position, _ in rows]
 
     def _gather(self, value: int) -> list[int]:
-        rows = self._coordinator.gather_integers(_OPERATION, value)
+        rows = gather_integers(self._world, _OPERATION, value)
         return [other for (other,) in rows]
 
     def _part(self, progress: Sequence[int], *, hangs: bool) -> None:
         """Raise if a hang is certain, and otherwise let the ranks go on in different epochs."""
         if hangs:
             self._raise_unless_equal(progress)
-        self.has_parted = True
+        self._state = _Lockstep.PARTED
         if self._trainer.is_global_zero:
             warnings.warn(
                 f"fit: {self._describe(progress)}. That works if the ranks take equally many steps,"
@@ -231,7 +260,7 @@ class EvenBatches:
     def _raise_unless_equal(self, progress: Sequence[int]) -> None:
         if _differ(progress):
             problem = f"{self._describe(progress)}, so the Trainer would hang"
-            raise self._coordinator.error("fit", problem, _REMEDY, kind=ExchangeMismatch)
+            raise rank_error(self._world, "fit", problem, _REMEDY, kind=ExchangeMismatch)
 
     def _describe(self, progress: Sequence[int]) -> str:
         if _differ(self._lengths) and _UNKNOWN not in self._lengths:
@@ -284,11 +313,11 @@ def _saves(trainer: Any, *, after_epoch: bool) -> bool:
     return False
 
 
-def check_epoch_was_not_empty(trainer: Any, coordinator: Coordinator) -> None:
+def check_epoch_was_not_empty(trainer: Any, world: Exchange) -> None:
     """Raise on a rank without batches, which would start one epoch after another forever."""
     if trainer.fit_loop.batch_idx < 0:
         remedy = "give every rank data, for example at least one shard of a stream"
-        raise coordinator.error("fit", "this rank has no training batch", remedy)
+        raise rank_error(world, "fit", "this rank has no training batch", remedy)
 
 
 def describe_validation(loop: Any) -> int:
@@ -324,8 +353,8 @@ def _takes_iterator(step: Callable[..., object]) -> bool:
     return "dataloader_iter" in inspect.signature(step).parameters
 
 
-def _differ(values: Sequence[int]) -> bool:
-    return len(set(values)) > 1
+def _differ(values: Sequence[object]) -> bool:
+    return any(value != values[0] for value in values)
 
 
 def _finite(count: float | None) -> int:

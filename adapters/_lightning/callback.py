@@ -11,12 +11,13 @@ from __future__ import annotations
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakSet
 
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives._training.overrides import override, restore
 from collectives._training.parts.local_parts import find_parts
-from collectives._training.tracker import Tracker
+from collectives._training.tracker import Tracker, detach
 from collectives.errors import ExchangeError
 
 from . import internals
@@ -34,14 +35,24 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from collectives import Exchange
+
 _log = logging.getLogger("collectives")
+_FOLLOWED = "_followed_exchanges"  # The attribute of a running Trainer that holds its _Followed.
+
+
+class _Followed(WeakSet["Exchange"]):
+    """The Exchange objects of a run. The Trainer holds them, since the Tuner replaces callbacks."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
 
 
 def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
     """Stand in for the module's method of this name, which is the first hook of every run."""
     trainer = find_trainer(module)
     if is_running(trainer):
-        _remove_callback(trainer)  # An exchange in teardown() may have left one behind.
+        _remove_callback(trainer)  # The previous run may have left one behind.
         install_callback(trainer)
         parts = find_parts(module)
         if parts is not None:
@@ -63,6 +74,24 @@ def find_trainer(module: Any) -> Any:
         return module.trainer
     except (RuntimeError, AttributeError):  # It is not attached, or not yet initialized.
         return None
+
+
+def follow(trainer: Any, exchange: Exchange) -> bool:
+    """Apply a running Trainer's events to an Exchange, and return whether any are still to come."""
+    knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
+    if knows_hook and internals.current_hook(trainer) == "teardown":
+        return False
+    vars(trainer).setdefault(_FOLLOWED, _Followed()).add(exchange)
+    install_callback(trainer).tracker.track(exchange)
+    return True
+
+
+def read_position(trainer: Any) -> tuple[int, ...]:
+    """Return the numbers of a running Trainer's current batch, and change nothing."""
+    callback = _find_callback(trainer)
+    if callback is None:
+        return (trainer.current_epoch, trainer.fit_loop.batch_idx)
+    return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
 
 
 def install_callback(trainer: Any) -> ExchangeHooks:
@@ -136,17 +165,38 @@ def _configure_ddp(strategy: Any, configure: Callable[[], None]) -> None:
         parts.watch(strategy.model)
 
 
+def _count_batch(trainer: Any, _progress: Any, count: Callable[[], None]) -> None:
+    """Drop the exchanges that were never joined, when Lightning has fetched the next batch.
+
+    ``on_train_batch_start`` would be too late, because an earlier callback may exchange there.
+    """
+    count()
+    # The Tuner replaces all callbacks for a while, so the current one may be missing or new.
+    for exchange in list(vars(trainer).get(_FOLLOWED, ())):
+        install_callback(trainer).tracker.track(exchange)
+    callback = _find_callback(trainer)
+    if callback is not None:
+        callback.tracker.end_step()
+
+
 def _on_advance_end(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
     """Surround the validation that may follow a batch with the checks that need all ranks."""
     callback = _find_callback(loop.trainer)
     if callback is None:
         validate(data_fetcher)
         return
-    safeguards = callback.safeguards
-    if callback.signals is not None:
-        has_epochs = not safeguards.ignores_epochs
-        validate = partial(callback.signals.advance, loop, validate, has_epochs=has_epochs)
-    safeguards.advance(loop, validate, data_fetcher)
+    batches = callback.safeguards.batches
+    signals = callback.signals
+    has_epochs = not callback.safeguards.ignores_epochs
+    if batches is not None:
+        batches.before_validation(loop)
+    if signals is not None:
+        signals.before_validation(loop)
+    validate(data_fetcher)
+    if signals is not None:
+        signals.after_validation(loop, has_epochs=has_epochs)
+    if batches is not None:
+        batches.after_validation(loop)
 
 
 def _find_signals(trainer: Any) -> DeferredSignals | None:
@@ -206,11 +256,6 @@ def _evaluation_loop(trainer: Any) -> Any:
     return getattr(trainer, f"{trainer.state.fn.value}_loop")
 
 
-def _count_started_batches(trainer: Any) -> int:
-    count: int = trainer.fit_loop.epoch_loop.batch_progress.total.ready
-    return count
-
-
 def _find_profiler(
     trainer: Any, package: ModuleType
 ) -> Callable[[str], AbstractContextManager[object]] | None:
@@ -242,7 +287,6 @@ class ExchangeHooks:
     def __init__(self, trainer: Any, package: ModuleType) -> None:
         self._package = package
         self._latest_evaluation = _EvaluationBatch(started=0, position=())
-        self._started_batches = _count_started_batches(trainer)
         self.tracker = Tracker(_find_profiler(trainer, package))
         self.safeguards = Safeguards(trainer)
         self.signals: DeferredSignals | None = None
@@ -250,6 +294,8 @@ class ExchangeHooks:
         self._overridden: list[tuple[object, str]] = []
         self._parts = find_parts(trainer.lightning_module)
         self._has_joined = False  # Whether the loss of the latest backward pass had exchanges.
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        self._override(progress, "increment_ready", partial(_count_batch, trainer))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
@@ -282,14 +328,14 @@ class ExchangeHooks:
     def setup(self, trainer: Any, *_: object, **__: object) -> None:
         """Take part in the safeguards. The process group exists by now, but DDP does not."""
         _place(trainer, self)  # Lightning has added the module's callbacks since.
-        coordinator = self.safeguards.make_coordinator()
-        if coordinator is not None:
+        world = self.safeguards.make_world()
+        if world is not None:
             # Other ranks may wait for this one there, so they must learn of its exceptions.
-            self.tracker.track(coordinator.exchange, counted=False)
+            self.tracker.track(world, counted=False)
         if trainer.state.fn != "fit":
             return
         self.safeguards.answer_roll_call()
-        if coordinator is not None:
+        if world is not None:
             self._follow_loops(trainer)
         strategy = trainer.strategy
         if is_plain_ddp(strategy):
@@ -307,7 +353,7 @@ class ExchangeHooks:
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         """Start the safeguards, if the strategy has not yet done so for DDP."""
-        self.safeguards.find_coordinator()
+        self.safeguards.take_roll_call()
         self._parts = find_parts(module)  # The module may have been marked in setup().
         if self._parts is not None:
             self._parts.check_optimizers(trainer.optimizers)
@@ -318,10 +364,10 @@ class ExchangeHooks:
 
     def defer_signals(self, trainer: Any) -> None:
         """Take over the signal handlers that Lightning has installed, if all ranks take part."""
-        coordinator = self.safeguards.coordinator
-        if coordinator is None or not internals.supports(trainer, internals.DEFERRED_SIGNALS):
+        world = self.safeguards.world
+        if world is None or not internals.supports(trainer, internals.DEFERRED_SIGNALS):
             return
-        self.signals = DeferredSignals(trainer, coordinator, self._package)
+        self.signals = DeferredSignals(trainer, world, self._package)
         epoch_loop = trainer.fit_loop.epoch_loop
         self._override(trainer.fit_loop, "on_advance_end", _end_epoch)
         self._override(epoch_loop, "advance", _advance)
@@ -341,19 +387,8 @@ class ExchangeHooks:
 
     # ---- batches ---------------------------------------------------------------------------------
 
-    def end_previous_batch(self, trainer: Any) -> None:
-        """Drop the unjoined exchanges, once per training batch.
-
-        Each exchange calls this too, because it may be in a callback that comes before this one.
-        """
-        started = _count_started_batches(trainer)
-        if started != self._started_batches:
-            self._started_batches = started
-            self.tracker.end_step()
-
-    def on_train_batch_start(self, trainer: Any, _module: Any, batch: Any, batch_idx: int) -> None:
-        """Free the graphs of a skipped batch, and check that the other ranks have one too."""
-        self.end_previous_batch(trainer)
+    def on_train_batch_start(self, _trainer: Any, _module: Any, batch: Any, batch_idx: int) -> None:
+        """Check that the other ranks have a batch too."""
         if self.safeguards.batches is not None:
             self.safeguards.batches.start_batch(batch_idx, exchanges=self._has_joined)
         self.safeguards.check_samples(batch)
@@ -392,7 +427,8 @@ class ExchangeHooks:
 
     def on_before_backward(self, trainer: Any, _module: Any, loss: Tensor) -> None:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
-        self.safeguards.ddp.start_backward()
+        if self.safeguards.ddp is not None:
+            self.safeguards.ddp.start_backward()
         if self._parts is not None:
             self._parts.start_backward()
         self._has_joined = self.tracker.join_in_place(loss)
@@ -416,8 +452,9 @@ class ExchangeHooks:
         parts = self._parts
         if parts is None:
             return
-        if module.automatic_optimization and parts.has_copies:
-            self.safeguards.ddp.check_complete()  # The copies may be waiting for this rank in DDP.
+        ddp = self.safeguards.ddp
+        if ddp is not None and module.automatic_optimization and parts.has_copies:
+            ddp.check_complete()  # The copies may be waiting for this rank in DDP.
         is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
         parts.finish_backward(is_accumulating=not is_synced)
 
@@ -435,7 +472,7 @@ class ExchangeHooks:
 
     def on_fit_end(self, *_: object) -> None:
         """Print the table of the operations."""
-        self._figures.print_table(self.safeguards.coordinator)
+        self._figures.print_table(self.safeguards.world)
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
         """Report the exception to the other ranks, which would otherwise wait for this one."""
@@ -450,6 +487,8 @@ class ExchangeHooks:
         self.tracker.restore_loss()  # The backward pass may have raised.
         self.safeguards.close()
         self.tracker.close()
+        for exchange in vars(trainer).pop(_FOLLOWED, ()):
+            detach(exchange)
         for target, name in self._overridden:
             restore(target, name)
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]

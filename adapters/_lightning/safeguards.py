@@ -8,10 +8,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
-from collectives._training.coordinator import Coordinator, RollCall
-from collectives._training.parts.ddp import needs_ddp
-from collectives._training.parts.ddp_guard import DDPGuard
+from collectives._training.agreement import RollCall, gather_integers, world_exchange
+from collectives._training.parts.ddp import (
+    DDPGuard,
+    check_same_tensors,
+    needs_ddp,
+    replace_ddp,
+    shared_parameters,
+)
 from collectives._training.parts.local_parts import find_parts
 
 from . import internals
@@ -19,6 +25,10 @@ from .batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from torch.utils.hooks import RemovableHandle
+
+    from collectives import Exchange
 
 _GRADIENT_CHECK_BATCH = 10  # A warm-up may leave the very first batches without gradients.
 
@@ -31,17 +41,18 @@ class Safeguards:
     start only if all ranks have.
 
     Attributes:
-        ddp: The guard of the DDP wrapper.
-        coordinator: The coordinator of all ranks, once it is known that all of them take part.
+        world: An Exchange over all ranks, once it is known that all of them take part.
         batches: The check for uneven batches, under the same condition. It is off if the Trainer
             counts only steps.
+        ddp: The guard of the DDP wrapper, under the same condition, if there is a wrapper.
     """
 
     def __init__(self, trainer: Any) -> None:
-        self.ddp = DDPGuard()
-        self.coordinator: Coordinator | None = None
+        self.world: Exchange | None = None
         self.batches: EvenBatches | None = None
+        self.ddp: DDPGuard | None = None
         self._trainer = trainer
+        self._frozen_hooks: list[RemovableHandle] = []
         self._counts_only_steps = False
         self._roll_call = RollCall("Trainers")
         self._batch_count = 0
@@ -72,59 +83,62 @@ class Safeguards:
 
     # ---- before training -------------------------------------------------------------------------
 
-    def make_coordinator(self) -> Coordinator | None:
-        """Return a new coordinator of the Trainer's ranks, if there are several."""
+    def make_world(self) -> Exchange | None:
+        """Return a new Exchange over the Trainer's ranks, if there are several."""
         trainer = self._trainer
         if trainer.world_size == 1 or not dist.is_initialized():
             return None
         if trainer.world_size != dist.get_world_size():
             return None
-        return Coordinator(trainer.strategy.root_device)
+        return world_exchange(trainer.strategy.root_device)
 
     def answer_roll_call(self) -> None:
         """Tell the other ranks that this one takes part. Call this in a ``setup`` hook."""
-        if not self._roll_call.has_answered and self.make_coordinator() is not None:
+        if not self._roll_call.has_answered and self.make_world() is not None:
             self._roll_call.answer()
 
-    def find_coordinator(self) -> None:
+    def take_roll_call(self) -> None:
         """Find out whether all ranks take part. This may be repeated."""
-        if self.coordinator is not None:
+        if self.world is not None:
             return
         # rank_local must be called on all ranks, so a marked module needs no roll call.
         is_marked = find_parts(self._trainer.lightning_module) is not None
         if is_marked or self._roll_call.is_complete():
-            self.coordinator = self.make_coordinator()
+            self.world = self.make_world()
 
     def start_training(self) -> None:
         """Start to compare the batches, if all ranks take part."""
         self._roll_call.withdraw()
-        if self.coordinator is None:
+        if self.world is None:
             return
         trainer = self._trainer
         if ignores_epochs(trainer) or not internals.supports(trainer, internals.BATCH_CHECKS):
             self._counts_only_steps = True
         else:
-            self.batches = EvenBatches(trainer, self.coordinator)
+            self.batches = EvenBatches(trainer, self.world)
             self.batches.start_training()
 
     def configure_ddp(self, configure: Callable[[], None]) -> None:
         """Call the strategy's method of this name, unless DDP would have nothing to average."""
-        self.find_coordinator()
+        self.take_roll_call()
         trainer = self._trainer
         module = trainer.lightning_module
-
-        def wrap_in_ddp() -> nn.Module:
-            configure()
-            wrapped: nn.Module = trainer.strategy.model
-            return wrapped
-
-        is_marked = find_parts(module) is not None
+        is_marked = find_parts(module) is not None  # Its parts have then been prepared already.
         if not is_marked and internals.wraps_in_its_own_way(trainer.strategy):
             configure()
-        elif self.coordinator is not None:
-            self.ddp.wrap(module, wrap_in_ddp, self.coordinator)
-        elif trainer.world_size > 1 or needs_ddp(module):
+            return
+        if self.world is None:
+            if trainer.world_size > 1 or needs_ddp(module):
+                configure()
+            return
+        if not is_marked:
+            check_same_tensors(shared_parameters(module), self.world)
+        if needs_ddp(module):
             configure()
+            if isinstance(trainer.strategy.model, DistributedDataParallel):
+                self.ddp = DDPGuard(trainer.strategy.model, self.world)
+        elif not is_marked:
+            self._frozen_hooks = replace_ddp(module, self.world)
 
     # ---- a batch ---------------------------------------------------------------------------------
 
@@ -143,16 +157,23 @@ class Safeguards:
             self._has_seen_gradient = True  # It may apply the gradients without storing them.
             if any(x.grad is not None for x in module.parameters()):
                 on_all_ranks = False  # With autograd.grad, no rank enters DDP's all-reduce.
-        self.ddp.finish_backward(on_all_ranks=on_all_ranks)
+        if self.ddp is not None:
+            self.ddp.finish_backward(on_all_ranks=on_all_ranks)
 
     def check_gradients(self) -> None:
         """Call this before the gradients are used."""
         self._look_for_gradient()
-        self.ddp.end_step()
+        if self.ddp is not None:
+            self.ddp.end_step()
 
     def _look_for_gradient(self) -> None:
-        if not self._has_seen_gradient and self._batch_count < _GRADIENT_CHECK_BATCH:
-            self._has_seen_gradient = self.ddp.has_gradient(self._trainer.lightning_module)
+        if self._has_seen_gradient or self._batch_count >= _GRADIENT_CHECK_BATCH:
+            return
+        if self.ddp is not None:
+            self._has_seen_gradient = self.ddp.has_gradient()
+        else:
+            parameters = self._trainer.lightning_module.parameters()
+            self._has_seen_gradient = any(x.grad is not None for x in parameters)
 
     def end_batch(self, index: int) -> None:
         """Call this after each training batch, before the checkpoint callbacks."""
@@ -166,17 +187,10 @@ class Safeguards:
         if self._batch_count == _GRADIENT_CHECK_BATCH:
             self._warn_if_nothing_is_trained()
         is_manual = not self._trainer.lightning_module.automatic_optimization
-        if self.coordinator is not None and is_manual:
-            self._agree_on_global_step(self.coordinator)
+        if self.world is not None and is_manual:
+            self._agree_on_global_step(self.world)
 
-    def advance(self, loop: Any, validate: Callable[[object], None], fetcher: object) -> None:
-        """Run the validation that may follow a batch, after all hooks of that batch."""
-        if self.batches is None:
-            validate(fetcher)
-        else:
-            self.batches.advance(loop, validate, fetcher)
-
-    def _agree_on_global_step(self, coordinator: Coordinator) -> None:
+    def _agree_on_global_step(self, world: Exchange) -> None:
         """Count the optimizer steps of the rank that has taken most, on all ranks.
 
         Otherwise, only some ranks would reach ``max_steps`` or enter ``ModelCheckpoint``. If this
@@ -184,7 +198,7 @@ class Safeguards:
         """
         trainer = self._trainer
         own = trainer.global_step - self._borrowed_steps
-        rows = coordinator.gather_integers("count_steps", own)
+        rows = gather_integers(world, "count_steps", own)
         most = max(steps for (steps,) in rows)
         progress = trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
         difference = most - trainer.global_step
@@ -198,8 +212,8 @@ class Safeguards:
         """Call this after each training epoch, before the checkpoint callbacks."""
         if self.batches is not None:
             self.batches.end_epoch()
-        if self.coordinator is not None and self.ignores_epochs:
-            check_epoch_was_not_empty(self._trainer, self.coordinator)
+        if self.world is not None and self.ignores_epochs:
+            check_epoch_was_not_empty(self._trainer, self.world)
 
     def end_training(self) -> None:
         """Call this when training has ended without an exception."""
@@ -212,8 +226,8 @@ class Safeguards:
         trainer = self._trainer
         expects_gradient = self._has_run_backward and optimizes_something(trainer)
         own_row = [int(expects_gradient), int(self._has_seen_gradient)]
-        if self.coordinator is not None:
-            rows = self.coordinator.gather_integers("count_gradients", *own_row)
+        if self.world is not None:
+            rows = gather_integers(self.world, "count_gradients", *own_row)
         elif trainer.world_size == 1:
             rows = [own_row]
         else:
@@ -232,7 +246,10 @@ class Safeguards:
     def close(self) -> None:
         """Remove all hooks."""
         self._roll_call.withdraw()
-        self.ddp.close()
+        if self.ddp is not None:
+            self.ddp.close()
+        for hook in self._frozen_hooks:
+            hook.remove()
 
 
 def _has_own_backward(module: Any) -> bool:

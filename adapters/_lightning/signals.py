@@ -19,6 +19,8 @@ import warnings
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from collectives._training.agreement import max_integers
+
 from . import internals
 from .batches import NO_VALIDATION, UNKNOWN_VALIDATION, describe_validation
 
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from types import ModuleType
 
-    from collectives._training.coordinator import Coordinator
+    from collectives import Exchange
 
     Handler = Callable[[int, Any], object]
 
@@ -55,18 +57,18 @@ class DeferredSignals:
 
     Args:
         trainer: The Trainer.
-        coordinator: The coordinator of all of its ranks, each of which must make the same calls.
+        world: An Exchange over all of its ranks, each of which must make the same calls.
         package: ``lightning.pytorch`` or ``pytorch_lightning``.
     """
 
-    def __init__(self, trainer: Any, coordinator: Coordinator, package: ModuleType) -> None:
+    def __init__(self, trainer: Any, world: Exchange, package: ModuleType) -> None:
         self._trainer = trainer
-        self._coordinator = coordinator
+        self._world = world
         self._connector = internals.signal_connector(trainer)
         self._exception_type = package.utilities.exceptions.SIGTERMException
         self._handlers: dict[int, list[Handler]] = {}
         self._noted: dict[int, object] = {}  # The frame that each signal has interrupted.
-        self._is_after_batch = False
+        self._must_meet_after_batch = False
         self._meets_before_batch = False
         self._validation = NO_VALIDATION  # What this rank has said at the latest meeting.
         self._meets_in_validation = False
@@ -151,46 +153,44 @@ class DeferredSignals:
 
     def end_training_batch(self) -> None:
         """Call this at the end of each training batch that all ranks end together."""
-        self._is_after_batch = True
+        self._must_meet_after_batch = True
 
-    def advance(
-        self, loop: Any, validate: Callable[[object], None], fetcher: object, *, has_epochs: bool
-    ) -> None:
-        """Meet after a training batch, and run the validation that may follow it.
+    def before_validation(self, loop: Any) -> None:
+        """Meet after a training batch, if a validation follows it.
 
         No rank then starts a batch before all have ended the previous one. So an exception too
         finds the ranks at the same step and in an exchange, where they learn of it in time to save.
 
         Args:
             loop: Lightning's loop over the training batches.
-            validate: Its ``on_advance_end``.
-            fetcher: The argument of that method.
-            has_epochs: Whether all ranks end their epochs together, and call :meth:`end_epoch`.
         """
-        if not self._is_after_batch:
+        if not self._must_meet_after_batch:
             # A rank that resumes at a validation comes here without a batch. Later checkpoints
             # must not carry the mark that has made it repeat the validation.
             loop.val_loop.batch_progress.total.reset_on_restart()
-            validate(fetcher)
-        else:
-            self._meet_after_batch(loop, validate, fetcher, has_epochs=has_epochs)
-        self._is_after_batch = False
-        self._meets_in_validation = False
-        self._has_started_validation = False
-
-    def _meet_after_batch(
-        self, loop: Any, validate: Callable[[object], None], fetcher: object, *, has_epochs: bool
-    ) -> None:
+            return
         own = describe_validation(loop)
         if own != NO_VALIDATION:
+            self._must_meet_after_batch = False
             self._meet("end_batch", own)
-            validate(fetcher)
-            return
-        validate(fetcher)  # This only updates the schedulers and counters, for the checkpoint.
-        # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
-        is_done = internals.has_no_batch_left(loop)
-        must_finish_epoch = is_done and has_epochs
-        self._meet("end_batch", may_stop=not must_finish_epoch, ends_epoch=is_done)
+
+    def after_validation(self, loop: Any, *, has_epochs: bool) -> None:
+        """Meet after a training batch, if no validation has followed it.
+
+        Lightning has now updated the schedulers and counters, which a checkpoint needs.
+
+        Args:
+            loop: Lightning's loop over the training batches.
+            has_epochs: Whether all ranks end their epochs together, and call :meth:`end_epoch`.
+        """
+        if self._must_meet_after_batch:
+            self._must_meet_after_batch = False
+            # Like Lightning, finish an epoch that has no batch left. A resume would add one to it.
+            is_done = internals.has_no_batch_left(loop)
+            must_finish_epoch = is_done and has_epochs
+            self._meet("end_batch", may_stop=not must_finish_epoch, ends_epoch=is_done)
+        self._meets_in_validation = False
+        self._has_started_validation = False
 
     def start_validation_batch(self) -> None:
         """Call this before all hooks of a validation batch."""
@@ -237,7 +237,7 @@ class DeferredSignals:
         """Combine what all ranks know, in one exchange."""
         noted = [number in self._noted for number in self._numbers]
         # The maximum of the negated values is the negated minimum.
-        maxima = self._coordinator.max_integers(name, own, -own, may_stop, *noted)
+        maxima = max_integers(self._world, name, own, -own, may_stop, *noted)
         highest, negated_lowest, any_may_stop, *noted_anywhere = maxima
         return _Meeting(
             lowest_validation=-negated_lowest,

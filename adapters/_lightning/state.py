@@ -10,7 +10,7 @@ from torch.torch_version import TorchVersion
 
 from collectives import Context
 from collectives._runtime.bind import GroupChoice, complete_context, find_context
-from collectives._training.coordinator import flatten_loaders
+from collectives._utils.torch_internals import pytree
 from collectives.errors import ContextError
 
 _LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "pytorch_lightning")
@@ -39,6 +39,12 @@ def read_context(runtime: Any, choice: GroupChoice, *, source: str, hint: str) -
 def is_running(runtime: Any) -> bool:
     """Return whether this is a Trainer in ``fit``, ``validate``, ``test`` or ``predict``."""
     return hasattr(runtime, "state") and runtime.state.status == "running"
+
+
+def flatten_loaders(loaders: object) -> list[object]:
+    """Return the data loaders in nested containers, including those registered as pytrees."""
+    leaves: list[object] = pytree.tree_leaves(loaders)
+    return leaves
 
 
 def running_loaders(trainer: Any) -> list[object]:

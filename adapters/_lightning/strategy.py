@@ -18,9 +18,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel
 
 from collectives._training.overrides import override, restore
-from collectives._training.parts.ddp_guard import is_all_local, unsync_scaler
+from collectives._training.parts.ddp import needs_ddp
+from collectives._training.parts.gradients import share_overflows
 from collectives._training.parts.local_parts import find_parts
 from collectives._utils.classes import is_instance
+from collectives._utils.torch_internals import ignored_by_ddp
 from collectives.errors import ContextError
 
 from . import internals
@@ -133,7 +135,7 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
     if scaler is None:
         return
     if parts is None:
-        unsync_scaler(scaler)  # The Trainer may have run a marked module before.
+        share_overflows(scaler, None)  # The Trainer may have run a marked module before.
     else:
         parts.sync_scaler(scaler)
 
@@ -235,12 +237,21 @@ def _setup_module(
         parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
     elif not latest.is_prepared or module in latest.module.modules():
         latest.prepare()
-    if is_all_local(module):
+    if _is_all_local(module):
         return module
     wrapped = setup_module(module)
     if parts is not None and isinstance(wrapped, DistributedDataParallel):
         parts.watch(wrapped)
     return wrapped
+
+
+def _is_all_local(module: nn.Module) -> bool:
+    """Return whether a module has rank-local parts, and no trainable parameter besides them.
+
+    DDP would refuse it. A frozen module without parts is left to DDP, since it may be a mistake.
+    """
+    is_marked = find_parts(module) is not None or bool(ignored_by_ddp(module))
+    return is_marked and not needs_ddp(module)
 
 
 def _setup_optimizer(
@@ -253,7 +264,7 @@ def _setup_optimizer(
 
 
 def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **kwargs: Any) -> Any:
-    if is_all_local(getattr(module, "module", module)):
+    if _is_all_local(getattr(module, "module", module)):
         return nullcontext()  # Fabric would miss the wrapper.
     return no_sync(module, *args, **kwargs)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from collectives._training.agreement import max_integers
+
 from . import internals
 
 if TYPE_CHECKING:
-    from collectives._training.coordinator import Coordinator
+    from collectives import Exchange
     from collectives._training.tracker import Tracker
 
 
@@ -62,21 +64,19 @@ class Figures:
         """Stop counting until the next batch. Call this before validation and after each epoch."""
         self._tracker.pause()
 
-    def print_table(self, coordinator: Coordinator | None) -> None:
+    def print_table(self, world: Exchange | None) -> None:
         """Print the table on rank 0 if it has a profiler. Call this before closing the tracker.
 
         Args:
-            coordinator: That of the Trainer's ranks, all of which must then call this.
+            world: An Exchange over the Trainer's ranks, all of which must then call this.
                 With ``None``, nothing is communicated, and the table covers only rank 0.
         """
         trainer = self._trainer
         has_profiler = type(trainer.profiler).__name__ != "PassThroughProfiler"
-        world = None
-        if coordinator is not None:
-            world = coordinator.exchange
+        if world is not None:
             # It is common to profile only one rank, but the table needs all of them.
             prints = has_profiler and trainer.is_global_zero
-            has_profiler = coordinator.max_integers("print_table", prints) == [1]
+            has_profiler = max_integers(world, "print_table", prints) == [1]
         if not has_profiler:
             return
         table = self._tracker.report(world)

@@ -1,10 +1,10 @@
 """What a training loop needs besides exchanges. The adapters drive it, and it knows no framework.
 
-``job``          creates and destroys the default process group
-``tracker``      joins the loss, and ends a step
-``report``       measures the traffic
-``coordinator``  lets the ranks compare their progress, through ``agreement``
-``overrides``    replaces a method of a framework's object
-``data/``        samplers, uneven batches and evaluation
-``parts/``       ranks that have, or use, different parameters
+``job``        creates and destroys the default process group
+``tracker``    joins the loss, and ends a step
+``report``     measures the traffic
+``agreement``  lets the ranks compare their progress between steps
+``overrides``  replaces a method of a framework's object
+``data/``      samplers, uneven batches and evaluation
+``parts/``     ranks that have, or use, different parameters
 """

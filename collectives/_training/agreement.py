@@ -1,12 +1,18 @@
-"""Lets all ranks compare small values on the host, and reach the same verdict."""
+"""Lets all ranks compare small values on the host, and reach the same verdict.
+
+A framework's own collectives hang if only some ranks reach them. With these calls, the ranks can
+find that out first, and raise. All ranks must make the same calls. None synchronizes a device.
+"""
 
 from __future__ import annotations
 
 import json
 import zlib
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
+from torch import distributed as dist
 
 from .._network.rendezvous import group_store
 from .._operations.pytrees.metadata import (
@@ -16,15 +22,18 @@ from .._operations.pytrees.metadata import (
     gather_bytes,
     gather_sizes,
 )
-from .._protocol.records import parse
+from .._protocol.records import add_to_counter, parse
+from .._runtime.bind import GroupAdapter, default_group
 from .._utils.reporting import at_rank
-from ..errors import ExchangeError, ExchangeTimeout
+from ..errors import ContextError, ExchangeError, ExchangeTimeout, MalformedRecord
 from ..exchange import Exchange
+from ..topology import Ring
 from ..topology._group import whole_group
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    import torch
     from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
     from .._runtime.context import Adapter, Context
@@ -51,6 +60,11 @@ def companion(exchange: Exchange) -> Exchange:
     """
     settings = exchange._endpoint.settings
     return Exchange(settings.topology, _WithoutSteps(settings.adapter), verify=settings.verify)
+
+
+def world_exchange(device: torch.device) -> Exchange:
+    """Return an Exchange over the default process group, with the timeout of that group."""
+    return Exchange(Ring, GroupAdapter(default_group, device))
 
 
 def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:
@@ -153,3 +167,53 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
 def counters(group: ProcessGroup) -> Store:
     """Return a store in which ranks can count each other without waiting for those that do not."""
     return group_store(group, "counters")
+
+
+class RollCall:
+    """Counts the ranks that take part in something, without waiting for those that do not.
+
+    A program may create its adapter on only some ranks, and a comparison would wait for the
+    others in vain. So each rank calls :meth:`answer` before a barrier that the framework runs
+    anyway, and :meth:`is_complete` after it. After a further barrier, it calls :meth:`withdraw`.
+
+    Args:
+        name: What is counted, such as ``"Trainers"``. Roll calls of the same name share one count
+            in the store of the default process group.
+
+    Attributes:
+        has_answered: Whether this rank has answered and not withdrawn.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.has_answered = False
+        self._name = name
+
+    def answer(self) -> None:
+        """Count this rank, unless it has answered already.
+
+        Raises:
+            ContextError: If there is no default process group.
+            MalformedRecord: If another program has overwritten the count.
+        """
+        if not self.has_answered:
+            self.has_answered = True
+            self._add(1)
+
+    def is_complete(self) -> bool:
+        """Return whether all ranks of the default process group have answered."""
+        return self.has_answered and self._add(0) >= dist.get_world_size()
+
+    def withdraw(self) -> None:
+        """Take this rank's answer back, if it has given one, so that the next count starts at 0."""
+        if self.has_answered:
+            self.has_answered = False
+            # The run may be ending because the store or the group is gone.
+            with suppress(dist.DistError, MalformedRecord, ContextError):
+                self._add(-1)
+
+    def _add(self, increment: int) -> int:
+        group = default_group()
+        if group is None:
+            raise ContextError("RollCall: expected a default process group, got none")
+        what = f"the count of {self._name} that rank {group.rank()} read from the store"
+        return add_to_counter(counters(group), self._name, increment, what)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from itertools import cycle
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import cloudpickle
 import pytest
@@ -21,7 +22,7 @@ import pytorch_lightning  # noqa: F401 - Import once, before ranks are forked.
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer, strategies
-from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder, OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
@@ -643,3 +644,93 @@ def test_exchange_in_an_earlier_callback_is_joined(rank: int) -> None:
     callback = LambdaCallback(on_train_batch_start=shift)
     make_runtime("Trainer", max_epochs=1, callbacks=[callback]).fit(model, batches())
     assert model.weight == 1 - len(batches()) * (1 + 1 + 4) / 2
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_reading_the_step_changes_nothing() -> None:
+    steps = []
+
+    def on_train_batch_end(self: Any, *_: object) -> None:
+        callbacks = self.trainer.callbacks
+        self.trainer.callbacks = []
+        steps.append(self.adapter.step())
+        assert self.trainer.callbacks == []
+        self.trainer.callbacks = callbacks
+
+    net = make_net(on_train_batch_end=on_train_batch_end)
+    net.adapter = LightningAdapter(net)
+    make_runtime("Trainer", max_epochs=1).fit(net, batches())
+    assert steps == [(0, 0), (0, 1), (0, 2), (0, 3)]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_exchange_is_attached_once_in_each_run() -> None:
+    net = make_net()
+    with mock.patch.object(
+        LightningAdapter, "attach", autospec=True, side_effect=LightningAdapter.attach
+    ) as attach:
+        for run in (1, 2):
+            trainer = make_runtime("Trainer")
+            trainer.fit(net, batches())
+            assert attach.call_count == run
+    assert "increment_ready" not in vars(trainer.fit_loop.epoch_loop.batch_progress)
+
+
+@pytest.mark.slow_except("ranks=2-teardown")
+@pytest.mark.parametrize("first_use", ["no run", "a run of its own", "teardown"])
+@pytest.mark.ranks(2, timeout=60)
+def test_inner_module_is_joined_after_an_earlier_use(first_use: str, world_size: int) -> None:
+    """Lightning calls no hook of the inner module, and its Exchange does not bind again."""
+
+    class Outer(LightningModule):
+        def __init__(self, inner: Any) -> None:
+            super().__init__()
+            self.inner = inner
+
+        def training_step(self, batch: list[Tensor], batch_idx: int) -> Any:
+            return self.inner.training_step(batch, batch_idx)
+
+        def teardown(self, stage: str) -> None:  # noqa: ARG002
+            self.inner.exchange.shift(torch.tensor(1))
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    net = make_net()
+    if first_use == "no run":
+        net.exchange.shift(torch.tensor(1))
+    else:
+        make_runtime("Trainer").fit(Outer(net) if first_use == "teardown" else net, batches())
+        net.nets.load_state_dict(Nets().state_dict())
+    make_runtime("Trainer").fit(Outer(net), batches())
+    expected = train_single_process(world_size, accumulated=1).state_dict()
+    torch.testing.assert_close(net.nets.state_dict(), expected)
+
+
+@pytest.mark.slow_except("ranks=2-1")
+@pytest.mark.parametrize("epoch", [0, 1])
+@pytest.mark.ranks(2, timeout=60)
+def test_loss_is_joined_during_and_after_tuning_in_mid_run(epoch: int, tmp_path: Path) -> None:
+    """In epoch 0, the Exchange is first used while the Tuner has replaced the callbacks."""
+    counts = []
+    is_tuning = []
+
+    class Finder(LearningRateFinder):
+        def on_fit_start(self, *_: object) -> None:
+            pass
+
+        def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
+            if trainer.current_epoch == epoch:
+                self.lr_find(trainer, module)
+
+    def on_after_backward(self: Any) -> None:
+        counts.append(self.exchange.stats()["exchanges"])
+        is_tuning.append(finder not in self.trainer.callbacks)
+
+    net = make_net(lr=0.1, on_after_backward=on_after_backward)
+    finder = Finder(num_training_steps=3, update_attr=False)
+    trainer = make_runtime("Trainer", max_epochs=5, callbacks=[finder], default_root_dir=tmp_path)
+    trainer.fit(net, batches())
+    assert any(is_tuning)
+    assert not is_tuning[-1]
+    assert counts == [2 * (index + 1) for index in range(len(counts))]  # Forward and backward.

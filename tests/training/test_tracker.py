@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import pytest
 import torch
 
+from adapters._lightning.state import flatten_loaders
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._training.coordinator import flatten_loaders
 from collectives._training.tracker import Tracker
 from collectives._utils.torch_internals import pytree
 from collectives.errors import ExchangeError, PeerLost

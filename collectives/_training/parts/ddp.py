@@ -102,19 +102,23 @@ def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
     )
 
 
-class ReductionGuard:
+class DDPGuard:
     """Watches which gradients reach DDP, because the other ranks wait for those of this one.
 
     DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches none of
     them, this class starts it instead. If it reaches only some, DDP can never finish without
-    ``find_unused_parameters``, so this class raises. All ranks must construct it together.
+    ``find_unused_parameters``, so this class raises. All ranks must construct it together. A loop
+    uses it like this::
 
-    Attributes:
-        has_seen_gradient: Whether a backward pass has given one of DDP's parameters a gradient.
+        guard.start_backward()
+        loss.backward()
+        guard.finish_backward(on_all_ranks=True)
+        guard.end_step()
+        optimizer.step()
     """
 
     def __init__(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
-        self.has_seen_gradient = False
+        self._has_seen_gradient = False
         self._ddp = ddp
         self._where = RankAndSize(exchange.rank, exchange.size)
         shared = shared_parameters(ddp.module)
@@ -136,13 +140,22 @@ class ReductionGuard:
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)
         if gradients[0] is not None:
-            self.has_seen_gradient = True
+            self._has_seen_gradient = True
         if self._has_reduced_nothing:
             # The gradients come in a second pass after all, as with a gradient cache. DDP's own
             # hook runs next, and would ignore them.
             self._has_reduced_nothing = False
             self._splits_backward = True
             self._ddp.reducer.prepare_for_backward([])
+
+    def has_gradient(self) -> bool:
+        """Return whether a backward pass of this rank has given any parameter a gradient.
+
+        Unlike a look at ``grad``, this ignores what DDP has written there.
+        """
+        module = self._ddp.module
+        ignored = set(module.parameters()) - set(shared_parameters(module).values())
+        return self._has_seen_gradient or any(x.grad is not None for x in ignored)
 
     def start_backward(self) -> None:
         """Forget the previous backward pass."""
