@@ -226,7 +226,7 @@ def _bind_while_compiling(handle: str) -> None:
 def _report(communicator: Communicator, error: BaseException) -> None:
     """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
     if communicator.size > 1:
-        communicator.connection.leave(f"raised {type(error).__name__}: {error}", failed=True)
+        communicator.connection.leave(f"raised {type(error).__name__}: {error}", outcome="failed")
     else:
         communicator.forget_pending()
 

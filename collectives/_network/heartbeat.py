@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from .._protocol.diagnosis import LONGER_TIMEOUT, remedy_for_absence
 from .._protocol.records import encode, parse, shorten
+from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import silent_seconds, stall_seconds
 from .._runtime.timeouts import patience, start_daemon
 from ..errors import CollectivesError, MalformedRecord
@@ -343,7 +344,7 @@ class Heartbeat:
         is_lost = not self._host.is_on_this_host(peer)
         return Straggler("unreachable", peer, text, asker=self._rank, is_lost=is_lost)
 
-    # ---- warnings and timeouts -------------------------------------------------------------------
+    # ---- warnings and failures -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
         """Log a wait that is much longer than those that have been logged."""
@@ -363,8 +364,28 @@ class Heartbeat:
             _remedy(wait, straggler),
         )
 
-    def explain_timeout(self, wait: Wait, error: Exception) -> Cause:
-        """Return the cause for a wait that has timed out."""
+    def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
+        """Return the cause of the error that has ended an exchange of this rank."""
+        if isinstance(error, ConnectionLostError):
+            # Over gloo, the peer's notice precedes the close, but a Unix socket can overtake it.
+            deadline = time.monotonic() + self._delay_of_a_failure(error.peer)
+            self._host.links.wait_for_notice(error.peer, deadline)
+        received = self.received_cause()
+        if received:
+            return received
+        if isinstance(error, TransportTimeoutError) and wait is not None:
+            return self._explain_timeout(wait, error)
+        if not isinstance(error, ConnectionLostError):
+            return Cause.from_error(error, self._rank)
+        reason = self.exit_reason(error.peer)
+        if reason:
+            status = self._progress.status(wait)._replace(peer=error.peer)
+            return Cause("PeerLost", self._rank, status.describe_abandonment(self._rank, reason))
+        text = f"rank {error.peer} exited or closed its connection; check its logs"
+        return Cause("PeerLost", self._rank, text, is_rank_lost=True)
+
+    def _explain_timeout(self, wait: Wait, error: Exception) -> Cause:
+        """Return the cause for a wait that has timed out. It is raised as ``ExchangeTimeout``."""
         straggler = self._wait_for_straggler(wait)
         if isinstance(error.__cause__, CollectivesError):
             text = f"{straggler.text}. It also {error.__cause__}"
@@ -455,14 +476,6 @@ class Heartbeat:
         if notice is None:
             return None
         return notice.exit_reason
-
-    def wait_for_notice(self, peer: int) -> None:
-        """Wait for the last word of a peer that has closed a socket, or for its death.
-
-        Over gloo, the notice precedes the close. A Unix socket can overtake it.
-        """
-        deadline = time.monotonic() + self._delay_of_a_failure(peer)
-        self._host.links.wait_for_notice(peer, deadline)
 
     def _receive_notices(self) -> dict[int, Notice]:
         with self._lock:

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
+    from .._network.connection import Outcome
+
 # With this margin in seconds, the rendezvous raises first. Its error names the missing ranks.
 _TIMEOUT_MARGIN = 2
 
@@ -146,7 +148,7 @@ class Job:
         """
         self._group = None
         departure = _describe_departure(exception)
-        registry.leave_all(departure.reason, failed=departure.failed)
+        registry.leave_all(departure.reason, departure.outcome)
 
     def _find_launch(self, rank_and_size: tuple[int, int] | None) -> Launch | None:
         if rank_and_size is None:
@@ -225,20 +227,20 @@ def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> No
         exception: The exception, whose type and text the other ranks show.
     """
     departure = _describe_departure(exception)
-    registry.leave(groups, departure.reason, failed=departure.failed)
+    registry.leave(groups, departure.reason, departure.outcome)
 
 
 class _Departure(NamedTuple):
     """Why this rank leaves, and whether that fails even the ranks that are not waiting for it."""
 
     reason: str
-    failed: bool
+    outcome: Outcome
 
 
 def _describe_departure(exception: BaseException) -> _Departure:
     if isinstance(exception, SystemExit) and not exception.code:
-        return _Departure("exited", failed=False)
-    return _Departure(f"raised {type(exception).__name__}: {exception}", failed=True)
+        return _Departure("exited", outcome="finished")
+    return _Departure(f"raised {type(exception).__name__}: {exception}", outcome="failed")
 
 
 def _set_device(device: torch.device) -> None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from .._engine.communicator import Communicator
+    from .._network.connection import Outcome
     from ..exchange import Exchange
 
 
@@ -179,13 +180,15 @@ class Tracker:
         communicators = self._usable_communicators()
         self.close()
         reason = f"raised {type(exception).__name__}: {exception}"
-        failed = not isinstance(exception, SystemExit)
-        is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
+        outcome: Outcome = "failed"
+        if isinstance(exception, SystemExit):
+            outcome = "stopped"
+        elif isinstance(exception, ExchangeError) and exception.is_rank_lost:
+            outcome = "lost a rank"
         for communicator in communicators:
-            communicator.connection.leave(
-                reason, failed=failed, is_error=True, is_rank_lost=is_rank_lost
-            )
-            if not is_rank_lost:  # Otherwise the next exchange would wait for that rank to connect.
+            communicator.connection.leave(reason, outcome)
+            # After a release, the next exchange would wait for a lost rank to connect.
+            if outcome != "lost a rank":
                 communicator.release(reason)
 
     def close(self) -> None:

@@ -109,10 +109,10 @@ def _check(communicator: Communicator, root: Node) -> None:
     try:
         error = _compare_in_all_groups(communicator, root)
     except MalformedRecord as problem:
-        communicator.connection.leave(f"raised MalformedRecord: {problem}", failed=True)
+        communicator.connection.leave(f"raised MalformedRecord: {problem}", outcome="failed")
         raise
     if error is not None:
-        communicator.connection.leave(f"raised ExchangeMismatch: {error}", failed=True)
+        communicator.connection.leave(f"raised ExchangeMismatch: {error}", outcome="failed")
         raise ExchangeMismatch(f"backward {at_rank(communicator)}: {error}")
 
 

@@ -253,7 +253,9 @@ def reject_metadata(
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
     error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
-    exchange._endpoint.communicator.connection.leave(f"raised ExchangeError: {error}", failed=True)
+    exchange._endpoint.communicator.connection.leave(
+        f"raised ExchangeError: {error}", outcome="failed"
+    )
     return error
 
 
