@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 from torch import distributed as dist
 
+from ._group_exchanges import find_exchange
 from ._operations.pytrees.send import send_trees
 from ._protocol.plan import Plan, Transfer
 from ._utils.compiler import specialize
 from ._utils.reporting import at_rank, rank_error
-from .exchange import find_exchange
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -39,13 +39,18 @@ _endpoints: weakref.WeakValueDictionary[str, Endpoint] = weakref.WeakValueDictio
 
 
 class Settings(NamedTuple):
-    """The validated arguments of :class:`~collectives.Exchange`."""
+    """The validated arguments of :class:`~collectives.Exchange`, and what its class determines.
+
+    Attributes:
+        is_chained: Whether its exchanges are on the token chain. Those of ``functional`` are not.
+    """
 
     topology: Topology | Callable[[int], Topology]
     adapter: Adapter
     name: str
     timeout: float | None
     verify: bool
+    is_chained: bool
 
 
 class Endpoint:
@@ -61,7 +66,6 @@ class Endpoint:
 
     Attributes:
         owner: A weak reference to the Exchange.
-        is_chained: Whether its exchanges are on the token chain. Those of ``functional`` are not.
         handle: The name by which compiled graphs, which cannot hold Python objects, refer to it.
         topology: The topology for the size of the group, once the endpoint has been bound.
         description: What all of its calls have in common: the name and the topology.
@@ -79,7 +83,6 @@ class Endpoint:
         self.owner = weakref.ref(owner)
         self._bound: Communicator | None = None
         self.settings = settings
-        self.is_chained = True
         self.handle = f"exchange {next(_handles)}"  # Dynamo may treat an integer as dynamic.
         self.topology: Topology | None = None
         self.description = Description(name=settings.name)

@@ -30,8 +30,8 @@ from torch.utils.data import DataLoader
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, compat
 from collectives import functional as fn
+from collectives._group_exchanges import find_exchange
 from collectives.errors import ArgumentError, ContextError, ExchangeError, ExchangeMismatch
-from collectives.exchange import find_exchange
 from collectives.nn import ClipLoss, SigLipLoss
 from collectives.testing import SimulatedAdapter, simulate
 from tests.support import accelerator

@@ -41,7 +41,7 @@ def make_call(
     operation = plan.operation
     tensors = [checked(communicator, operation, x) for x in tensors]
     grad = torch.is_grad_enabled()
-    if grad and not endpoint.is_chained and not plan.collective:
+    if grad and not endpoint.settings.is_chained and not plan.collective:
         # Under vmap, a tensor does not tell whether it requires grad.
         grad = any(x.requires_grad for x in tensors) or transforms_active()
     call = prepare_call(

@@ -97,7 +97,7 @@ def record_constant(endpoint: Endpoint, device: torch.device) -> None:
     ranks that recompute that far. Inside a checkpoint, an empty node on the chain makes all ranks
     do so, whatever else they have saved and whichever results they use.
     """
-    if not endpoint.is_chained or not inside_checkpoint() or forward_ad_active():
+    if not endpoint.settings.is_chained or not inside_checkpoint() or forward_ad_active():
         return
     communicator = endpoint.communicator
     if communicator.is_alone:
@@ -129,9 +129,8 @@ def keep_in_backward(endpoint: Endpoint, x: Tensor) -> Tensor:
     communicator = endpoint.communicator
     if communicator.is_alone or transforms_active() or forward_ad_active():
         return x
-    copy: Tensor = apply_ordered(_KeepInBackward, communicator, x, is_chained=endpoint.is_chained)[
-        0
-    ]
+    is_chained = endpoint.settings.is_chained
+    copy: Tensor = apply_ordered(_KeepInBackward, communicator, x, is_chained=is_chained)[0]
     return copy
 
 

@@ -1,0 +1,95 @@
+"""The Exchange objects behind ``functional``, ``compat`` and the losses that are given a group.
+
+Each is created at its first use, which may be in compiled code, and then serves all such calls.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import cast
+
+import torch
+from torch import Tensor
+from torch import distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from ._protocol.diagnosis import FUNCTIONAL
+from ._runtime.bind import GroupAdapter
+from ._runtime.context import simulated_rank
+from ._utils.reporting import rank_error
+from ._utils.torch_internals import assume_constant_result, process_groups
+from .errors import ContextError
+from .exchange import Exchange
+from .topology import Ring
+
+GroupOrMesh = dist.ProcessGroup | DeviceMesh | None
+
+
+class _UnchainedExchange(Exchange[Ring]):
+    """An Exchange that needs no ``join``: a backward runs only if the loss uses the result."""
+
+    _is_chained = False
+
+
+class _Exchanges:
+    """Has an attribute for each Exchange that has been created.
+
+    This cannot be a dict. Dynamo copies a dict when it first reads it, so it would miss the second
+    Exchange that one compiled function creates. It looks up the attributes of a class each time.
+    """
+
+
+def find_exchange(group: GroupOrMesh, *tensors: Tensor, periodic: bool = True) -> Exchange[Ring]:
+    """Return the Exchange without a token chain that sends these tensors within a group."""
+    device = "cpu"
+    for x in cast("tuple[object, ...]", tensors):
+        if not isinstance(x, Tensor):
+            problem = f"expected a tensor, got {type(x).__name__}"
+            remedy = "to send pytrees and Python values, use an Exchange"
+            raise rank_error(find_exchange(group), FUNCTIONAL, problem, remedy)
+        if not x.is_cpu:
+            device = str(x.device)
+    if isinstance(group, DeviceMesh):
+        group = group.get_group()
+    name = None
+    if isinstance(group, dist.ProcessGroup):
+        name = group.group_name
+    elif group is not None:
+        raise ContextError(
+            f"{FUNCTIONAL}: expected a ProcessGroup or a DeviceMesh that contains this process, got"
+            f" {group!r:.80}; call the function only on the ranks of the group"
+        )
+    attribute = _ensure_exchange(name, device, periodic, simulated_rank.key)
+    return getattr(_Exchanges, attribute)  # type: ignore[no-any-return]
+
+
+@assume_constant_result
+def _ensure_exchange(group_name: str | None, device: str, periodic: bool, rank_key: str) -> str:  # noqa: FBT001
+    """Create an Exchange if there is none yet, outside of any graph, and return its attribute."""
+    attribute = f"ring_{group_name}_{device.replace(':', '')}_{periodic}_{rank_key}"
+    if hasattr(_Exchanges, attribute):
+        return attribute
+    _drop_unusable_exchanges()
+    adapter = simulated_rank.adapter
+    if adapter is None:
+        # Looking the group up by its name keeps no destroyed group alive.
+        find_group = None if group_name is None else partial(_find_group_by_name, group_name)
+        adapter = GroupAdapter(find_group, torch.device(device))
+    ring = _UnchainedExchange(partial(Ring, periodic=periodic), adapter, name=FUNCTIONAL)
+    setattr(_Exchanges, attribute, ring)
+    return attribute
+
+
+def _drop_unusable_exchanges() -> None:
+    """Free the Exchanges of destroyed groups and of finished simulations."""
+    for attribute, value in list(vars(_Exchanges).items()):
+        bound = value._endpoint.bound if isinstance(value, Exchange) else None
+        if bound is not None and not bound.connection.usable():
+            delattr(_Exchanges, attribute)
+
+
+def _find_group_by_name(name: str) -> dist.ProcessGroup:
+    for group in process_groups():
+        if group.group_name == name:
+            return group
+    raise ContextError(f"{FUNCTIONAL}: the given group has been destroyed; create a new one")
