@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from .._engine.base import ExchangeBase
 
 Slices = list[int] | None
-_SEQUENCE_BITS = 40  # No pair of ranks runs more exchanges than that.
 
 
 def as_replicated(
@@ -97,31 +96,22 @@ class _Replicated(torch.autograd.Function):
 
 
 class _Local(torch.autograd.Function):
-    """The forward sends nothing, so ranks recognize it by its place between two exchanges.
-
-    That place is counted from the end, so that it does not matter if one rank has made such a call
-    before the step, for example to log a result.
-    """
+    """The forward sends nothing, so ranks recognize it by its place between two exchanges."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, exchange: ExchangeBase, dim: int, sizes: Slices) -> Tensor:
         ctx.arguments = (exchange, dim, sizes)
-        ctx.last_sent = None
+        ctx.call = None
         if not inside_backward():  # Ranks may differ in what they recompute, and when.
-            progress = exchange._endpoint.communicator.progress
-            ctx.last_sent = dict(progress.last_sent)
-            ctx.calls = progress.calls_since_exchange()
-            ctx.calls.count += 1
-            ctx.index = ctx.calls.count
+            ctx.call = exchange._endpoint.communicator.progress.record_quiet_call()
         return _own_part(exchange, x, dim, sizes)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         exchange, dim, sizes = ctx.arguments
         identity = None
-        if ctx.last_sent is not None:
-            place = (1 + ctx.calls.count - ctx.index) << _SEQUENCE_BITS
-            identity = {peer: place + ctx.last_sent.get(peer, 0) for peer in range(exchange.size)}
+        if ctx.call is not None:
+            identity = {peer: ctx.call.identity(peer) for peer in range(exchange.size)}
         return _replicate_gradient(exchange, gradient, identity, dim, sizes), None, None, None
 
 
