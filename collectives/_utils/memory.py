@@ -18,7 +18,7 @@ from .torch_internals import is_view, is_zero_tensor, transforms_active
 _MIN_BLOCK_BYTES = 2**20  # Below this size, torch.empty is just as fast.
 _MAX_CACHED_BYTES = 2**28
 _free_blocks: list[mmap.mmap] = []
-_CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}
+CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}
 
 
 def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -42,16 +42,16 @@ def allocate(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> t
 def memory_format_of(x: torch.Tensor) -> torch.memory_format:
     """Return the memory format of a tensor, which is contiguous unless it is channels-last."""
     # vmap supports no other format.
-    if x.dim() not in _CHANNELS_LAST or x.is_contiguous() or transforms_active():
+    if x.dim() not in CHANNELS_LAST or x.is_contiguous() or transforms_active():
         return torch.contiguous_format
-    if x.is_contiguous(memory_format=_CHANNELS_LAST[x.dim()]):
-        return _CHANNELS_LAST[x.dim()]
+    if x.is_contiguous(memory_format=CHANNELS_LAST[x.dim()]):
+        return CHANNELS_LAST[x.dim()]
     return torch.contiguous_format
 
 
 def in_format_of(template: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
     """Convert ``x`` to channels-last if ``template`` is. Tensors travel in contiguous form."""
-    if template.dim() not in _CHANNELS_LAST or template.dim() != x.dim():
+    if template.dim() not in CHANNELS_LAST or template.dim() != x.dim():
         return x
     return x.contiguous(memory_format=memory_format_of(template))
 

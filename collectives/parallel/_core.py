@@ -1,19 +1,11 @@
-"""The only module of this package that communicates through private names of the core.
+"""The private names of the core that this package uses. Other modules import them from here.
 
-**Communicating.** :func:`send_and_receive` moves tensors between any ranks. :func:`gather_integers`
-shares sizes and flags on the host, and compares the options of a call. A :class:`RingSequence`
-runs ring attention without first asking the ranks for their lengths.
-
-**Finding ranks.** :func:`group_along` and :func:`find_replicas` return a :class:`Group`.
-:func:`binding_of` returns the adapter of an Exchange, and what is known of its process group.
-
-The other names are helpers, with which an extension behaves like the library: in its messages,
-under ``torch.compile``, in CUDA graphs and in half precision.
+Most are only passed on. The three functions spare their callers the core's plans and attributes.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from .._engine.autograd.communicate import communicate
 from .._engine.cuda_graphs import check_captured_exchange
@@ -25,9 +17,23 @@ from .._training.data.sampler import find_replicas
 from .._utils.call_site import find_call_site
 from .._utils.capture import is_capturing, upload
 from .._utils.compiler import disable_compile
+from .._utils.memory import CHANNELS_LAST
 from .._utils.precision import upcast
 from .._utils.reporting import RankAndSize, at_rank, rank_error
-from .._utils.torch_internals import inline_or_skip
+from .._utils.torch_internals import (
+    active_ddp,
+    after_backward,
+    disable_dispatch_modes,
+    forward_ad_active,
+    ignored_by_ddp,
+    inline_or_skip,
+    inside_backward,
+    inside_checkpoint,
+    is_plain_backward,
+    pytree,
+    tensor_version,
+    transforms_active,
+)
 from .._utils.values import checksum, format_arguments, leaves
 from ..nn._attention_tiles import find_documents
 from ..nn._self_check import passes_self_check
@@ -39,40 +45,46 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from .._runtime.context import Adapter
+    from .._engine.endpoint import Endpoint
     from ..exchange import Exchange
 
-__all__ = [  # noqa: RUF022 - The reference lists them in this order.
-    # Communicating
-    "send_and_receive",
-    "gather_integers",
-    "RingSequence",
-    "find_documents",
-    # Finding ranks
+__all__ = [
+    "CHANNELS_LAST",
     "Group",
-    "group_along",
-    "find_replicas",
-    "sharded_axes",
-    "Binding",
-    "binding_of",
-    # Messages
-    "rank_error",
-    "at_rank",
     "RankAndSize",
-    "find_call_site",
-    # torch.compile and CUDA graphs
-    "disable_compile",
-    "inline_or_skip",
-    "is_capturing",
-    "check_capturable",
-    "upload",
-    # Values
-    "upcast",
+    "RingSequence",
+    "active_ddp",
+    "after_backward",
+    "at_rank",
     "autocast_inputs",
+    "check_captured_exchange",
     "checksum",
+    "disable_compile",
+    "disable_dispatch_modes",
+    "endpoint_of",
+    "find_call_site",
+    "find_documents",
+    "find_replicas",
+    "forward_ad_active",
+    "gather_integers",
+    "group_along",
+    "ignored_by_ddp",
+    "inline_or_skip",
+    "inside_backward",
+    "inside_checkpoint",
+    "is_capturing",
+    "is_plain_backward",
     "leaves",
-    "preserve_random_state",
     "passes_self_check",
+    "preserve_random_state",
+    "pytree",
+    "rank_error",
+    "send_and_receive",
+    "sharded_axes",
+    "tensor_version",
+    "transforms_active",
+    "upcast",
+    "upload",
 ]
 
 
@@ -183,37 +195,7 @@ def gather_integers(
     return gather_sizes(exchange, group, subject, integers)
 
 
-class Binding(NamedTuple):
-    """How an Exchange reaches its ranks. It is valid until the process group changes.
-
-    Args:
-        adapter: The adapter with which the Exchange was created.
-        verify: Its argument ``verify``. A CUDA graph can capture exchanges only if it is false.
-        is_alone: Whether there is no process group, so that the Exchange acts as a single rank.
-        connection_id: A number that Exchanges share if they use one process group and device.
-    """
-
-    adapter: Adapter
-    verify: bool
-    is_alone: bool
-    connection_id: int
-
-
-def binding_of(exchange: Exchange) -> Binding:
-    """Bind an Exchange to its process group if necessary, and describe the result.
-
-    Raises:
-        ContextError: There is no process group, although there should be one.
-        TopologyError: The topology does not fit the group.
-    """
-    settings = exchange._endpoint.settings
-    communicator = exchange._endpoint.communicator
-    return Binding(settings.adapter, settings.verify, communicator.is_alone, id(communicator))
-
-
-def check_capturable(exchange: Exchange, operation: str) -> None:
-    """Raise an ArgumentError that names ``operation`` if no CUDA graph can capture this Exchange.
-
-    Each exchange checks this by itself. Call it during a capture to fail before any other work.
-    """
-    check_captured_exchange(exchange._endpoint, exchange._endpoint.communicator, operation)
+def endpoint_of(exchange: Exchange) -> Endpoint:
+    """Bind an Exchange to its process group if necessary, and return its state."""
+    exchange._endpoint.communicator  # noqa: B018 - This binds, also in compiled code.
+    return exchange._endpoint

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
-from ._core import binding_of, disable_compile, inline_or_skip
+from ._core import disable_compile, endpoint_of, inline_or_skip
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -173,7 +173,7 @@ class Conversion:
     def _has_ranks(self) -> bool:
         """Bind the Exchange, and return whether there is a process group."""
         try:
-            return not binding_of(self.exchange).is_alone
+            return not endpoint_of(self.exchange).communicator.is_alone
         except (ContextError, TopologyError) as error:
             error.args = (
                 f"{error}\nThe model was converted by {self.operation}. To run it in this process"

@@ -17,10 +17,13 @@ from torch.utils.data import (
 
 from ..errors import ArgumentError, ExchangeMismatch
 from ._core import (
-    binding_of,
+    CHANNELS_LAST,
+    active_ddp,
     disable_compile,
+    endpoint_of,
     gather_integers,
     group_along,
+    ignored_by_ddp,
     is_capturing,
     rank_error,
     sharded_axes,
@@ -31,7 +34,7 @@ from .sharded import ShardedTensor, full_tensor
 from .sharded.layout import Layout, Split
 from .sharded.local import assemble, linear_map, localize, relayout
 from .sharded.tensor import is_split, layout_of, with_class_of
-from .torch_internals import active_ddp, disable_subclass_functions, ignored_by_ddp, shares_storage
+from .torch_internals import disable_subclass_functions, shares_storage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,8 +44,6 @@ if TYPE_CHECKING:
     from .axes import Dims
 
 Reduction = Literal["mean", "sum"]
-
-_CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}
 
 
 @disable_compile
@@ -322,7 +323,7 @@ def _check_plain(exchange: Exchange, local: object) -> None:
 
 def _check_not_replicated_by_ddp(exchange: Exchange, local: Tensor) -> None:
     """Raise if the rows are a buffer or a parameter, to which DDP has given rank 0's values."""
-    find_ddp = getattr(binding_of(exchange).adapter, "ddp", active_ddp)
+    find_ddp = getattr(endpoint_of(exchange).settings.adapter, "ddp", active_ddp)
     ddp = find_ddp()
     if ddp is None:
         return
@@ -404,7 +405,7 @@ def _exchange_reports(
         "reduction": reduction,
     }
 
-    channels_last = _CHANNELS_LAST.get(local.dim(), torch.contiguous_format)
+    channels_last = CHANNELS_LAST.get(local.dim(), torch.contiguous_format)
     is_channels_last = local.numel() == 0 or local.is_contiguous(memory_format=channels_last)
     replica, is_batched = _find_replica(exchange)
     numbers = [
@@ -435,7 +436,7 @@ def _exchange_reports(
 
 def _find_replica(exchange: Exchange) -> tuple[int | None, bool]:
     """Return the last two fields of this rank's report, as far as the adapter knows its loaders."""
-    find_loaders = getattr(binding_of(exchange).adapter, "loaders", list)
+    find_loaders = getattr(endpoint_of(exchange).settings.adapter, "loaders", list)
     replicas = []
     are_batched = True
     for loader in find_loaders():
@@ -510,5 +511,5 @@ def _common_memory_format(reports: Sequence[_ShardReport]) -> torch.memory_forma
     all_contiguous = all(report.is_contiguous for report in reports)
     all_channels_last = all(report.is_channels_last for report in reports)
     if all_channels_last and not all_contiguous:
-        return _CHANNELS_LAST[len(reports[0].shape)]
+        return CHANNELS_LAST[len(reports[0].shape)]
     return torch.contiguous_format

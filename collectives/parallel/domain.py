@@ -9,7 +9,14 @@ import torch
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ._core import binding_of, check_capturable, disable_compile, is_capturing, rank_error
+from ._core import (
+    check_captured_exchange,
+    disable_compile,
+    endpoint_of,
+    is_capturing,
+    pytree,
+    rank_error,
+)
 from .capture import outside_of_capture
 from .consistency import (
     check_fsdp_mesh,
@@ -26,7 +33,6 @@ from .conversion import Conversion
 from .distribute import shard_along, sorted_dims
 from .overrides import Override
 from .sharded import ShardedTensor
-from .torch_internals import pytree
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -165,7 +171,7 @@ class _ShardedMethod(Override):
         if x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES:
             self._compare_ranks(comparable_inputs(arguments, torch.device("cpu")))
         share_random_state(exchange, axes, x.device)
-        may_be_captured_later = x.is_cuda and not binding_of(exchange).verify
+        may_be_captured_later = x.is_cuda and not endpoint_of(exchange).settings.verify
         if may_be_captured_later:
             warm_up_sharing_in_replays(exchange, axes, x.device)
 
@@ -173,7 +179,8 @@ class _ShardedMethod(Override):
         """Give the ranks one random state in a CUDA graph, whose replays cannot compare them."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
-        check_capturable(exchange, "domain_parallel")
+        endpoint = endpoint_of(exchange)
+        check_captured_exchange(endpoint, endpoint.communicator, "domain_parallel")
         if device.type == "cpu":
             raise rank_error(
                 exchange,

@@ -24,11 +24,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ._core import RankAndSize, checksum, find_replicas, preserve_random_state, rank_error
+from ._core import RankAndSize, checksum, find_replicas, preserve_random_state, pytree, rank_error
 from .arguments import CallArguments, Parameters
 from .axes import spans_subgroup
 from .sharded import full_tensor
-from .torch_internals import pytree
 
 if TYPE_CHECKING:
     from .. import Exchange

@@ -1,6 +1,6 @@
 """This package's uses of private PyTorch APIs. Each one explains why there is no public one.
 
-The core wraps a few of these names too. It does not export them, because it cannot promise them.
+Those that the core needs too are defined there, and imported through ``_core.py``.
 """
 
 from __future__ import annotations
@@ -12,9 +12,6 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
-from torch.autograd import forward_ad
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils import _python_dispatch, _pytree
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,29 +25,6 @@ T = TypeVar("T", bound=torch.Tensor)
 
 # ---- autograd ------------------------------------------------------------------------------------
 
-
-def inside_backward() -> bool:
-    """Return whether this thread is running a backward pass, including checkpoint recomputation.
-
-    The autograd engine has no public query for its current graph task.
-    """
-    return torch._C._current_graph_task_id() != -1
-
-
-def is_plain_backward() -> bool:
-    """Return whether the running backward pass does nothing but accumulate into every ``grad``.
-
-    That excludes ``torch.autograd.grad``, ``inputs=`` and ``create_graph=True``. Only the check
-    that reentrant checkpoints use can tell the first two.
-    """
-    return torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()
-
-
-def after_backward(callback: Callable[[], None]) -> None:
-    """Call a function when the running backward pass ends. DDP uses the same private queue."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
-
-
 # The functions that pack and unpack a tensor that autograd saves.
 SavedTensorsHooks: TypeAlias = "tuple[Callable[[Tensor], object], Callable[[object], Tensor]]"
 
@@ -61,27 +35,8 @@ def saved_tensors_hooks() -> SavedTensorsHooks | None:
     return hooks
 
 
-def inside_checkpoint() -> bool:
-    """Return whether a non-reentrant checkpoint saves the tensors of the running code."""
-    hooks = saved_tensors_hooks()
-    return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
-
-
-def forward_ad_active() -> bool:
-    """Return whether a ``forward_ad.dual_level`` is open, which no public function tells."""
-    return forward_ad._current_level >= 0
-
-
-def tensor_version(tensor: Tensor) -> int:
-    """Return the version counter of a tensor, which public API can increment but not read."""
-    return tensor._version
-
-
 # The public way to compare storages reads their addresses, which wrapper subclasses refuse.
 shares_storage: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
-
-# No public function tells whether a transform such as vmap is active.
-transforms_active: Callable[[], bool] = torch._C._are_functorch_transforms_active
 
 
 # ---- torch.compile -------------------------------------------------------------------------------
@@ -105,10 +60,7 @@ def call_with_compiler(
         _eval_frame.set_eval_frame(previous)
 
 
-# ---- pytrees and modules -------------------------------------------------------------------------
-
-# PyTorch has no public pytree module. Libraries register their container classes with this one.
-pytree = _pytree
+# ---- modules -------------------------------------------------------------------------------------
 
 
 def module_hooks(modules: Sequence[torch.nn.Module]) -> list[dict[int, Any]]:
@@ -125,7 +77,6 @@ def module_hooks(modules: Sequence[torch.nn.Module]) -> list[dict[int, Any]]:
 # PyTorch documents wrapper subclasses and __torch_dispatch__, but all of their tools are private.
 
 disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
-disable_dispatch_modes = _python_dispatch._disable_current_modes
 _DispatchKey = torch._C.DispatchKey
 
 # The types of `aten.sum.default` and of `aten.sum`.
@@ -316,17 +267,6 @@ def pass_weight_of_l1_loss(cls: type[Tensor]) -> None:
 
 
 # ---- DDP and FSDP --------------------------------------------------------------------------------
-
-
-def active_ddp() -> DistributedDataParallel | None:
-    """Return the DDP module whose forward pass is running, which only Dynamo is meant to ask."""
-    ddp: DistributedDataParallel | None = DistributedDataParallel._get_active_ddp_module()
-    return ddp
-
-
-def ignored_by_ddp(module: torch.nn.Module) -> set[str]:
-    """Return the names of the tensors that DDP neither copies nor averages."""
-    return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
 
 
 def is_unobserved_parameter(x: Tensor) -> bool:

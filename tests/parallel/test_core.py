@@ -8,7 +8,7 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel._core import binding_of, gather_integers, group_along, send_and_receive
+from collectives.parallel._core import endpoint_of, gather_integers, group_along, send_and_receive
 from collectives.testing import check_adjoint, simulate
 
 
@@ -91,15 +91,15 @@ def test_integers_stay_within_their_group() -> None:
 
 def test_binding_describes_the_adapter_and_the_group() -> None:
     def program(adapter: Adapter) -> None:
-        first = binding_of(Exchange(Ring, adapter))
-        second = binding_of(Exchange(Mesh((1, 2)), adapter, verify=False))
-        assert first.adapter is adapter
-        assert (first.verify, second.verify) == (True, False)
-        assert first.connection_id == second.connection_id
-        assert not first.is_alone
+        first = endpoint_of(Exchange(Ring, adapter))
+        second = endpoint_of(Exchange(Mesh((1, 2)), adapter, verify=False))
+        assert first.settings.adapter is adapter
+        assert (first.settings.verify, second.settings.verify) == (True, False)
+        assert first.communicator is second.communicator
+        assert not first.communicator.is_alone
 
         exchange = Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))
-        assert binding_of(exchange).is_alone
-        assert binding_of(exchange).connection_id != first.connection_id
+        assert endpoint_of(exchange).communicator.is_alone
+        assert endpoint_of(exchange).communicator is not first.communicator
 
     simulate(2, program)

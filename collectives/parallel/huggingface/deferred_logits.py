@@ -24,7 +24,7 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor, nn
 
 from .. import torch_internals as internals
-from .._core import disable_compile, rank_error, upcast
+from .._core import disable_compile, pytree, rank_error, upcast
 from ..sharded import full_tensor, local_map
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ def _is_hook_of_fsdp(hook: object) -> bool:
 
 
 def _first_deferred(*tree: object) -> DeferredLogits:
-    leaves = internals.pytree.tree_leaves(tree)
+    leaves = pytree.tree_leaves(tree)
     return next(leaf for leaf in leaves if isinstance(leaf, DeferredLogits))
 
 

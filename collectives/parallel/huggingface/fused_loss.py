@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from ...errors import ArgumentError
 from .. import torch_internals as internals
-from .._core import RankAndSize, disable_compile, inline_or_skip, rank_error
+from .._core import RankAndSize, disable_compile, inline_or_skip, pytree, rank_error
 from ..overrides import Override
 from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear
@@ -115,7 +115,7 @@ class _FusedForward(Override):
         if logits is not None and not isinstance(logits, DeferredLogits):
             problem = "the model computes its logits without its linear head"
             raise cannot_fuse(self.conversion.exchange, problem)
-        return internals.pytree.tree_map_only(DeferredLogits, self._missing_logits, output)
+        return pytree.tree_map_only(DeferredLogits, self._missing_logits, output)
 
     def _missing_logits(self, logits: DeferredLogits) -> _MissingLogits:
         exchange = self.conversion.exchange
@@ -182,7 +182,7 @@ class _MissingLogits(Tensor):
         kwargs = kwargs or {}
         if func in _CASTS:
             return func.decompose(*args, **kwargs)
-        leaves = internals.pytree.tree_leaves((args, kwargs))
+        leaves = pytree.tree_leaves((args, kwargs))
         logits = next(leaf for leaf in leaves if isinstance(leaf, _MissingLogits))
         keeps_shape = func is aten.view.default and args[1] == list(logits.shape)
         if func not in _COPIES and not keeps_shape:

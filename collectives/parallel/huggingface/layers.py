@@ -28,7 +28,15 @@ import torch
 from torch import Tensor, nn
 
 from .. import torch_internals as internals
-from .._core import disable_compile, inline_or_skip, rank_error, upcast
+from .._core import (
+    after_backward,
+    disable_compile,
+    inline_or_skip,
+    is_plain_backward,
+    pytree,
+    rank_error,
+    upcast,
+)
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor
@@ -216,7 +224,7 @@ def _tensors_in(tree: object) -> list[Tensor]:
         return [tree]
     if tree is None or isinstance(tree, bool):
         return []
-    return [x for x in internals.pytree.tree_leaves(tree) if isinstance(x, Tensor)]
+    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def _hidden_states(arguments: CallArguments) -> Tensor:
@@ -374,10 +382,10 @@ def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tens
     if torch.is_grad_enabled():
         problem = "double backward is not supported (create_graph=True)"
         raise rank_error(layout.exchange, "context_parallel", problem)
-    if not internals.is_plain_backward():
+    if not is_plain_backward():
         for name, parameter in parameters.items():
             handle = parameter.register_hook(partial(_average, name, layout))
-            internals.after_backward(handle.remove)
+            after_backward(handle.remove)
     return grad
 
 

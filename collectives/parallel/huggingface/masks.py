@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from .._core import disable_compile, find_documents, rank_error
+from .._core import disable_compile, find_documents, pytree, rank_error, tensor_version
 from ..sharded import full_tensor
-from ..torch_internals import make_wrapper_subclass, pytree, tensor_version
+from ..torch_internals import make_wrapper_subclass
 from .kernels import intercepted
 from .state import is_any_running, running_conversion
 from .stock import is_from_transformers

@@ -21,12 +21,11 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import GatherWarning
-from .._core import disable_compile, inline_or_skip, rank_error
+from .._core import disable_compile, inline_or_skip, pytree, rank_error
 from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import full_tensor
-from ..torch_internals import pytree
 from .attention import intercept_attention
 from .cache import CACHE_NAMES, MissingCache, find_caches
 from .compiling import compile_only_callees

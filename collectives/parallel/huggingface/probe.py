@@ -24,8 +24,9 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ExchangeError
+from .._core import tensor_version
 from ..arguments import Parameters
-from ..torch_internals import preserve_fsdp_forward_order, tensor_version
+from ..torch_internals import preserve_fsdp_forward_order
 from .attention import AttentionCall, LocalMask, Projections
 from .layers import LayerForward, TokenArguments
 from .masks import LazyMask

@@ -26,10 +26,9 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, RankAndSize, find_replicas, group_along, rank_error
+from .._core import Group, RankAndSize, find_replicas, group_along, pytree, rank_error
 from ..conversion import find_conversions
 from ..sharded import full_tensor
-from ..torch_internals import pytree
 from . import requirements
 
 if TYPE_CHECKING:

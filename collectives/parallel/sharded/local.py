@@ -23,7 +23,15 @@ import torch
 from torch import Tensor
 
 from .. import torch_internals as internals
-from .._core import disable_compile, rank_error
+from .._core import (
+    disable_compile,
+    disable_dispatch_modes,
+    forward_ad_active,
+    is_plain_backward,
+    pytree,
+    rank_error,
+    transforms_active,
+)
 from .dispatch import require
 from .gather_debug import report_gather
 from .layout import Layout
@@ -63,7 +71,7 @@ def full_tensor(tree: T) -> T:
 
     Source: ``torch.distributed.tensor.DTensor.full_tensor``.
     """
-    return cast("T", internals.pytree.tree_map_only(ShardedTensor, _full_tensor, tree))
+    return cast("T", pytree.tree_map_only(ShardedTensor, _full_tensor, tree))
 
 
 def _full_tensor(x: ShardedTensor) -> Tensor:
@@ -189,7 +197,7 @@ def _localize(
 def _is_averaged_later(parameter: Tensor) -> bool:
     """Return whether nobody sees a gradient before DDP or FSDP has averaged it over the ranks."""
     # The forward pass has looked for hooks too, but one may have been added since.
-    return internals.is_unobserved_parameter(parameter) and internals.is_plain_backward()
+    return internals.is_unobserved_parameter(parameter) and is_plain_backward()
 
 
 def _assemble(local: Tensor, layout: Layout, order: Order, summed_axes: Sequence[int]) -> Tensor:
@@ -232,7 +240,7 @@ def _check_create_graph(layout: Layout, device: torch.device) -> None:
 
 def _is_recorded(x: Tensor, layout: Layout) -> bool:
     """Return whether autograd records an operation on ``x``."""
-    if internals.forward_ad_active() or internals.transforms_active():
+    if forward_ad_active() or transforms_active():
         raise rank_error(
             layout.exchange,
             "ShardedTensor",
@@ -346,7 +354,7 @@ def order_of(x: Tensor) -> Order:
 def _order(shape: tuple[int, ...], stride: tuple[int, ...]) -> Order:
     geometry = Geometry(shape, stride, offset=0, dtype=torch.float32)
     # A selective checkpoint would expect these operators again, when the result is cached.
-    with internals.disable_dispatch_modes():
+    with disable_dispatch_modes():
         dense = torch.empty_like(geometry.meta())
     if dense.is_contiguous():
         return None

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from .._core import disable_compile, rank_error
-from ..torch_internals import disable_subclass_functions, pytree, tensor_version
+from .._core import disable_compile, pytree, rank_error, tensor_version
+from ..torch_internals import disable_subclass_functions
 from .dispatch import Function
 from .gather_debug import current_operation
 from .generators import seed_shard

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from .. import torch_internals as internals
-from .._core import disable_compile
+from .._core import disable_compile, inside_checkpoint, tensor_version
 from .tensor import Geometry, geometry_of
 
 # Returns a saved tensor in the backward pass.
@@ -35,7 +35,7 @@ def call_without_saving(
         rebuild: Computes the values of ``x`` from ``source``.
     """
     # A checkpoint keeps neither tensor, and a selective one would take our hooks for the user's.
-    if not torch.is_grad_enabled() or internals.inside_checkpoint():
+    if not torch.is_grad_enabled() or inside_checkpoint():
         return function(x)
     # Only the innermost hooks run, so the user's, such as those of offloading, must be called here.
     outer_hooks = internals.saved_tensors_hooks()
@@ -75,12 +75,12 @@ def _save(x: Tensor, hooks: internals.SavedTensorsHooks | None) -> _Loader:
         pack, unpack = hooks
         return partial(unpack, pack(x))
     # Without detach, a saved result would form a cycle with the node that has saved it.
-    return partial(_check_unmodified, x.detach(), internals.tensor_version(x))
+    return partial(_check_unmodified, x.detach(), tensor_version(x))
 
 
 def _check_unmodified(x: Tensor, version: int) -> Tensor:
     """Make the check that autograd leaves out for a tensor that a hook has saved."""
-    if internals.tensor_version(x) != version:
+    if tensor_version(x) != version:
         raise RuntimeError(
             "one of the variables needed for gradient computation has been modified by an inplace"
             f" operation: a tensor of the local shape {tuple(x.shape)}, which an operation on a"

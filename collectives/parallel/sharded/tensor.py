@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from .. import torch_internals as internals
-from .._core import disable_compile, rank_error
+from .._core import disable_compile, inside_backward, rank_error
 from .dispatch import Function, NoRuleError, call_function, call_operator
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ class ShardedTensor(Tensor):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        if internals.inside_backward():
+        if inside_backward():
             keep_for_current_stream(args)
         return call_operator(func, args, kwargs or {})
 

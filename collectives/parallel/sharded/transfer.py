@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ...errors import ExchangeError
-from .._core import binding_of, send_and_receive, upcast, upload
+from .._core import endpoint_of, send_and_receive, upcast, upload
 from .layout import Integers, Layout, Split, overlay
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
     That is the dimension of ``target`` which the same ranks share, unless other ranks still share
     it in ``source``.
     """
-    if binding_of(source.exchange).connection_id != binding_of(target.exchange).connection_id:
+    if endpoint_of(source.exchange).communicator is not endpoint_of(target.exchange).communicator:
         return {}
     destinations = {}
     for dim, old in source.splits.items():

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from ... import torch_internals as internals
-from ...torch_internals import Operator, PrivateAten, pytree
+from ..._core import pytree
+from ...torch_internals import Operator, PrivateAten
 from ..dispatch import NoRuleError, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import contents_of, geometry_of, is_split, layout_of

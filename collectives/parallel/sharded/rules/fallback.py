@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from ... import torch_internals as internals
-from ...torch_internals import Operator, pytree
+from ..._core import pytree
+from ...torch_internals import Operator
 from ..dispatch import Function, Kind, function_rule, operator_rule, require
 from ..gather_debug import report_gather
 from ..local import full_tensor, order_of, replicate, whole, wrap

@@ -9,6 +9,7 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
 from ... import torch_internals as internals
+from ..._core import forward_ad_active, transforms_active
 from ...torch_internals import Operator, PrivateAten
 from ..dispatch import Function, Kind, function_rule, operator_rule, require
 from ..local import assemble, order_of, wrap
@@ -150,10 +151,10 @@ def _aligned_shards(args: Sequence[object], kwargs: Mapping[str, object]) -> lis
     others, the result is ``None``.
     """
     first = args[0]
-    if not isinstance(first, ShardedTensor) or internals.forward_ad_active():
+    if not isinstance(first, ShardedTensor) or forward_ad_active():
         return None
     is_expanded = 0 in first.stride()  # Another operand then determines the memory format.
-    if is_expanded or internals.transforms_active():
+    if is_expanded or transforms_active():
         return None
     if not kwargs.keys() <= _SCALAR_KEYWORDS:
         return None
