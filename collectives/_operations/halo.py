@@ -263,7 +263,7 @@ def _exchange_edges(
     size = x.shape[dim]
     unsent_rows = size - before - after
     # A comparison of a dynamic size would restrict the inputs of an exported model.
-    is_exported = exchange._endpoint.communicator.is_alone and is_tracing()
+    is_exported = exchange._endpoint.communicator.is_traced_alone()
     if not is_exported and unsent_rows >= 0:
         # The backward of split allocates one full-size gradient; narrow allocates one per slice.
         first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)

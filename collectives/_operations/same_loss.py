@@ -2,7 +2,7 @@
 
 In this convention, which is Megatron's, a tensor is either *replicated* or *local*. All ranks hold
 the same replicated tensor, and each also gets its whole gradient. A local tensor is a slice of it,
-or one term of a sum. Two functions convert between them, and each is the backward of the other::
+or one term of a sum. There is a conversion each way, and each is the backward of the other::
 
                  slices (sizes=[...])     terms (sizes=None)
     to_local     take the own slice       do nothing
@@ -28,20 +28,32 @@ from .collective_call import CollectiveCall
 
 if TYPE_CHECKING:
     from .._engine.base import ExchangeBase
+    from .algorithms import Op
+    from .collective_call import Sizes
+    from .pytrees.send import Shapes
 
 Slices = list[int] | None
 
 
-def as_replicated(
-    exchange: ExchangeBase, local: Tensor, whole: Tensor, dim: int, sizes: Slices
+def replicate_slices(
+    exchange: ExchangeBase, x: Tensor, dim: int, sizes: Sizes | None, shapes: Shapes
 ) -> Tensor:
-    """Return ``whole``, which was gathered or summed from ``local`` outside of autograd."""
-    if sizes is not None and torch.compiler.is_compiling():
-        # Compiled code has no second derivative, and torch 2.8 garbles dynamic sizes in a Function.
-        start = sum(sizes[: exchange.rank])
-        return whole.slice_scatter(local, dim, start, start + local.shape[dim])
-    apply: Any = _Replicated.apply
-    return cast("Tensor", apply(local, whole, exchange, dim, sizes))
+    """Concatenate the slices of all ranks. Only the forward communicates."""
+    with torch.no_grad():
+        call = CollectiveCall(exchange, "all_gather", x, None, dim=dim, same_loss=True)
+        lengths = call.gather_lengths(dim, sizes, shapes)
+        (whole,) = call.run(partial(algorithms.all_gather, dim=dim), lengths)
+    return _as_replicated(exchange, x, whole, dim, lengths[0])
+
+
+def replicate_terms(exchange: ExchangeBase, x: Tensor, op: Op) -> Tensor:
+    """Sum or average the terms of all ranks. Only the forward communicates."""
+    with torch.no_grad():
+        call = CollectiveCall(exchange, "all_reduce", x, None, op=op, same_loss=True)
+        call.check_op(op)
+        (whole,) = call.run(partial(algorithms.all_reduce, op=op))
+    term = x / exchange.size if op == "mean" else x
+    return _as_replicated(exchange, term, whole, 0, None)
 
 
 def to_local(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tensor:
@@ -52,6 +64,18 @@ def to_local(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tens
         handle = exchange._endpoint.handle
         return cast("Tensor", torch.ops.collectives.to_local(x, handle, dim, sizes))
     return cast("Tensor", _Local.apply(x, exchange, dim, sizes))  # type: ignore[no-untyped-call]
+
+
+def _as_replicated(
+    exchange: ExchangeBase, local: Tensor, whole: Tensor, dim: int, sizes: Slices
+) -> Tensor:
+    """Return ``whole``, which was gathered or summed from ``local`` outside of autograd."""
+    if sizes is not None and torch.compiler.is_compiling():
+        # Compiled code has no second derivative, and torch 2.8 garbles dynamic sizes in a Function.
+        start = sum(sizes[: exchange.rank])
+        return whole.slice_scatter(local, dim, start, start + local.shape[dim])
+    apply: Any = _Replicated.apply
+    return cast("Tensor", apply(local, whole, exchange, dim, sizes))
 
 
 def _own_part(exchange: ExchangeBase, x: Tensor, dim: int, sizes: Slices) -> Tensor:
@@ -78,7 +102,7 @@ def _replicate_gradient(
         else:
             call = CollectiveCall(exchange, "split", gradient, None, dim=dim)
             (whole,) = call.run(partial(algorithms.all_gather, dim=dim), [sizes])
-    return as_replicated(exchange, gradient, whole, dim, sizes)
+    return _as_replicated(exchange, gradient, whole, dim, sizes)
 
 
 class _Replicated(torch.autograd.Function):
