@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     import torch
     from torch.distributed import ProcessGroup
 
-    from collectives import Context, LocalParts
+    from collectives import Context
+    from collectives._training.parts.state import PartsState
 
 __all__ = ["FabricAdapter"]
 
@@ -96,7 +97,7 @@ class FabricAdapter:
             return read_context(self._fabric, self._choice, source="Fabric", hint=_HINT)
         return find_context(self._choice, source="process group", hint=_HINT)
 
-    def adopt(self, parts: LocalParts) -> None:
+    def adopt(self, parts: PartsState) -> None:
         """Make Fabric wrap, clip and save a model with rank-local parts.
 
         :func:`~collectives.rank_local` calls this.

@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from collectives._runtime.bind import GroupChoice, find_context
 from collectives._training.overrides import override
-from collectives._training.parts.local_parts import find_parts
+from collectives._training.parts.state import find_parts
 from collectives._training.tracker import start_run
 from collectives._utils.classes import has_attributes, is_instance
 from collectives.errors import ArgumentError, ContextError
@@ -49,7 +49,8 @@ if TYPE_CHECKING:
     import torch
     from torch.distributed import ProcessGroup
 
-    from collectives import Context, Exchange, LocalParts
+    from collectives import Context, Exchange
+    from collectives._training.parts.state import PartsState
 
 __all__ = ["LightningAdapter"]
 
@@ -247,7 +248,7 @@ class LightningAdapter:
         callback.end_previous_batch(trainer)
         return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
 
-    def adopt(self, parts: LocalParts) -> None:
+    def adopt(self, parts: PartsState) -> None:
         """Make the Trainer wrap, clip and save a module with rank-local parts.
 
         :func:`~collectives.rank_local` calls this.
@@ -358,7 +359,7 @@ def _evaluates_on_one_device(trainer: Any) -> bool:
     return trainer.world_size == 1 and is_running(trainer) and trainer.state.fn != "fit"
 
 
-def _check_not_too_late(trainer: Any, parts: LocalParts) -> None:
+def _check_not_too_late(trainer: Any, parts: PartsState) -> None:
     """Raise if a running Trainer can no longer keep the ranks' parts apart."""
     knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
     if knows_hook and internals.current_hook(trainer) not in ("setup", "configure_model"):

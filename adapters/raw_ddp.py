@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-    from collectives import Context, LocalParts
+    from collectives import Context
+    from collectives._training.parts.state import PartsState
 
 __all__ = ["RawDDPAdapter"]
 
@@ -151,7 +152,7 @@ class RawDDPAdapter:
             self._last_group = weakref.ref(context.group)
         return context
 
-    def adopt(self, parts: LocalParts) -> None:
+    def adopt(self, parts: PartsState) -> None:
         """Prepare a model with rank-local parts. :func:`~collectives.rank_local` calls this."""
         if is_instance(parts.module, "LightningModule"):
             raise ContextError(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives._training.overrides import override, restore
-from collectives._training.parts.local_parts import find_parts
+from collectives._training.parts.state import find_parts
 from collectives._training.tracker import Tracker
 from collectives.errors import ExchangeError
 
@@ -394,7 +394,7 @@ class ExchangeHooks:
         """Join the loss in place, because this hook cannot replace it. Its value is unchanged."""
         self.safeguards.ddp.start_backward()
         if self._parts is not None:
-            self._parts.start_backward()
+            self._parts.run.start_backward()
         self._has_joined = self.tracker.join_in_place(loss)
         if not self._has_joined:
             if not loss.requires_grad and not optimizes_something(trainer):
@@ -416,10 +416,10 @@ class ExchangeHooks:
         parts = self._parts
         if parts is None:
             return
-        if module.automatic_optimization and parts.has_copies:
+        if module.automatic_optimization and parts.run.has_copies:
             self.safeguards.ddp.check_complete()  # The copies may be waiting for this rank in DDP.
         is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
-        parts.finish_backward(is_accumulating=not is_synced)
+        parts.run.finish_backward(is_accumulating=not is_synced)
 
     def on_before_optimizer_step(self, *_: object) -> None:
         """Raise if DDP has not averaged the gradients."""

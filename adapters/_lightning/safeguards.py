@@ -12,7 +12,7 @@ from torch import nn
 from collectives._training.coordinator import Coordinator, RollCall
 from collectives._training.parts.ddp import needs_ddp
 from collectives._training.parts.ddp_guard import DDPGuard
-from collectives._training.parts.local_parts import find_parts
+from collectives._training.parts.state import find_parts
 
 from . import internals
 from .batches import EvenBatches, check_epoch_was_not_empty, ignores_epochs
@@ -132,7 +132,7 @@ class Safeguards:
         """Compare the first batch. Call this once it is known that all ranks have one."""
         parts = find_parts(self._trainer.lightning_module)
         if parts is not None:
-            parts.check_samples(batch)
+            parts.run.check_samples(batch)
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
         """Call this after each backward pass. See :meth:`DDPGuard.finish_backward`."""

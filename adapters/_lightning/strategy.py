@@ -17,9 +17,18 @@ from torch import distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel
 
+from collectives import LocalParts
 from collectives._training.overrides import override, restore
-from collectives._training.parts.ddp_guard import is_all_local, unsync_scaler
-from collectives._training.parts.local_parts import find_parts
+from collectives._training.parts.checkpoint import write_file
+from collectives._training.parts.ddp import named_tensors
+from collectives._training.parts.ddp_guard import is_all_local
+from collectives._training.parts.gradients import share_overflows
+from collectives._training.parts.saving import (
+    match_optimizers,
+    read_own_checkpoint,
+    write_checkpoint,
+)
+from collectives._training.parts.state import find_parts
 from collectives._utils.classes import is_instance
 from collectives.errors import ContextError
 
@@ -30,7 +39,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from collectives import LocalParts
+    from collectives._training.parts.state import PartsState
 
     Method = Callable[..., Any]
 
@@ -44,7 +53,7 @@ def is_plain_ddp(strategy: object) -> bool:
     return is_instance(strategy, "DDPStrategy") and not is_derived
 
 
-def _check_supported(strategy: object, parts: LocalParts) -> None:
+def _check_supported(strategy: object, parts: PartsState) -> None:
     if not is_plain_ddp(strategy) and not is_instance(strategy, "SingleDeviceStrategy"):
         raise ContextError(
             f"{parts.operation}: {type(strategy).__name__} is not supported, because it takes the"
@@ -53,21 +62,21 @@ def _check_supported(strategy: object, parts: LocalParts) -> None:
         )
 
 
-def _writer(strategy: Any, storage_options: object) -> Method | None:
-    """Return the function of the user's plugin that writes a file, if there is such a plugin.
+def _writer(strategy: Any, storage_options: object) -> Method:
+    """Return the function that writes a file: that of the user's plugin, or else ours.
 
     Lightning's own holds the whole file in memory once more, and is not atomic in every release.
     """
     plugin = strategy.checkpoint_io
     if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
-        return None
+        return write_file
     return partial(plugin.save_checkpoint, storage_options=storage_options)
 
 
 # ---- Trainer -------------------------------------------------------------------------------------
 
 
-def extend_trainer(trainer: Any, parts: LocalParts) -> None:
+def extend_trainer(trainer: Any, parts: PartsState) -> None:
     """Extend a Trainer's strategy. This must precede the strategy's ``setup``."""
     strategy = trainer.strategy
     _check_supported(strategy, parts)
@@ -103,7 +112,7 @@ def _unless_broken(
     return kwargs.get("obj", kwargs.get("decision"))
 
 
-def _check_averages(trainer: Any, parts: LocalParts) -> None:
+def _check_averages(trainer: Any, parts: PartsState) -> None:
     """Raise if a callback has copied the module before it was complete, to average its weights."""
     for callback in trainer.callbacks if trainer.state.fn == "fit" else ():
         average = internals.averaged_model(callback)
@@ -117,7 +126,7 @@ def _check_averages(trainer: Any, parts: LocalParts) -> None:
 
 
 def _shapes(module: nn.Module) -> list[tuple[str, torch.Size]]:
-    return [(name, x.size()) for name, x in (*module.named_parameters(), *module.named_buffers())]
+    return [(name, x.size()) for name, x in named_tensors(module)]
 
 
 def _model_to_device(strategy: Any, model_to_device: Method) -> None:
@@ -130,12 +139,9 @@ def _model_to_device(strategy: Any, model_to_device: Method) -> None:
         parts.prepare()
         _check_averages(strategy.lightning_module.trainer, parts)
     scaler = getattr(strategy.precision_plugin, "scaler", None)
-    if scaler is None:
-        return
-    if parts is None:
-        unsync_scaler(scaler)  # The Trainer may have run a marked module before.
-    else:
-        parts.sync_scaler(scaler)
+    if scaler is not None:
+        # None undoes this, because the Trainer may have run a marked module before.
+        share_overflows(scaler, None if parts is None else parts.exchange)
 
 
 def _clip_grad_by_norm(
@@ -145,7 +151,7 @@ def _clip_grad_by_norm(
     if parts is None:
         clip(optimizer, clip_val)
     else:
-        parts.clip_grad_norm_(precision.main_params(optimizer), clip_val)
+        LocalParts(parts).clip_grad_norm_(precision.main_params(optimizer), clip_val)
 
 
 def _save_checkpoint(
@@ -170,26 +176,24 @@ def _save_checkpoint(
         "optimizer_states": strategy.optimizers,
         "hyper_parameters": None,
     }
-    parts.write_checkpoint(filepath, checkpoint, state, write, step=trainer.global_step)
+    write_checkpoint(parts, filepath, checkpoint, state, write, step=trainer.global_step)
 
 
 def _load_checkpoint(strategy: Any, load: Method, checkpoint_path: str, **options: Any) -> Any:
-    parts = find_parts(strategy.lightning_module)
+    module = strategy.lightning_module
+    parts = find_parts(module)
     if parts is None:
         return load(checkpoint_path, **options)
-    module = strategy.lightning_module
     if internals.find_package(module.trainer).__version__.startswith("2.1."):
         module.configure_model()  # This release would build the parts only after loading them.
     state = {"state_dict": module, "hyper_parameters": None}
-    read = partial(load, **options)
-    weights_only = options.get("weights_only")
-    return parts.read_own_checkpoint(checkpoint_path, state, read, weights_only=weights_only)
+    return read_own_checkpoint(parts, checkpoint_path, state, load, options)
 
 
 def _load_optimizer_state_dict(strategy: Any, load: Method, checkpoint: dict[str, Any]) -> None:
     parts = find_parts(strategy.lightning_module)
     if parts is not None:
-        checkpoint = parts.match_optimizers(checkpoint, {"optimizer_states": strategy.optimizers})
+        checkpoint = match_optimizers(parts, checkpoint, {"optimizer_states": strategy.optimizers})
     load(checkpoint)
 
 
@@ -199,7 +203,7 @@ def _teardown(strategy: Any, teardown: Method) -> None:
     if parts is not None:
         trainer = module.trainer
         if internals.is_spawned(trainer) and trainer.state.fn == "fit" and not trainer.interrupted:
-            parts.carry_all_parts()
+            parts.weights.carry_all_parts()
         parts.end_run()
     teardown()
 
@@ -207,7 +211,7 @@ def _teardown(strategy: Any, teardown: Method) -> None:
 # ---- Fabric --------------------------------------------------------------------------------------
 
 
-def extend_fabric(fabric: Any, parts: LocalParts) -> None:
+def extend_fabric(fabric: Any, parts: PartsState) -> None:
     """Prepare the parts, and extend Fabric's strategy for them."""
     strategy = fabric.strategy
     _check_supported(strategy, parts)
@@ -216,7 +220,7 @@ def extend_fabric(fabric: Any, parts: LocalParts) -> None:
         parts.prepare(is_final=False)
     scaler = getattr(strategy.precision, "scaler", None)
     if scaler is not None:
-        parts.sync_scaler(scaler)
+        share_overflows(scaler, parts.exchange)
     override(fabric, "no_backward_sync", _no_backward_sync)
     # An optimizer, a submodule or a state dict does not lead to its parts, so use the latest.
     override(strategy, "setup_module", partial(_setup_module, parts))
@@ -228,7 +232,7 @@ def extend_fabric(fabric: Any, parts: LocalParts) -> None:
 
 
 def _setup_module(
-    latest: LocalParts, _strategy: Any, setup_module: Method, module: nn.Module
+    latest: PartsState, _strategy: Any, setup_module: Method, module: nn.Module
 ) -> Any:
     parts = find_parts(module)
     if parts is not None:
@@ -244,7 +248,7 @@ def _setup_module(
 
 
 def _setup_optimizer(
-    latest: LocalParts, _strategy: Any, setup_optimizer: Method, optimizer: torch.optim.Optimizer
+    latest: PartsState, _strategy: Any, setup_optimizer: Method, optimizer: torch.optim.Optimizer
 ) -> Any:
     parameters = {x for group in optimizer.param_groups for x in group["params"]}
     if not parameters.isdisjoint(latest.module.parameters()):
@@ -259,7 +263,7 @@ def _no_backward_sync(_fabric: Any, no_sync: Method, module: Any, *args: Any, **
 
 
 def _clip_gradients_norm(
-    latest: LocalParts,
+    latest: PartsState,
     strategy: Any,
     _clip: Method,
     module: nn.Module,
@@ -272,22 +276,21 @@ def _clip_gradients_norm(
     parts = find_parts(module) or latest
     strategy.precision.unscale_gradients(optimizer)
     parameters = strategy.precision.main_params(optimizer)
-    return parts.clip_grad_norm_(parameters, max_norm, norm_type, **options)
+    return LocalParts(parts).clip_grad_norm_(parameters, max_norm, norm_type, **options)
 
 
-def _parts_in(state: object) -> LocalParts | None:
+def _parts_in(state: object, default: PartsState) -> PartsState:
     """Return the parts of the first marked module in a state that Fabric saves or loads."""
-    if not isinstance(state, dict):
-        return None
-    for value in state.values():
-        parts = find_parts(value)
-        if parts is not None:
-            return parts
-    return None
+    if isinstance(state, dict):
+        for value in state.values():
+            parts = find_parts(value)
+            if parts is not None:
+                return parts
+    return default
 
 
 def _save_state(
-    latest: LocalParts,
+    latest: PartsState,
     strategy: Any,
     save: Method,
     path: str,
@@ -299,19 +302,17 @@ def _save_state(
         save(path, state, storage_options, filter)
         return
     checkpoint = internals.convert_state(strategy, state, filter or {})
-    parts = _parts_in(state) or latest
-    parts.write_checkpoint(path, checkpoint, state, _writer(strategy, storage_options))
+    parts = _parts_in(state, default=latest)
+    write_checkpoint(parts, path, checkpoint, state, _writer(strategy, storage_options))
 
 
 def _load_state(
-    latest: LocalParts, strategy: Any, load: Method, path: str, state: Any = None, **options: Any
+    latest: PartsState, strategy: Any, load: Method, path: str, state: Any = None, **options: Any
 ) -> Any:
-    parts = _parts_in(state) or latest
+    parts = _parts_in(state, default=latest)
 
     def read_part(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
-        read = partial(read_file, **file_options)
-        weights_only = file_options.get("weights_only")
-        return parts.read_own_checkpoint(path, state or {}, read, weights_only=weights_only)
+        return read_own_checkpoint(parts, path, state or {}, read_file, file_options)
 
     if state is not None and not isinstance(state, dict):
         return load(path, state, **options)  # This is fabric.load_raw, for a file of weights.

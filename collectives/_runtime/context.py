@@ -72,8 +72,6 @@ class Adapter(Protocol):
       only a weak reference.
     - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
       training step. Ranks that are in different steps raise ``ExchangeMismatch``.
-    - ``adopt(parts)`` is called by :func:`~collectives.rank_local`. It arranges for
-      ``parts.prepare()`` to be called before DDP wraps the model, which otherwise happens at once.
     - ``ddp()`` returns the ``DistributedDataParallel`` that the runtime has created, or ``None``.
     - ``count_batches(loader)`` returns how many batches the runtime takes from an evaluation
       loader, or ``None`` if it does not know. ``gather_samples`` then expects that many outputs.

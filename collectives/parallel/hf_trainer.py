@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from .. import Context, LocalParts
+    from .. import Context
+    from .._training.parts.state import PartsState
     from .axes import Axis
 
 _HINT = (
@@ -103,7 +104,7 @@ class HFTrainerAdapter:
         else:
             _replicate_batches(accelerator, replicate, trainer=trainer, model=model)
 
-    def adopt(self, parts: LocalParts) -> NoReturn:
+    def adopt(self, parts: PartsState) -> NoReturn:
         """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
         raise ContextError(
             f"{parts.operation}: the Trainer of transformers is not supported, because it clips and"

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, rank_local
 from tests.support.docs import ROOT
 from tests.support.reference import documented_objects
 
@@ -92,6 +92,13 @@ def test_public_members_of_exchange() -> None:
     names = [name for name in dir(exchange) if not name.startswith("_")]
     members = {name for name in names if hasattr(exchange, name)}
     assert members == set(EXCHANGE_MEMBERS.split())
+
+
+def test_public_members_of_local_parts() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    parts = rank_local(torch.nn.Linear(1, 1), exchange, "weight", samples="own")
+    members = {name for name in dir(parts) if not name.startswith("_")}
+    assert members == {"clip_grad_norm_", "load", "save", "sync_scaler"}
 
 
 def run_script(script: str) -> str:

@@ -391,7 +391,7 @@ def test_sparse_gradients_are_averaged_over_the_copies() -> None:
         if exchange.rank > 0:
             model(torch.tensor([0, exchange.rank])).sum().backward()
         else:
-            parts.finish_backward(is_accumulating=False)
+            parts._parts.run.finish_backward(is_accumulating=False)
         assert model.weight.grad is not None
         assert model.weight.grad.is_sparse
         return (3 * model.weight.grad.to_dense().flatten()).tolist()

@@ -188,7 +188,7 @@ def test_what_is_compared(first: object, second: object, refused: str | None, sa
         exchange = Exchange(Ring, adapter)
         parts = rank_local(linear(0), exchange, "weight", "bias", samples=samples)
         try:
-            parts.check_samples([first, second][exchange.rank])
+            parts._parts.run.check_samples([first, second][exchange.rank])
         except ExchangeMismatch:
             return True
         return False

@@ -31,11 +31,15 @@ if TYPE_CHECKING:
 _ACCUMULATED = 2**32
 
 
+def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
+    """Return the parameters and buffers of a module, with their names."""
+    return [*module.named_parameters(), *module.named_buffers()]
+
+
 def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and buffers that DDP would keep equal on all ranks."""
     ignored = ignored_by_ddp(module)
-    named = [*module.named_parameters(), *module.named_buffers()]
-    return {name: x for name, x in named if name not in ignored}
+    return {name: x for name, x in named_tensors(module) if name not in ignored}
 
 
 def shared_parameters(module: nn.Module) -> dict[str, Tensor]:

@@ -25,7 +25,7 @@ import warnings
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ..._utils.reporting import rank_error
 from ..._utils.torch_internals import state_dict_metadata, with_metadata
@@ -74,8 +74,7 @@ class Catalog:
         self._exchange = exchange
         self._dims: dict[str, int] = {}
 
-        # A wrapper, as for activation checkpointing, may hide itself from the keys.
-        self._own = nn.Module.state_dict(selection.module, keep_vars=True)
+        self._own = selection.entries()
         local = {id(x) for x in selection.tensors().values()}
         dims = selection.find_dims()
         report: list[tuple[str, int | None, list[int]]] = []

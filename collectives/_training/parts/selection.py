@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor, nn
 from torch import distributed as dist
@@ -14,7 +14,7 @@ from ..._utils.torch_internals import ignored_by_ddp, is_sharded_by_others, set_
 from ...errors import ContextError
 from ...topology._group import group_along
 from ..agreement import gather_json
-from .ddp import abbreviate
+from .ddp import abbreviate, named_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -79,11 +79,13 @@ class Selection:
         tensors: dict[str, Tensor] = {}
         tensors.update(module.named_parameters(remove_duplicate=False))
         tensors.update(module.named_buffers(remove_duplicate=False))
-        chosen = set()
-        for key, x in tensors.items():
-            if self.includes(key):
-                chosen.add(id(x))
+        chosen = {id(x) for key, x in tensors.items() if self.includes(key)}
         return {key: x for key, x in tensors.items() if id(x) in chosen}
+
+    def entries(self) -> dict[str, Any]:
+        """Return the state dict of the model, with the tensors themselves as its values."""
+        # A wrapper, as for activation checkpointing, may hide itself from the keys.
+        return nn.Module.state_dict(self.module, keep_vars=True)
 
     def find_dims(self) -> dict[int, int]:
         """Return the dimension of each local tensor that is a slice, under its ``id``."""
@@ -199,9 +201,8 @@ class Selection:
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
         """Raise if a DDP wrapper treats the local tensors as replicas."""
         local = {id(x) for x in self.tensors().values()}
-        named = [*ddp.module.named_parameters(), *ddp.module.named_buffers()]
         copied = []
-        for key, x in named:
+        for key, x in named_tensors(ddp.module):
             is_local = id(x) in local
             if is_local and key not in ddp.parameters_to_ignore:
                 copied.append(key)

@@ -1,0 +1,149 @@
+"""The steps in which all ranks write or read the checkpoint of a marked module.
+
+``LocalParts`` and the adapters call these. ``checkpoint.py`` has the format of the file.
+"""
+
+from __future__ import annotations
+
+import warnings
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from ...errors import CheckpointError
+from ..agreement import gather_integers, meet_despite_failure, run_on_all_ranks
+from .checkpoint import agree_on_path, gather_whole, select_own
+from .entries import WHOLE_MODEL, Catalog
+from .state import find_parts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from .checkpoint import Checkpoint, Path, Scopes
+    from .entries import Scope
+    from .state import PartsState
+
+
+def write_checkpoint(
+    parts: PartsState,
+    path: Path,
+    checkpoint: Checkpoint,
+    state: Mapping[str, Any],
+    write: Callable[[Checkpoint, Path], object],
+    *,
+    step: int = 0,
+) -> None:
+    """Save the checkpoints of all ranks in one file.
+
+    Args:
+        parts: The state of the marked module.
+        path: The file. That of rank 0 counts.
+        checkpoint: What this rank saves.
+        state: For the keys of the checkpoint, the module, the optimizer or the list of
+            optimizers whose state each holds, or ``None`` if it is known to hold no weights.
+        write: Writes the file.
+        step: The number of optimizer steps that this rank has taken, if it is known.
+    """
+    world = parts.companion
+    meet_despite_failure(world, "save_checkpoint")
+    catalog = Catalog(parts.selection, world)
+    parts.weights.check_origin(parts.weights.origin, catalog.place)
+    named = _name_parameters(parts, catalog, checkpoint, state)
+    whole = gather_whole(world, catalog, named, _find_scopes(parts, state))
+    finish = partial(write, whole, path)
+    run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
+    steps = [other for (other,) in gather_integers(world, "save_checkpoint", step)]
+    if len(set(steps)) == 1:
+        parts.warn_if_drifted()
+    elif world.rank == 0:
+        warnings.warn(
+            f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
+            f" optimizer steps, so the parts in {path} are not all from the same step",
+            stacklevel=1,
+        )
+
+
+def read_own_checkpoint(
+    parts: PartsState,
+    path: Path,
+    state: Mapping[str, Any],
+    read: Callable[..., Checkpoint],
+    options: Mapping[str, Any],
+) -> Checkpoint:
+    """Return this rank's checkpoint from a file. If any rank cannot, all of them raise.
+
+    Args:
+        parts: The state of the marked module.
+        path: The file.
+        state: See :func:`write_checkpoint`.
+        read: Reads the file.
+        options: The keyword arguments of ``read``. ``weights_only`` also applies to the state that
+            only this rank has saved.
+    """
+    world = parts.companion
+    scopes = _find_scopes(parts, state)
+    if any(scopes.values()):
+        parts.weights.is_new = False  # Even a submodule's checkpoint must survive init_sync.
+    path = agree_on_path(world, path)
+    catalog = Catalog(parts.selection, world)
+
+    def load() -> Checkpoint:
+        whole = read(path, **options)
+        own = select_own(world, catalog, whole, scopes, weights_only=options.get("weights_only"))
+        return _name_parameters(parts, catalog, own, state)
+
+    return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)
+
+
+def match_optimizers(
+    parts: PartsState, checkpoint: Checkpoint, state: Mapping[str, Any]
+) -> Checkpoint:
+    """Fit this rank's checkpoint to optimizers that did not yet exist when it was read."""
+    return _name_parameters(parts, Catalog(parts.selection, parts.companion), checkpoint, state)
+
+
+def _name_parameters(
+    parts: PartsState, catalog: Catalog, checkpoint: Checkpoint, state: Mapping[str, Any]
+) -> Checkpoint:
+    """Return a checkpoint whose optimizers have their state under the names of the parameters."""
+    named = dict(checkpoint)
+    for key in state.keys() & checkpoint.keys():
+        owner = state[key]
+        if isinstance(owner, Optimizer):
+            parts.check_optimizers([owner])
+            named[key] = catalog.name_parameters(named[key], owner)
+        elif _has_optimizer(owner):
+            named[key] = list(map(catalog.name_parameters, named[key], owner))
+    return named
+
+
+def _find_scopes(parts: PartsState, state: Mapping[str, Any]) -> Scopes:
+    """Return the scope of each key of a checkpoint for which ``state`` tells what it holds."""
+    scopes = {}
+    for key, owner in state.items():
+        if isinstance(owner, nn.Module):
+            scopes[key] = _find_scope(parts, owner)
+        elif owner is None:
+            scopes[key] = {}
+        elif _has_optimizer(owner):
+            scopes[key] = WHOLE_MODEL
+    return scopes
+
+
+def _find_scope(parts: PartsState, owner: nn.Module) -> Scope:
+    """Find the marked module, its submodules and its copies inside ``owner``."""
+    prefixes = {inner: f"{name}." for name, inner in parts.module.named_modules() if name}
+    scope: Scope = {}
+    for path, inner in owner.named_modules():
+        other = find_parts(inner)
+        is_copy = other is not None and other.weights.lineage == parts.weights.lineage
+        if (is_copy or inner in prefixes) and not path.startswith(tuple(scope)):
+            scope[f"{path}." if path else ""] = prefixes.get(inner, "")
+    return scope
+
+
+def _has_optimizer(owner: object) -> bool:
+    candidates = owner if isinstance(owner, list) else [owner]
+    return any(isinstance(x, Optimizer) for x in candidates)

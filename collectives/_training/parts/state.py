@@ -1,0 +1,278 @@
+"""What a marked module keeps, and the hooks through which it follows that module."""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import active_ddp, assume_constant_result
+from ...errors import ArgumentError, CheckpointError, ContextError
+from ..agreement import companion, gather_integers, run_on_all_ranks
+from . import gradients
+from .ddp import check_same_tensors, shared_tensors
+from .entries import Catalog
+from .run import Run, start_replicas, warn_if_buffers_differ, warn_if_drifted
+from .weights import Weights
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from torch import nn
+
+    from ...exchange import Exchange
+    from .selection import Selection
+
+_ATTRIBUTE = "_local_parts_state"
+# Compiled code can pass only constants to a function that runs while it is traced.
+_instances: weakref.WeakValueDictionary[str, PartsState] = weakref.WeakValueDictionary()
+
+
+def find_parts(module: object) -> PartsState | None:
+    """Return the state of a marked module, or of the one that it wraps with DDP, or ``None``."""
+    if isinstance(module, DistributedDataParallel):
+        module = module.module
+    parts = getattr(module, _ATTRIBUTE, None)
+    return parts if isinstance(parts, PartsState) else None
+
+
+class PartsState:
+    """The state that ``rank_local`` or ``independent_replicas`` gives a module.
+
+    It is copied and pickled with the module. An adapter drives a run like this, on all ranks::
+
+        parts.prepare()  # The model is on its device, and DDP has not wrapped it yet.
+        parts.watch(DistributedDataParallel(parts.module))
+        parts.check_optimizers(optimizers)
+        for batch in loader:
+            parts.run.check_samples(batch)
+            loss = ...
+            parts.run.start_backward()
+            loss.backward()
+            parts.run.finish_backward(is_accumulating=False)
+        parts.warn_if_drifted()
+        parts.end_run()
+
+    A plain loop makes none of these calls after the first, so hooks take their place in each step.
+
+    Attributes:
+        operation: The function that the user has called, for error messages.
+        exchange: The user's Exchange, for the traffic of a step.
+        companion: The Exchange for all other traffic.
+        weights: What is known about the values that the module holds.
+    """
+
+    def __init__(self, selection: Selection, exchange: Exchange, *, init_sync: bool | None) -> None:
+        self.selection = selection
+        self.module = selection.module
+        self.independent = selection.independent
+        self.operation = selection.operation
+        self.exchange = exchange
+        self.companion = companion(exchange)
+        self.weights = Weights(selection, self.companion)
+        self._init_sync = init_sync
+        self._run: Run | None = None
+        self._has_lost_hooks = False
+        self._register()
+
+    def _register(self) -> None:
+        self._key = str(id(self))  # Dynamo would make an integer symbolic.
+        _instances[self._key] = self
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Exclude the run, because the copy of a parameter has no hooks."""
+        had_hooks = self._run is not None and self._run.has_hooks
+        return {**self.__dict__, "_run": None, "_has_lost_hooks": had_hooks or self._has_lost_hooks}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        self._register()
+
+    # ---- marking ---------------------------------------------------------------------------------
+
+    def install(self) -> None:
+        """Mark the module, and start a run or let the adapter arrange for one."""
+        module = self.module
+        earlier = find_parts(module)
+        if earlier is not None:
+            self._take_over_from(earlier)  # Lightning calls setup() once per stage.
+        # Our own adapters have this method, because a framework decides when a run starts.
+        adopt = getattr(self.exchange._endpoint.settings.adapter, "adopt", None)
+        if adopt is None:
+            self.prepare()
+        else:
+            adopt(self)
+        vars(module)[_ATTRIBUTE] = self
+        if earlier is None:
+            # These hooks are plain functions, so that those of a copy find the copy's mark.
+            module.register_forward_pre_hook(_before_forward, with_kwargs=True)
+            module.register_state_dict_post_hook(_after_state_dict)
+            module.register_load_state_dict_pre_hook(_before_load_state_dict)
+
+    def _take_over_from(self, earlier: PartsState) -> None:
+        """Replace an equal mark of the same module."""
+        previous = earlier.selection
+        if previous != self.selection:
+            raise ArgumentError(
+                f"{self.operation}: the model is already marked, with {previous.names} and"
+                f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
+            )
+        self.weights = replace(earlier.weights, exchange=self.companion, is_returning=False)
+        earlier.end_run()
+
+    # ---- runs ------------------------------------------------------------------------------------
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether a run has been started, and has not ended."""
+        return self._run is not None
+
+    @property
+    def run(self) -> Run:
+        """The current run. This raises if none has been started."""
+        if self._run is None:
+            raise self._not_set_up()
+        return self._run
+
+    def _not_set_up(self) -> ContextError:
+        return ContextError(
+            f"{self.operation}: no Trainer is running this model, or it is a copy of the one that"
+            f" was set up; to train it in your own loop, call {self.operation} on it again"
+        )
+
+    def prepare(self, *, is_final: bool = True) -> None:
+        """Start a run. All ranks call this before DDP sees the model.
+
+        Args:
+            is_final: If False, the weights may still be initialized before a further call.
+        """
+        self.end_run()
+        selection = self.selection
+        world = self.companion
+        selection.check_ranks(world)
+        place = selection.find_place(world)
+        check_modules = partial(selection.check_modules, world)
+        run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
+        take_part = partial(self.weights.take_part, Catalog(selection, world))
+        run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
+        selection.hide_from_ddp()
+        check_same_tensors(shared_tensors(self.module), world)
+        gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
+        new_by_rank = gather_integers(world, self.operation, self.weights.is_new)
+        if all(is_new for (is_new,) in new_by_rank):
+            warn_if_buffers_differ(selection, world)
+            if self.independent:
+                start_replicas(selection, world, init_sync=self._init_sync)
+        self.weights.origin = (place.part, place.parts) if place.parts > 1 else None
+        self._run = Run(selection, place, self.exchange, world)
+        if is_final:
+            self.weights.is_new = False
+        self._has_lost_hooks = False
+
+    def end_run(self) -> None:
+        """Remove the hooks of the parameters, which may go on to serve another model."""
+        if self._run is not None:
+            self._run.close()
+        self._run = None
+
+    # ---- checks ----------------------------------------------------------------------------------
+
+    def watch(self, ddp: DistributedDataParallel) -> None:
+        """Check the wrapper of the model, and follow its steps. Its first forward pass does too."""
+        self.run.watch(ddp, _before_ddp_forward)
+
+    def check_optimizers(self, optimizers: Iterable[object]) -> None:
+        """Raise for an optimizer that needs the same parameters on all ranks."""
+        for optimizer in optimizers:
+            is_sharded = hasattr(optimizer, "consolidate_state_dict")
+            is_global = isinstance(optimizer, torch.optim.LBFGS) and not self.independent
+            if (is_sharded or is_global) and self.companion.size > 1:
+                raise rank_error(
+                    self.companion,
+                    self.operation,
+                    f"{type(optimizer).__name__} needs the same parameters on all ranks",
+                    "use an optimizer that updates each parameter by itself, such as Adam",
+                    kind=ContextError,
+                )
+
+    def warn_if_drifted(self) -> None:
+        """Warn if the shared parameters differ between ranks. All ranks must call this."""
+        warn_if_drifted(self.selection, self.companion)
+
+    def _check_forward(self) -> None:
+        """Raise if the running forward pass would give the parts wrong gradients."""
+        ddp = active_ddp()
+        if self._run is not None:
+            self._run.check_model()
+            if ddp is not None:
+                self.watch(ddp)
+            return
+        is_wrapped = False
+        if ddp is not None:
+            is_wrapped = any(inner is self.module for inner in ddp.modules())
+            self.selection.check_ddp(ddp, self.exchange)
+        if is_wrapped or self._has_lost_hooks:
+            tensors = self.selection.tensors().values()
+            if any(x.requires_grad for x in tensors):
+                raise self._not_set_up()
+
+
+# ---- hooks ---------------------------------------------------------------------------------------
+
+
+def _before_forward(module: nn.Module, *arguments: object) -> None:
+    parts: PartsState = getattr(module, _ATTRIBUTE)
+    if not torch.is_grad_enabled():
+        return
+    if torch.compiler.is_dynamo_compiling():
+        _check_while_compiling(parts._key)
+        return
+    parts._check_forward()
+    if parts._run is not None:
+        parts._run.start_forward()
+        if find_parts(active_ddp()) is parts:
+            # In a plain loop, DDP's hook misses the first pass.
+            parts._run.check_samples(arguments)
+
+
+@assume_constant_result
+def _check_while_compiling(key: str) -> None:
+    """Run the check at trace time instead of tracing it."""
+    _instances[key]._check_forward()
+
+
+def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
+    if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
+        return
+    parts = find_parts(ddp)
+    if parts is not None and parts._run is not None:
+        parts._run.check_samples(arguments)
+        parts._run.start_step(is_accumulating=not ddp.require_backward_grad_sync)
+
+
+def _after_state_dict(
+    module: nn.Module, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
+) -> None:
+    parts: PartsState = getattr(module, _ATTRIBUTE)
+    parts.weights.after_state_dict(state_dict, prefix, metadata)
+
+
+def _before_load_state_dict(
+    module: nn.Module,
+    state_dict: dict[str, Any],
+    prefix: str,
+    metadata: Mapping[str, Any],
+    *_: object,
+) -> None:
+    parts: PartsState = getattr(module, _ATTRIBUTE)
+    if parts._run is not None:
+        parts._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
+    own = parts.weights.before_load(dict(state_dict), prefix, metadata, parts._run)
+    # torch ignores the result of this hook, and loads the dict that it has passed.
+    state_dict.clear()
+    state_dict.update(own)

@@ -1,0 +1,218 @@
+"""Follows which part a module holds, through ``state_dict`` and ``load_state_dict``.
+
+The metadata of a state dict tells what it is (see ``origin.py``)::
+
+    metadata            the state dict has            on loading it, the module
+    NOTE: (1, 4)        the second of four parts      checks that this is its part
+    SLICES: the sizes   the whole model, from a file  takes its own part
+    NOTE: its lineage   all parts, after ddp_spawn    takes part 0, and carries the others
+
+The last kind exists because ``ddp_spawn`` returns only the state dict of rank 0 to the main
+process. The module there carries all parts until it is saved, or is sent to new ranks.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+from torch import distributed as dist
+
+from ..._utils.reporting import rank_error
+from ...errors import CheckpointError
+from .checkpoint import gather_whole, select_own
+from .entries import RENAME, WHOLE_MODEL, Catalog, describe_parts, first_replica, is_by_part
+from .origin import NOTE, SLICES, Origin
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from ...exchange import Exchange
+    from .run import Run
+    from .selection import Place, Selection
+
+    StateDict = dict[str, Any]
+
+
+@dataclass
+class Weights:
+    """What is known about the values that a marked module holds.
+
+    Args:
+        selection: The local tensors.
+        exchange: The Exchange for traffic between steps.
+        origin: Which part the values are, once that is known.
+        is_new: Whether they have been neither used in a run nor resumed.
+        lineage: Identifies the module. Its copies keep it, also in other processes.
+        carried: After ``ddp_spawn``, the entries of all parts.
+        is_returning: Whether this rank is about to return those to the main process.
+    """
+
+    selection: Selection
+    exchange: Exchange
+    origin: Origin | None = None
+    is_new: bool = True
+    lineage: str = field(default_factory=lambda: uuid.uuid4().hex)
+    carried: StateDict = field(default_factory=dict)
+    is_returning: bool = False
+
+    def check_origin(self, origin: Origin | None, place: Place) -> None:
+        """Raise if weights of this origin do not belong on this rank."""
+        # Any replica is a whole model.
+        if origin is None or origin == (place.part, place.parts) or self.selection.independent:
+            return
+        raise rank_error(
+            self.exchange,
+            self.selection.operation,
+            f"the weights are part {origin[0]} of {origin[1]} of a model, but this rank needs"
+            f" part {place.part} of {place.parts}",
+            "save on all ranks with the Trainer, fabric.save or local_parts.save, and load that"
+            " file into a new model. To load these weights anyway, pass dict(state_dict) to"
+            " load_state_dict",
+            kind=CheckpointError,
+        )
+
+    # ---- at the start and the end of a run -------------------------------------------------------
+
+    def take_part(self, catalog: Catalog) -> None:
+        """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
+        if self.carried and catalog.place.parts > 1:
+            whole = {"": self.carried}
+            own = select_own(self.exchange, catalog, whole, {"": WHOLE_MODEL})
+            self.carried = {}
+            self.selection.module.load_state_dict(own[""], strict=False)
+        elif self.carried and not self.selection.independent:
+            problem = "after ddp_spawn, the main process cannot run the model by itself"
+            remedy = "save a checkpoint, and load it into a new model"
+            raise rank_error(
+                self.exchange, self.selection.operation, problem, remedy, kind=CheckpointError
+            )
+        else:
+            self.check_origin(self.origin, catalog.place)
+
+    def carry_all_parts(self) -> None:
+        """Send every part to rank 0, whose state dict then has them. All ranks must call this."""
+        catalog = Catalog(self.selection, self.exchange)
+        own = {"": self.selection.module.state_dict()}
+        whole = gather_whole(self.exchange, catalog, own, {"": WHOLE_MODEL}).get("", {})
+        self.carried = {key: x for key, x in whole.items() if key in catalog.holders}
+        self.is_returning = True
+
+    # ---- state dicts -----------------------------------------------------------------------------
+
+    def after_state_dict(
+        self, state_dict: StateDict, prefix: str, metadata: dict[str, Any]
+    ) -> None:
+        """As torch's hook, note which part a state dict is, or add the carried parts to it."""
+        if self.carried and (self.is_returning or not dist.is_initialized()):
+            state_dict.update({prefix + key: value for key, value in self.carried.items()})
+            metadata[NOTE] = self.lineage
+        elif self.origin is not None:
+            metadata[NOTE] = self.origin
+
+    def before_load(
+        self, state_dict: StateDict, prefix: str, metadata: Mapping[str, Any], run: Run | None
+    ) -> StateDict:
+        """Return what the module should load of a state dict, and note what it will then hold."""
+        note = metadata.get(NOTE)
+        if note is not None:
+            self.is_new = False
+        if note == self.lineage:
+            self.origin = None
+            return self._carry(state_dict, prefix)
+        if SLICES in metadata or any(map(is_by_part, state_dict.values())):
+            state_dict = self._divide(state_dict, prefix, metadata.get(SLICES, {}))
+        origin = note if isinstance(note, tuple) else None
+        self._accept_origin(origin, state_dict, prefix, run)
+        return state_dict
+
+    def _accept_origin(
+        self, origin: Origin | None, state_dict: StateDict, prefix: str, run: Run | None
+    ) -> None:
+        """Check which part a state dict is, or remember that until the rank is known."""
+        local_names = filter(self.selection.includes, self.selection.module.state_dict())
+        is_loaded = [prefix + name in state_dict for name in local_names]
+        if not any(is_loaded):
+            return
+        self.carried = {}
+        if run is not None:
+            self.check_origin(origin, run.place)
+        elif origin is not None or all(is_loaded):
+            self.origin = origin
+
+    def _divide(self, whole: StateDict, prefix: str, slices: Mapping[str, list[int]]) -> StateDict:
+        """Return this rank's part of the whole model of a checkpoint, as it was saved.
+
+        This is for ``load_from_checkpoint``. Any number of ranks may call that, so they cannot
+        build a :class:`Catalog` together.
+        """
+        selection = self.selection
+        part, parts = 0, 1
+        if dist.is_initialized():  # A launcher may have started ranks that have yet to meet.
+            part, parts, _ = selection.find_place(self.exchange)
+        own = selection.entries()
+        dims = selection.find_dims()
+        divided = {}
+        for key, value in whole.items():
+            name = key.removeprefix(prefix)
+            x = own.get(name)
+            sizes = slices.get(name, [])
+            if name not in own and parts > 1 and selection.includes(name):
+                continue  # Only other parts have this name.
+            if is_by_part(value):
+                divided[key] = self._select_part(key, value, part, parts)
+            elif len(sizes) == parts and id(x) in dims:
+                divided[key] = _select_slice(value, x, dims[id(x)], sizes, part)
+            else:
+                divided[key] = value
+        return divided
+
+    def _select_part(self, key: str, value: dict[str, Any], part: int, parts: int) -> Any:
+        """Return one part's value of an entry that is stored by part."""
+        if value["parts"] == parts:
+            return value["by_part"][part]
+        if self.selection.independent:
+            return first_replica(value)
+        raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
+
+    def _carry(self, whole: StateDict, prefix: str) -> StateDict:
+        """Keep the entries that the module cannot hold, and return those of part 0 for it.
+
+        In each entry that is kept, part 0 shares the module's memory, so it follows later changes.
+        """
+        own = self.selection.entries()
+        dims = self.selection.find_dims()
+        self.carried = {}
+        first = {}
+        for key, value in whole.items():
+            name = key.removeprefix(prefix)
+            x: Any = own.get(name)
+            if name not in own:
+                self.carried[name] = value
+            elif is_by_part(value):
+                self.carried[name] = _with_first_part(value, x)
+                first[key] = value["by_part"].get(0, x)
+            elif id(x) in dims and value.shape != x.shape:
+                self.carried[name] = value
+                dim = dims[id(x)]
+                x.data = value.narrow(dim, 0, x.size(dim))  # Loading alone would only copy it.
+                first[key] = x.data
+            else:
+                first[key] = value
+        return first
+
+
+def _select_slice(value: Tensor, own: Any, dim: int, sizes: list[int], part: int) -> Any:
+    """Return one part's slice, unless ``value`` fits ``own`` already, or is not the whole."""
+    if value.shape != own.shape and value.size(dim) == sum(sizes):
+        return value.split(sizes, dim)[part]
+    return value
+
+
+def _with_first_part(value: dict[str, Any], own: object) -> dict[str, Any]:
+    """Return an entry that is stored by part, with the module's own tensor as part 0."""
+    if isinstance(own, Tensor) and 0 in value["by_part"]:
+        return {**value, "by_part": {**value["by_part"], 0: own.detach()}}
+    return value
