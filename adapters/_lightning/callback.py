@@ -16,7 +16,7 @@ from weakref import WeakSet
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives._training.overrides import override, restore
-from collectives._training.parts.local_parts import find_parts
+from collectives._training.parts.state import find_parts
 from collectives._training.tracker import Tracker, detach
 from collectives.errors import ExchangeError
 
@@ -430,7 +430,7 @@ class ExchangeHooks:
         if self.safeguards.ddp is not None:
             self.safeguards.ddp.start_backward()
         if self._parts is not None:
-            self._parts.start_backward()
+            self._parts.run.start_backward()
         self._has_joined = self.tracker.join_in_place(loss)
         if not self._has_joined:
             if not loss.requires_grad and not optimizes_something(trainer):
@@ -453,10 +453,10 @@ class ExchangeHooks:
         if parts is None:
             return
         ddp = self.safeguards.ddp
-        if ddp is not None and module.automatic_optimization and parts.has_copies:
+        if ddp is not None and module.automatic_optimization and parts.run.has_copies:
             ddp.check_complete()  # The copies may be waiting for this rank in DDP.
         is_synced = getattr(trainer.strategy.model, "require_backward_grad_sync", True)
-        parts.finish_backward(is_accumulating=not is_synced)
+        parts.run.finish_backward(is_accumulating=not is_synced)
 
     def on_before_optimizer_step(self, *_: object) -> None:
         """Raise if DDP has not averaged the gradients."""

@@ -25,7 +25,8 @@ from tests.support.docs import ROOT, blocks
 MODULES = [
     importlib.import_module(info.name)
     for info in pkgutil.walk_packages(collectives.__path__, "collectives.")
-    if not info.name.endswith("__main__")
+    # The example of hf_trainer needs a process of its own, which test_trainer.py gives it.
+    if not info.name.endswith(("__main__", "hf_trainer"))
 ]
 SOURCES = [*ROOT.glob("collectives/**/*.py"), *ROOT.glob("adapters/**/*.py")]
 
