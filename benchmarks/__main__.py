@@ -1,4 +1,4 @@
-"""Run the benchmarks, and update docs/performance.md or, on GPUs, write a report.
+"""Run the benchmarks, and update benchmarks/README.md or, on GPUs, write a report.
 
 Each part is a module with a ``report()`` function that returns Markdown. Timings are reported but
 never asserted, because they depend on the load of the machine.
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from .harness import DOCS, GPU_VARIABLE, TINY_VARIABLE, NotMeasuredError
+from .harness import GPU_VARIABLE, RESULTS, TINY_VARIABLE, NotMeasuredError
 from .machine import describe_gpu_machine
 
 # "latency" times an emulated network between emulated hosts, so GPUs would add nothing to it.
@@ -88,7 +88,7 @@ def run_part(part: str) -> str:
 
 
 def update_docs(parts: Sequence[str]) -> None:
-    """Run the parts, and replace their sections in docs/performance.md."""
+    """Run the parts, and replace their sections in benchmarks/README.md."""
     machine = f"{platform.system()} {platform.machine()} with {os.cpu_count()} CPU cores"
     for part in parts:
         try:
@@ -99,17 +99,16 @@ def update_docs(parts: Sequence[str]) -> None:
         if part in TIMED_PARTS:
             text += f"\n\nMeasured on {machine} and torch {torch.__version__}."
         replace_section(part, text)
-        print("Updated docs/performance.md.\n")
+        print("Updated benchmarks/README.md.\n")
 
 
 def replace_section(part: str, text: str) -> None:
-    """Replace the text between the two markers of a part in docs/performance.md."""
-    page = DOCS / "performance.md"
+    """Replace the text between the two markers of a part in benchmarks/README.md."""
     begin = f"<!-- begin {part} -->"
     end = f"<!-- end {part} -->"
-    before, rest = page.read_text(encoding="utf-8").split(begin)
+    before, rest = RESULTS.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)
-    page.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}", encoding="utf-8")
+    RESULTS.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}", encoding="utf-8")
 
 
 def write_gpu_report(parts: Sequence[str], file: Path) -> list[str]:

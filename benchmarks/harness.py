@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Times = dict[str, list[float]]  # Seconds per call, by implementation and round.
 
-DOCS = Path(__file__).parents[1] / "docs"
+RESULTS = Path(__file__).with_name("README.md")
 BLUE = "#1c6fd1"
 ORANGE = "#d9560b"
 MIB = 2**20
@@ -301,11 +301,11 @@ def format_times(cost: Cost, baseline: Cost) -> list[str]:
 
 
 def save_plot(figure: Figure, name: str) -> None:
-    """Save a figure in docs/images. The same data always gives the same file."""
+    """Save a figure in benchmarks/images. The same data always gives the same file."""
     from matplotlib import rc_context  # Imported here because the ranks do not need it.
 
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.3)
     with rc_context({"svg.hashsalt": ""}):
-        figure.savefig(DOCS / "images" / name, metadata={"Date": None})
+        figure.savefig(RESULTS.parent / "images" / name, metadata={"Date": None})

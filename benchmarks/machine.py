@@ -32,7 +32,7 @@ def describe_gpu_machine() -> str:
     paragraphs.append(
         "Each rank has one GPU, and uses NCCL. World sizes for which there are too few GPUs are"
         " left out. A ratio is relative to the baseline, so lower is better."
-        " docs/performance.md explains the baselines."
+        " benchmarks/README.md explains the baselines."
     )
     if is_tiny():
         paragraphs.append("**This run used `--tiny`, so its figures mean nothing.**")

@@ -8,6 +8,8 @@ from importlib import import_module
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from docutils import nodes
+from sphinx import addnodes
 from sphinx.application import Sphinx
 from sphinx.errors import SphinxError
 
@@ -50,6 +52,13 @@ napoleon_use_rtype = False
 napoleon_custom_sections = [("Source", "notes_style")]
 
 
+def redirect_benchmarks(_app: Sphinx, doctree: nodes.document) -> None:
+    """Lead the links to ``benchmarks/README.md`` to the page that includes that file."""
+    for link in doctree.findall(addnodes.pending_xref):
+        if link["reftarget"].endswith("benchmarks/README"):
+            link["reftarget"] = "benchmarks"
+
+
 def check_links(app: Sphinx, error: Exception | None) -> None:
     """Fail the build if a link or image points to a missing file or anchor."""
     pages = {path.resolve(): path.read_text() for path in Path(app.outdir).glob("**/*.html")}
@@ -67,5 +76,6 @@ def check_links(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Register the link check."""
+    """Register the redirection and the link check."""
+    app.connect("doctree-read", redirect_benchmarks)
     app.connect("build-finished", check_links)

@@ -36,7 +36,7 @@ LIMITS = {
     "siglip": Limit(kernels=35, nccl_calls=2),
     "clip": Limit(kernels=92, nccl_calls=4),
     "clip_64": Limit(kernels=92, nccl_calls=4),
-    # context_parallel has host syncs, which docs/where_it_runs.md describes.
+    # context_parallel has host syncs, which docs/limits.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
     "resnet": Limit(kernels=628, nccl_calls=95),
 }
@@ -83,7 +83,7 @@ LAST_ROWS = {
 @pytest.mark.usefixtures("job_directory")
 @pytest.mark.parametrize("part", LAST_ROWS)
 def test_gpu_report(part: str, tmp_path: Path) -> None:
-    page = ROOT / "docs" / "performance.md"
+    page = ROOT / "benchmarks" / "README.md"
     page_before = page.read_text(encoding="utf-8")
     file = tmp_path / "report.md"
 

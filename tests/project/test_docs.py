@@ -43,7 +43,9 @@ def test_translation_has_the_same_headings_and_code(page: str) -> None:
     assert parts.findall(translated) == parts.findall((ROOT / page).read_text())
 
 
-@pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md", "CONTRIBUTING.md"])
+@pytest.mark.parametrize(
+    "page", [*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "benchmarks/README.md"]
+)
 def test_relative_links_exist(page: str) -> None:
     """These are the links as GitHub renders them. ``make docs`` checks the built pages."""
     links = LINK.findall((ROOT / page).read_text())

@@ -1,4 +1,4 @@
-"""Marks that link tests to the cells of the runtime table in docs/where_it_runs.md."""
+"""Marks that link tests to the cells of the runtime table in docs/limits.md."""
 
 from __future__ import annotations
 
