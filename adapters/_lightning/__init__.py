@@ -1,1 +1,22 @@
-"""How the adapters follow a Trainer or Fabric. ``adapters/lightning.py`` has the map."""
+"""How the adapters follow a Trainer or Fabric.
+
+``state``       reads the rank, the device and the data loaders of a Trainer or Fabric
+``callback``    the callback that joins the loss, and drives the next four modules
+``safeguards``  keeps ``fit`` from hanging when the ranks differ
+``batches``     compares the ranks' numbers of batches
+``signals``     defers SIGTERM and SLURM's requeue signal to the end of a batch
+``traffic``     logs the traffic
+``strategy``    wraps, clips and saves a model with rank-local parts
+``internals``   has all private names of Lightning, and the feature that needs each
+
+**The rank.** When an Exchange is first used, it calls ``context`` of its adapter. That finds the
+Trainer or Fabric, and ``state.read_context`` reads its ``global_rank`` and ``world_size``.
+
+**The events.** There is one way into a Trainer: the adapter wraps the module's
+``configure_callbacks``, which is the first hook of each run in each process, and that adds the
+callback. An adapter that is created later adds the same callback itself.
+
+**The meetings.** To compare signals, the ranks meet at the start of training, after each training
+batch and after each epoch. After a validation, they meet where Lightning would broadcast, because
+every rank of a correct program comes there.
+"""

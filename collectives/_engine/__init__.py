@@ -13,4 +13,7 @@
 ``statistics``     counts traffic and waiting
 ``cuda_graphs``    which exchanges a CUDA graph may record
 ``signals``        makes waits interruptible by Ctrl-C
+
+Each process group and device has one *communicator*. It holds the token chain, the state of the
+step and the *connection*, which is open, failed or closed. Only their own classes assign to these.
 """

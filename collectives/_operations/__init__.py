@@ -9,4 +9,11 @@
 ``collective_call``  the ranks and the arguments of one call of a collective
 ``algorithms``       builds the collectives from exchanges
 ``pytrees/``         reduces arguments to tensors whose shapes are known
+
+**To add an operation,** write a function like ``p2p.shift`` in the module that has similar ones,
+and assign it in the class in ``collectives/exchange.py``. It builds a plan (``_protocol/plan.py``)
+and passes it to ``send_trees``, and needs no backward of its own. ``CONTRIBUTING.md`` has a whole
+example, with its test.
+
+``collectives.functional`` calls the same operations, on an Exchange that it caches for each group.
 """

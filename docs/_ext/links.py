@@ -40,11 +40,7 @@ PAGES_WITHOUT_OUR_WORDS = {"reference/functional", "reference/integration", "ref
 # torch.distributed has functions of the same names.
 SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 # These modules repeat the names of open_clip or of the methods, or have very general names.
-MODULES_WITHOUT_BARE_NAMES = (
-    "collectives.compat.",
-    "collectives.functional.",
-    "collectives.integration.",
-)
+MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
 # This page quotes other libraries, which also have a ClipLoss or a neighbor_allreduce.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
 # On this page, a call such as gather(tree, destination) is always ours.

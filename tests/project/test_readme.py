@@ -54,29 +54,29 @@ def create_environment(root: Path, install_line: str) -> Path:
     return root / "bin"
 
 
-def run_snippet(name: str) -> None:
-    """Run a snippet after the last install line that precedes it, or else after the first."""
-    preceding = BLOCKS[: BLOCKS.index(("python", SNIPPETS[name]))]
-    install_lines = [code for _, code in BLOCKS if code.startswith("pip install")]
-    install_line = install_lines[0]
-    for _, code in preceding:
-        if code in install_lines:
-            install_line = code
+def run_snippet(name: str, code: str, install_line: str, command: str) -> None:
+    """Save a snippet, and run a command with only the packages of an install line."""
     bin_directory = create_environment(Path.cwd() / "venv", install_line)
-    Path(name).write_text(SNIPPETS[name])
-    command = next((line for line in COMMANDS if name in line.split()), f"python {name}")
-    check_output(SNIPPETS[name], run_command(command, bin_directory), default="...")
+    Path(name).write_text(code)
+    check_output(code, run_command(command, bin_directory), default="...")
 
 
-@pytest.mark.parametrize("name", [name for name in SNIPPETS if name != "finetune.py"])
+@pytest.mark.parametrize("name", SNIPPETS)
 def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run_snippet(name)
+    (install_line,) = (line for line in COMMANDS if line.startswith("pip install"))
+    command = next((line for line in COMMANDS if name in line.split()), f"python {name}")
+    run_snippet(name, SNIPPETS[name], install_line, command)
 
 
 @pytest.mark.matrix
 def test_pretrained_snippet_runs_as_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This downloads the model."""
+    """This is the example to which the README's section on ``parallel`` links.
+
+    It downloads the model.
+    """
     pytest.importorskip("trl")
     monkeypatch.chdir(tmp_path)
-    run_snippet("finetune.py")
+    install_line, code, _ = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
+    command = "torchrun --standalone --nproc-per-node 2 finetune.py"
+    run_snippet("finetune.py", code, install_line, command)

@@ -9,4 +9,9 @@
 ``fsdp``         checks that all ranks will reduce the gradients of FSDP2 in the same order.
 ``sparse``       converts sparse gradients to dense ones.
 ``arguments``    validates tensors and options.
+
+``_engine/order.py`` draws the chain of tokens that orders the backward pass. ``join`` makes the
+loss depend on its last token. ``exchange.grad`` passes the last token as an output and the first as
+an input, so that autograd prunes nothing in between. A call of ``collectives.functional`` needs no
+token, because each of its exchanges leads to its result.
 """

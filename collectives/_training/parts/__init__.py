@@ -1,1 +1,14 @@
-"""Models whose ranks have, or use, different parameters. Start in ``local_parts.py``."""
+"""Models whose ranks have, or use, different parameters. Start in ``local_parts``.
+
+``local_parts``  ``rank_local``, ``independent_replicas`` and the ``LocalParts`` that they return
+``selection``    finds the local tensors, and puts them on DDP's ignore list
+``run``          divides each of their gradients by the number of parts as it is accumulated
+``gradients``    the averaging, the norm and the scaler
+``first_batch``  checks that the ranks get the samples that they need
+``ddp``          completes DDP's all-reduce on a rank without gradients
+``entries``      converts between the parts and the whole model
+``checkpoint``   their way to the file and back
+``origin``       the note that says whose part a state dict is
+
+This package knows only torch. ``adapters/_lightning/strategy.py`` connects it to Lightning.
+"""
