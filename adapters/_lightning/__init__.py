@@ -14,7 +14,8 @@ Trainer or Fabric, and ``state.read_context`` reads its ``global_rank`` and ``wo
 
 **The events.** There is one way into a Trainer: the adapter wraps the module's
 ``configure_callbacks``, which is the first hook of each run in each process, and that adds the
-callback. An adapter that is created later adds the same callback itself.
+callback. An adapter that is created later adds the same callback itself. An Exchange joins a run
+at its first use in it, through the adapter's ``attach``. From then on, it only reads the step.
 
 **The meetings.** To compare signals, the ranks meet at the start of training, after each training
 batch and after each epoch. After a validation, they meet where Lightning would broadcast, because

@@ -15,5 +15,5 @@ and assign it in the class in ``collectives/exchange.py``. It builds a plan (``_
 and passes it to ``send_trees``, and needs no backward of its own. ``CONTRIBUTING.md`` has a whole
 example, with its test.
 
-``collectives.functional`` calls the same operations, on an Exchange that it caches for each group.
+``collectives.functional`` calls the same operations, on an Exchange of ``_group_exchanges.py``.
 """

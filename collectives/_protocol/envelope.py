@@ -20,7 +20,7 @@ The first three must be equal, and the ``sends`` of each rank must equal the oth
 The description has the same facts as JSON. It is read only to explain a mismatch.
 
 In the backward pass, a bit marks a gradient that is ``None``. In the forward pass of a collective,
-it marks a tensor that requires grad (see ``flow.py``).
+it marks a tensor that requires grad (see ``gradient_flow.py``).
 
 A matching key fixes the size of the payload and the number of bits, and the receiver checks both.
 """

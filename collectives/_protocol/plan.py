@@ -91,7 +91,7 @@ class Plan(NamedTuple):
         receives: One transfer per output tensor.
         arguments: The options that all ranks must agree on, from ``format_arguments``.
         collective: Whether the plan is a step of a collective. Its results then require grad only
-            if some rank's input does (see ``flow.py``).
+            if some rank's input does (see ``gradient_flow.py``).
         native: If set, each input goes through this collective of the backend, and the peer of its
             transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
             "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.

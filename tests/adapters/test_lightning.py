@@ -673,7 +673,7 @@ def test_exchange_is_attached_once_in_each_run() -> None:
             trainer = make_runtime("Trainer")
             trainer.fit(net, batches())
             assert attach.call_count == run
-    assert "increment_ready" not in vars(trainer.fit_loop.epoch_loop.batch_progress)
+            assert "increment_ready" not in vars(trainer.fit_loop.epoch_loop.batch_progress)
 
 
 @pytest.mark.slow_except("ranks=2-teardown")

@@ -7,7 +7,7 @@ used. For ``{"x": torch.ones(2, 3), "names": ["a", "b"]}``, it is::
      "tensors": [["float32", [2, 3], "cpu"]],
      "values": [["a", "b"]]}
 
-The leaves are in the order of ``trees.flatten``. A receiver cannot create other containers than
+The leaves are in the order of ``flatten.py``. A receiver cannot create other containers than
 tuples, lists and dictionaries, so for those the structure is ``["custom", signature]``. The
 receiver must then have a pytree with the same signature. Within a value, a tuple is written as
 ``{"tuple": items}`` and a dictionary as ``{"dict": pairs}``.

@@ -1,6 +1,6 @@
 """Gathers the outputs of validation, test or prediction in the order of the dataset.
 
-Each rank first works alone. It finds the dataset index of each of its rows (``sampling.py``), and
+Each rank first works alone. It finds the dataset index of each of its rows (``replay.py``), and
 concatenates each leaf of its outputs into a *column*. The ranks then share a *manifest*, which has
 any error so far, so that they all raise or none does. Only then do indices and columns travel.
 
