@@ -3,8 +3,8 @@
 It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports neither.
 
 An Exchange calls the methods of :class:`LightningAdapter` (see :class:`~collectives.Adapter`):
-``context`` when it is first used, ``attach`` once in each run, and ``step`` in every exchange. The
-other direction, in which the Trainer's events reach the Exchange, is in the package ``_lightning``.
+``context`` at its first use, ``attach`` until a run follows it, and ``step`` in every exchange.
+The other direction, in which the Trainer's events reach the Exchange, is in ``_lightning``.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ class LightningAdapter:
         return find_context(self._choice, source="process group", hint=_TRAINER_HINT, device=device)
 
     def attach(self, exchange: Exchange) -> bool:
-        """Register an Exchange with the running Trainer, and return whether there is one.
+        """Register an Exchange with the running Trainer, and return whether that lasts for its run.
 
         Raises:
             ContextError: If the module has rank-local parts, but is inside another LightningModule.

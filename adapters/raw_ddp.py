@@ -80,7 +80,7 @@ class RawDDPAdapter:
         alone: bool = False,
     ) -> None:
         self._device = None if device is None else torch.device(device)
-        self._job = Job("RawDDPAdapter", device=self._device, backend=backend, timeout=timeout)
+        self._job = Job(device=self._device, backend=backend, timeout=timeout)
         self._choice = GroupChoice(group, alone=alone)
         self._rank_and_size = _check_rank_and_size(rank, size)
         self._last_group: weakref.ref[ProcessGroup] | None = None
@@ -123,7 +123,7 @@ class RawDDPAdapter:
             if error is not None:
                 leave_groups(self._borrowed_groups(), error)
         elif error is None:
-            self._job.end("reached the end of its block")
+            self._job.end()
         else:
             self._job.abort(error)  # The end of this block is the end of every group.
 

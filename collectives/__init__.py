@@ -38,6 +38,10 @@ Where to go next:
 - ``collectives.parallel``, which is experimental, splits an existing model across ranks.
 - ``collectives.adapters`` has the adapters too, for a project with its own ``adapters``.
 - ``python -m collectives doctor`` checks an installation and a cluster.
+
+A name with a leading underscore is private. To change the library, start with the docstrings of
+``_operations`` (what is sent to whom), ``_engine`` (one exchange), ``_network`` (transports,
+timeouts and failures) and ``adapters._lightning`` (the Trainer). ``docs/inside.md`` has the layers.
 """
 
 import torch

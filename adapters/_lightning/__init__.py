@@ -12,10 +12,10 @@
 **The rank.** When an Exchange is first used, it calls ``context`` of its adapter. That finds the
 Trainer or Fabric, and ``state.read_context`` reads its ``global_rank`` and ``world_size``.
 
-**The events.** There is one way into a Trainer: the adapter wraps the module's
-``configure_callbacks``, which is the first hook of each run in each process, and that adds the
-callback. An adapter that is created later adds the same callback itself. An Exchange joins a run
-at its first use in it, through the adapter's ``attach``. From then on, it only reads the step.
+**The events.** The adapter wraps the module's ``configure_callbacks``, which is the first hook of
+each run in each process, and that adds the callback. An adapter that is created later, or whose
+module is inside another one, adds the same callback itself. An Exchange joins a run at its first
+use in it, through the adapter's ``attach``. From then on, it only reads the step.
 
 **The meetings.** To compare signals, the ranks meet at the start of training, after each training
 batch and after each epoch. After a validation, they meet where Lightning would broadcast, because

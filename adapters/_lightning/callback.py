@@ -52,7 +52,7 @@ def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
     """Stand in for the module's method of this name, which is the first hook of every run."""
     trainer = find_trainer(module)
     if is_running(trainer):
-        _remove_callback(trainer)  # The previous run may have left one behind.
+        _remove_callback(trainer)  # An exchange in teardown() may have left one behind.
         install_callback(trainer)
         parts = find_parts(module)
         if parts is not None:
@@ -77,13 +77,17 @@ def find_trainer(module: Any) -> Any:
 
 
 def follow(trainer: Any, exchange: Exchange) -> bool:
-    """Apply a running Trainer's events to an Exchange, and return whether any are still to come."""
-    knows_hook = internals.supports(trainer, internals.HOOK_NAMES)
-    if knows_hook and internals.current_hook(trainer) == "teardown":
-        return False
-    vars(trainer).setdefault(_FOLLOWED, _Followed()).add(exchange)
-    install_callback(trainer).tracker.track(exchange)
-    return True
+    """Apply a running Trainer's events to an Exchange.
+
+    Returns:
+        Whether that holds until the end of the run. Lightning may drop a callback that has come
+        after ``setup``, as in the Tuner, without a ``teardown`` that would tell the Exchange.
+    """
+    callback = install_callback(trainer)
+    callback.tracker.track(exchange)
+    if callback.is_set_up:
+        vars(trainer).setdefault(_FOLLOWED, _Followed()).add(exchange)
+    return callback.is_set_up
 
 
 def read_position(trainer: Any) -> tuple[int, ...]:
@@ -285,6 +289,7 @@ class ExchangeHooks:
     """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
+        self.is_set_up = False
         self._package = package
         self._latest_evaluation = _EvaluationBatch(started=0, position=())
         self.tracker = Tracker(_find_profiler(trainer, package))
@@ -294,8 +299,9 @@ class ExchangeHooks:
         self._overridden: list[tuple[object, str]] = []
         self._parts = find_parts(trainer.lightning_module)
         self._has_joined = False  # Whether the loss of the latest backward pass had exchanges.
-        progress = trainer.fit_loop.epoch_loop.batch_progress
-        self._override(progress, "increment_ready", partial(_count_batch, trainer))
+        if internals.supports(trainer, internals.END_OF_STEP):
+            progress = trainer.fit_loop.epoch_loop.batch_progress
+            self._override(progress, "increment_ready", partial(_count_batch, trainer))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
@@ -327,6 +333,7 @@ class ExchangeHooks:
 
     def setup(self, trainer: Any, *_: object, **__: object) -> None:
         """Take part in the safeguards. The process group exists by now, but DDP does not."""
+        self.is_set_up = True
         _place(trainer, self)  # Lightning has added the module's callbacks since.
         world = self.safeguards.make_world()
         if world is not None:

@@ -41,6 +41,10 @@ HOOK_NAMES = Feature(
     "an adapter from setup() adds no safeguards, and a late rank_local is not noticed",
     ("lightning_module._current_fx_name",),
 )
+END_OF_STEP = Feature(
+    "the exchanges of a skipped batch are kept until the next backward pass",
+    ("fit_loop.epoch_loop.batch_progress.increment_ready",),
+)
 FIGURES = Feature(
     "the exchange/* series are not logged",
     ("fit_loop.epoch_loop._batches_that_stepped",),

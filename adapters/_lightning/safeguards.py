@@ -54,7 +54,7 @@ class Safeguards:
         self._trainer = trainer
         self._frozen_hooks: list[RemovableHandle] = []
         self._counts_only_steps = False
-        self._roll_call = RollCall("Trainers")
+        self._roll_call = RollCall()
         self._batch_count = 0
         self._has_run_backward = False
         self._has_seen_gradient = False

@@ -180,12 +180,6 @@ def find_context(
     Raises:
         ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or
             if this process cannot use the chosen group.
-
-    Example:
-        >>> from collectives._runtime.bind import GroupChoice
-        >>> context = find_context(GroupChoice(), source="MyTrainer", hint="Call launch() first")
-        >>> context.rank, context.size
-        (0, 1)
     """
     if choice.alone:
         rank_and_size = (0, 1)

@@ -69,8 +69,8 @@ class Adapter(Protocol):
     An adapter may also define these optional methods:
 
     - ``attach(exchange)`` is called whenever an Exchange binds to a process group. It should keep
-      only a weak reference. If it returns ``False``, because its loop is not running yet, it is
-      called again before the next exchange.
+      only a weak reference. If it returns ``False``, for example because its loop is not running
+      yet, it is called again before the next exchange.
     - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
       training step. It must change nothing. Ranks in different steps raise ``ExchangeMismatch``.
     - ``ddp()`` returns the ``DistributedDataParallel`` that the runtime has created, or ``None``.

@@ -170,34 +170,28 @@ def counters(group: ProcessGroup) -> Store:
 
 
 class RollCall:
-    """Counts the ranks that take part in something, without waiting for those that do not.
+    """Counts the ranks whose Trainers have an adapter, without waiting for those that have none.
 
     A program may create its adapter on only some ranks, and a comparison would wait for the
     others in vain. So each rank calls :meth:`answer` before a barrier that the framework runs
     anyway, and :meth:`is_complete` after it. After a further barrier, it calls :meth:`withdraw`.
 
-    Args:
-        name: What is counted, such as ``"Trainers"``. Roll calls of the same name share one count
-            in the store of the default process group.
-
     Attributes:
         has_answered: Whether this rank has answered and not withdrawn.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self) -> None:
         self.has_answered = False
-        self._name = name
 
     def answer(self) -> None:
-        """Count this rank, unless it has answered already.
+        """Count this rank, which must not have answered already.
 
         Raises:
             ContextError: If there is no default process group.
             MalformedRecord: If another program has overwritten the count.
         """
-        if not self.has_answered:
-            self.has_answered = True
-            self._add(1)
+        self.has_answered = True
+        self._add(1)
 
     def is_complete(self) -> bool:
         """Return whether all ranks of the default process group have answered."""
@@ -215,5 +209,5 @@ class RollCall:
         group = default_group()
         if group is None:
             raise ContextError("RollCall: expected a default process group, got none")
-        what = f"the count of {self._name} that rank {group.rank()} read from the store"
-        return add_to_counter(counters(group), self._name, increment, what)
+        what = f"the count of Trainers that rank {group.rank()} read from the store"
+        return add_to_counter(counters(group), "Trainers", increment, what)

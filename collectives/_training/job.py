@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from datetime import timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import torch
 from torch import distributed as dist
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 # With this margin in seconds, the rendezvous raises first. Its error names the missing ranks.
 _TIMEOUT_MARGIN = 2
+_SOURCE = "RawDDPAdapter"  # Users know a job by this name.
 
 
 class Job:
@@ -42,7 +43,6 @@ class Job:
     a job owns no group.
 
     Args:
-        source: The name of the adapter in error messages.
         device: The device of this rank. Defaults to the local accelerator, if there is one.
         backend: The backend for ``init_process_group``. Defaults to gloo on the CPU, and to
             PyTorch's default on an accelerator.
@@ -50,26 +50,9 @@ class Job:
 
     Raises:
         ArgumentError: If ``timeout`` is not a positive number.
-
-    Example:
-        >>> job = Job("MyAdapter", backend="gloo")
-        >>> job.start(rank_and_size=(0, 1))  # Under a launcher, omit the argument.
-        >>> torch.distributed.is_initialized()
-        True
-        >>> job.end("finished training")
-        >>> torch.distributed.is_initialized()
-        False
     """
 
-    def __init__(
-        self,
-        source: str,
-        *,
-        device: torch.device | None = None,
-        backend: str | None = None,
-        timeout: float = 1800.0,
-    ) -> None:
-        self._source = source
+    def __init__(self, *, device: torch.device | None, backend: str | None, timeout: float) -> None:
         self._device = device
         self._backend = backend
         self._timeout = check_timeout(timeout)
@@ -92,11 +75,11 @@ class Job:
         problem = unfinished_launch(os.environ)
         if problem:
             raise ContextError(
-                f"{self._source}: {problem}. Launch the script with torchrun, or set RANK,"
+                f"{_SOURCE}: {problem}. Launch the script with torchrun, or set RANK,"
                 " WORLD_SIZE, MASTER_ADDR and MASTER_PORT"
             )
 
-    def start(self, *, rank_and_size: tuple[int, int] | None = None) -> None:
+    def start(self, *, rank_and_size: tuple[int, int] | None) -> None:
         """Create the default process group, and select the device. All ranks must call this.
 
         Nothing happens if there is a default group already, or if the rank is unknown because no
@@ -119,14 +102,10 @@ class Job:
         _set_device(device)
         self._group = default_group()
 
-    def end(self, reason: str) -> None:
+    def end(self) -> None:
         """Wait until all ranks have called this, and destroy the group that the job has created.
 
         Hold no reference to the group, which would keep its threads and sockets alive.
-
-        Args:
-            reason: What ranks that still exchange with this one are told. It is the predicate of a
-                sentence, such as ``"finished training"``.
 
         Raises:
             PeerLost: If another rank has failed or does not arrive in time.
@@ -135,7 +114,7 @@ class Job:
         self._group = None
         if group is None or group is not default_group():
             return
-        registry.shut_down(group, reason, self._timeout)
+        registry.shut_down(group, "reached the end of its block", self._timeout)
         del group  # This reference would keep the group alive as well.
         registry.destroy_default_group()
 
@@ -147,8 +126,8 @@ class Job:
         could block while other ranks are still in a collective.
         """
         self._group = None
-        departure = _describe_departure(exception)
-        registry.leave_all(departure.reason, departure.outcome)
+        reason, outcome = _describe_departure(exception)
+        registry.leave_all(reason, outcome)
 
     def _find_launch(self, rank_and_size: tuple[int, int] | None) -> Launch | None:
         if rank_and_size is None:
@@ -185,12 +164,12 @@ class Job:
         except CallTimeoutError:
             host, port = address_of(launch, os.environ)
             raise ContextError(
-                f"{self._source}: expected all ranks to connect at {host}:{port} within"
+                f"{_SOURCE}: expected all ranks to connect at {host}:{port} within"
                 f" {self._timeout:g} s {here}. Check the logs of the other ranks, or change"
                 " MASTER_PORT if another program is using it"
             ) from None
         except (CollectivesError, RuntimeError, ValueError, AssertionError) as error:
-            message = f"{self._source}: cannot initialize the process group {here}: {error}"
+            message = f"{_SOURCE}: cannot initialize the process group {here}: {error}"
             if "connectFullMesh" in str(error):
                 message += (
                     ". To find the cause, run `python -m collectives doctor` in place of the script"
@@ -211,7 +190,7 @@ class Job:
 
         Otherwise, gloo could read addresses from before a torchrun restart (pytorch#135712).
         """
-        store = PrefixStore(self._source, connect_store(launch, self._timeout))
+        store = PrefixStore(_SOURCE, connect_store(launch, self._timeout))
         outcome = Rendezvous(store, launch.rank, launch.size).run(self._timeout)
         return PrefixStore(outcome.run, store)
 
@@ -226,21 +205,14 @@ def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> No
         groups: The process groups that the exception concerns. There may be none.
         exception: The exception, whose type and text the other ranks show.
     """
-    departure = _describe_departure(exception)
-    registry.leave(groups, departure.reason, departure.outcome)
+    reason, outcome = _describe_departure(exception)
+    registry.leave(groups, reason, outcome)
 
 
-class _Departure(NamedTuple):
-    """Why this rank leaves, and whether that fails even the ranks that are not waiting for it."""
-
-    reason: str
-    outcome: Outcome
-
-
-def _describe_departure(exception: BaseException) -> _Departure:
+def _describe_departure(exception: BaseException) -> tuple[str, Outcome]:
     if isinstance(exception, SystemExit) and not exception.code:
-        return _Departure("exited", outcome="finished")
-    return _Departure(f"raised {type(exception).__name__}: {exception}", outcome="failed")
+        return "exited", "finished"
+    return f"raised {type(exception).__name__}: {exception}", "failed"
 
 
 def _set_device(device: torch.device) -> None:

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from .. import Context
     from .._training.parts.state import PartsState
-    from .axes import Axis
 
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
@@ -99,10 +98,18 @@ class HFTrainerAdapter:
         self._device = torch.device(state.device.type)
         # This raises if the Trainer and torch.distributed disagree.
         self._find_context(rank_and_size=(state.process_index, state.num_processes))
+        axes = as_axes(replicate)
+        if not axes:
+            return
         if trainer is accelerator:
-            _replicate_batches(accelerator, replicate, model=model)
+            replicate_accelerator(accelerator, model, axes)
+        elif model is None:
+            replicate_trainer(trainer, axes)
         else:
-            _replicate_batches(accelerator, replicate, trainer=trainer, model=model)
+            raise ArgumentError(
+                "HFTrainerAdapter: expected model= only with an Accelerator, got it with a"
+                f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
+            )
 
     def adopt(self, parts: PartsState) -> NoReturn:
         """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
@@ -139,39 +146,3 @@ def _find_accelerator(trainer: Any) -> Any:
         "HFTrainerAdapter: expected a Trainer of transformers or an Accelerator, got"
         f" {trainer!r:.200}. For the Trainer of Lightning, use LightningAdapter"
     )
-
-
-def _replicate_batches(
-    accelerator: object,
-    axes: Axis | Sequence[Axis],
-    *,
-    trainer: object = None,
-    model: nn.Module | None = None,
-) -> None:
-    """Make an Accelerator give the same batches to the ranks along ``axes``, and count them as one.
-
-    This changes the given objects in place. It implements ``replicate=`` of
-    :class:`HFTrainerAdapter`, which describes the effects and has an example.
-
-    Args:
-        accelerator: An ``accelerate.Accelerator``.
-        axes: The mesh axis or axes along which the model is split. If empty, nothing is changed.
-        trainer: The ``transformers.Trainer`` that owns the Accelerator, if there is one.
-        model: Without a Trainer, the model that will be converted.
-
-    Raises:
-        ArgumentError: If not exactly one of ``trainer`` and ``model`` is given, or if the result
-            would not be exact, as with DeepSpeed.
-    """
-    axes = as_axes(axes)
-    if not axes:
-        return
-    if trainer is None:
-        replicate_accelerator(accelerator, model, axes)
-    elif model is None:
-        replicate_trainer(trainer, axes)
-    else:
-        raise ArgumentError(
-            "HFTrainerAdapter: expected model= only with an Accelerator, got it with a"
-            f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
-        )

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer, strategies
 from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder, OnExceptionCheckpoint
 from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.tuner.tuning import Tuner
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -676,22 +677,26 @@ def test_exchange_is_attached_once_in_each_run() -> None:
             assert "increment_ready" not in vars(trainer.fit_loop.epoch_loop.batch_progress)
 
 
-@pytest.mark.slow_except("ranks=2-teardown")
-@pytest.mark.parametrize("first_use", ["no run", "a run of its own", "teardown"])
+@pytest.mark.slow_except("ranks=2-Tuner")
+@pytest.mark.parametrize("first_use", ["no run", "a run of its own", "teardown", "Tuner"])
 @pytest.mark.ranks(2, timeout=60)
-def test_inner_module_is_joined_after_an_earlier_use(first_use: str, world_size: int) -> None:
+def test_inner_module_is_joined_after_an_earlier_use(
+    first_use: str, world_size: int, tmp_path: Path
+) -> None:
     """Lightning calls no hook of the inner module, and its Exchange does not bind again."""
 
     class Outer(LightningModule):
         def __init__(self, inner: Any) -> None:
             super().__init__()
             self.inner = inner
+            self.lr = 0.1
 
         def training_step(self, batch: list[Tensor], batch_idx: int) -> Any:
             return self.inner.training_step(batch, batch_idx)
 
         def teardown(self, stage: str) -> None:  # noqa: ARG002
-            self.inner.exchange.shift(torch.tensor(1))
+            if first_use == "teardown":
+                self.inner.exchange.shift(torch.tensor(1))
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return torch.optim.SGD(self.parameters(), 0.1)
@@ -699,9 +704,12 @@ def test_inner_module_is_joined_after_an_earlier_use(first_use: str, world_size:
     net = make_net()
     if first_use == "no run":
         net.exchange.shift(torch.tensor(1))
+    elif first_use == "Tuner":
+        tuner = Tuner(make_runtime("Trainer", default_root_dir=tmp_path))
+        tuner.lr_find(Outer(net), batches(), num_training=3, update_attr=False)
     else:
         make_runtime("Trainer").fit(Outer(net) if first_use == "teardown" else net, batches())
-        net.nets.load_state_dict(Nets().state_dict())
+    net.nets.load_state_dict(Nets().state_dict())
     make_runtime("Trainer").fit(Outer(net), batches())
     expected = train_single_process(world_size, accumulated=1).state_dict()
     torch.testing.assert_close(net.nets.state_dict(), expected)

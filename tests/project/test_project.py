@@ -84,6 +84,21 @@ def imported_modules(path: Path) -> set[str | None]:
     return modules
 
 
+def test_private_modules_have_docstrings_too() -> None:
+    """Ruff asks for docstrings only in modules whose path has no leading underscore."""
+    undocumented = []
+    for path in SOURCES:
+        tree = ast.parse(path.read_text())
+        if not ast.get_docstring(tree):
+            undocumented.append(str(path))
+        for node in tree.body:
+            if isinstance(node, ast.FunctionDef | ast.ClassDef):
+                is_exempt = node.name.startswith("_") or node.decorator_list  # Such as an overload.
+                if not is_exempt and not ast.get_docstring(node):
+                    undocumented.append(f"{path}:{node.lineno}")
+    assert undocumented == []
+
+
 def test_no_two_classes_share_a_name() -> None:
     """A name in a traceback or a search then has one meaning. Leading underscores do not count."""
     places = defaultdict(list)
