@@ -3,8 +3,9 @@
 It supports both ``lightning.pytorch`` and ``pytorch_lightning``, and imports neither.
 
 An Exchange calls the methods of :class:`LightningAdapter` (see :class:`~collectives.Adapter`):
-``context`` at its first use, ``attach`` until a run follows it, and ``step`` in every exchange.
-The other direction, in which the Trainer's events reach the Exchange, is in ``_lightning``.
+``context`` when it is first used, and ``attach`` once in each run. Every exchange then only reads
+``is_attached`` and ``step``. The other direction, in which the Trainer's events reach the Exchange,
+is in the package ``_lightning``.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from ._lightning.callback import (
     configure_callbacks,
     connect,
     find_trainer,
-    follow,
     install_callback,
+    is_followed,
     read_position,
 )
 from ._lightning.state import (
@@ -206,8 +207,8 @@ class LightningAdapter:
             device = self._module.device
         return find_context(self._choice, source="process group", hint=_TRAINER_HINT, device=device)
 
-    def attach(self, exchange: Exchange) -> bool:
-        """Register an Exchange with the running Trainer, and return whether that lasts for its run.
+    def attach(self, exchange: Exchange) -> None:
+        """Register an Exchange with the running Trainer, if there is one.
 
         Raises:
             ContextError: If the module has rank-local parts, but is inside another LightningModule.
@@ -215,14 +216,23 @@ class LightningAdapter:
         self._references.exchanges.add(exchange)
         trainer = self._running_trainer()
         if trainer is None:
-            return False
+            return
         parts = find_parts(self._module)
-        if parts is not None and trainer.lightning_module is not self._module:
+        outer = trainer.lightning_module
+        if parts is not None and outer is not self._module and self._module in outer.modules():
             raise ContextError(
                 f"{parts.operation}: the marked module is not the one that the Trainer runs, so DDP"
                 " takes its parts for replicas; mark the outer LightningModule instead"
             )
-        return follow(trainer, exchange)
+        callback = install_callback(trainer)
+        # The peers in the groups of earlier runs must learn of an exception in this one too.
+        for known in list(self._references.exchanges):
+            callback.follow(known)
+
+    def is_attached(self, exchange: Exchange) -> bool:
+        """Return False if a Trainer is running that does not know this Exchange yet."""
+        trainer = self._running_trainer()
+        return trainer is None or is_followed(trainer, exchange)
 
     def step(self) -> tuple[int, ...]:
         """Return the Trainer's progress, which ranks compare in every exchange.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from ._utils.name_clash import ADAPTERS, find_name_clash
 
 if TYPE_CHECKING or find_name_clash() is None:
+    from adapters import fabric, lightning, raw_ddp  # noqa: F401 - A package has these too.
     from adapters.fabric import FabricAdapter
     from adapters.lightning import LightningAdapter
     from adapters.raw_ddp import RawDDPAdapter

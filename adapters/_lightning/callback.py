@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from collectives._training.overrides import override, restore
 from collectives._training.parts.state import find_parts
-from collectives._training.tracker import Tracker, detach
+from collectives._training.tracker import Tracker
 from collectives.errors import ExchangeError
 
 from . import internals
@@ -38,14 +38,6 @@ if TYPE_CHECKING:
     from collectives import Exchange
 
 _log = logging.getLogger("collectives")
-_FOLLOWED = "_followed_exchanges"  # The attribute of a running Trainer that holds its _Followed.
-
-
-class _Followed(WeakSet["Exchange"]):
-    """The Exchange objects of a run. The Trainer holds them, since the Tuner replaces callbacks."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), ()
 
 
 def configure_callbacks(module: Any, configure: Callable[[], object]) -> object:
@@ -76,25 +68,20 @@ def find_trainer(module: Any) -> Any:
         return None
 
 
-def follow(trainer: Any, exchange: Exchange) -> bool:
-    """Apply a running Trainer's events to an Exchange.
+def is_followed(trainer: Any, exchange: Exchange) -> bool:
+    """Return whether the current callback of a Trainer knows an Exchange.
 
-    Returns:
-        Whether that holds until the end of the run. Lightning may drop a callback that has come
-        after ``setup``, as in the Tuner, without a ``teardown`` that would tell the Exchange.
+    Each run has a new callback, and the Tuner replaces all callbacks for a while without a hook.
     """
-    callback = install_callback(trainer)
-    callback.tracker.track(exchange)
-    if callback.is_set_up:
-        vars(trainer).setdefault(_FOLLOWED, _Followed()).add(exchange)
-    return callback.is_set_up
+    callback = _find_callback(trainer)
+    return callback is not None and exchange in callback.exchanges
 
 
 def read_position(trainer: Any) -> tuple[int, ...]:
     """Return the numbers of a running Trainer's current batch, and change nothing."""
     callback = _find_callback(trainer)
     if callback is None:
-        return (trainer.current_epoch, trainer.fit_loop.batch_idx)
+        return ()
     return callback.safeguards.training_batch() + callback.evaluation_batch(trainer)
 
 
@@ -169,17 +156,14 @@ def _configure_ddp(strategy: Any, configure: Callable[[], None]) -> None:
         parts.watch(strategy.model)
 
 
-def _count_batch(trainer: Any, _progress: Any, count: Callable[[], None]) -> None:
+def _count_batch(owner: object, _progress: Any, count: Callable[[], None]) -> None:
     """Drop the exchanges that were never joined, when Lightning has fetched the next batch.
 
     ``on_train_batch_start`` would be too late, because an earlier callback may exchange there.
     """
     count()
-    # The Tuner replaces all callbacks for a while, so the current one may be missing or new.
-    for exchange in list(vars(trainer).get(_FOLLOWED, ())):
-        install_callback(trainer).tracker.track(exchange)
-    callback = _find_callback(trainer)
-    if callback is not None:
+    if isinstance(owner, ExchangeHooks):  # In a copy of the Trainer, it is a no-op callback.
+        callback = _find_callback(owner.trainer) or owner  # The Tuner may have another one.
         callback.tracker.end_step()
 
 
@@ -289,7 +273,8 @@ class ExchangeHooks:
     """The hooks of the adapter's callback, which lives for one Trainer stage such as ``fit``."""
 
     def __init__(self, trainer: Any, package: ModuleType) -> None:
-        self.is_set_up = False
+        self.trainer = trainer
+        self.exchanges: WeakSet[Exchange] = WeakSet()
         self._package = package
         self._latest_evaluation = _EvaluationBatch(started=0, position=())
         self.tracker = Tracker(_find_profiler(trainer, package))
@@ -301,11 +286,16 @@ class ExchangeHooks:
         self._has_joined = False  # Whether the loss of the latest backward pass had exchanges.
         if internals.supports(trainer, internals.END_OF_STEP):
             progress = trainer.fit_loop.epoch_loop.batch_progress
-            self._override(progress, "increment_ready", partial(_count_batch, trainer))
+            self._override(progress, "increment_ready", partial(_count_batch, self))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Become a no-op callback in a pickled Trainer."""
         return self._package.Callback, ()
+
+    def follow(self, exchange: Exchange) -> None:
+        """Apply the events of this run to an Exchange."""
+        self.exchanges.add(exchange)
+        self.tracker.track(exchange)
 
     def evaluation_batch(self, trainer: Any) -> tuple[int, ...]:
         """Return ``(dataloader_idx, batch_idx)`` during an evaluation step, and ``()`` otherwise.
@@ -333,7 +323,6 @@ class ExchangeHooks:
 
     def setup(self, trainer: Any, *_: object, **__: object) -> None:
         """Take part in the safeguards. The process group exists by now, but DDP does not."""
-        self.is_set_up = True
         _place(trainer, self)  # Lightning has added the module's callbacks since.
         world = self.safeguards.make_world()
         if world is not None:
@@ -494,8 +483,6 @@ class ExchangeHooks:
         self.tracker.restore_loss()  # The backward pass may have raised.
         self.safeguards.close()
         self.tracker.close()
-        for exchange in vars(trainer).pop(_FOLLOWED, ()):
-            detach(exchange)
         for target, name in self._overridden:
             restore(target, name)
         trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]

@@ -70,7 +70,6 @@ class Endpoint:
         topology: The topology for the size of the group, once the endpoint has been bound.
         description: What all of its calls have in common: the name and the topology.
         read_step: Returns the position of the framework's training loop, if the adapter knows it.
-        awaits_loop: Whether the next exchange calls :meth:`attach`, since no loop is following it.
         is_closed: Whether the Exchange has been closed.
         read_alone_at: The user's line that has read the rank or the size without a process group.
         statistics: The counters of each operation.
@@ -89,7 +88,6 @@ class Endpoint:
         self.description = Description(name=settings.name)
         self.read_step: Callable[[], tuple[int, ...]] | None
         self.read_step = getattr(settings.adapter, "step", None)
-        self.awaits_loop = False
         self.is_closed = False
         self.read_alone_at = ""
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
@@ -145,14 +143,18 @@ class Endpoint:
                 stacklevel=2,
             )
             self.read_alone_at = ""
-        self.attach()
 
-    def attach(self) -> None:
-        """Offer the Exchange to the adapter, which hands it to the framework's running loop."""
         owner = self.owner()
-        attach = getattr(self.settings.adapter, "attach", None)
+        attach = getattr(adapter, "attach", None)
         if attach is not None and owner is not None:
-            self.awaits_loop = attach(owner) is False
+            attach(owner)
+
+    def attach_to_new_loop(self) -> None:
+        """Attach the Exchange again if the framework has started a loop that does not know it."""
+        owner = self.owner()
+        adapter: Any = self.settings.adapter
+        if hasattr(adapter, "is_attached") and owner is not None and not adapter.is_attached(owner):
+            adapter.attach(owner)
 
     @property
     def bound(self) -> Communicator | None:

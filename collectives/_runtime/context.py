@@ -69,10 +69,11 @@ class Adapter(Protocol):
     An adapter may also define these optional methods:
 
     - ``attach(exchange)`` is called whenever an Exchange binds to a process group. It should keep
-      only a weak reference. If it returns ``False``, for example because its loop is not running
-      yet, it is called again before the next exchange.
+      only a weak reference.
     - ``step()`` is called at every exchange, and returns a tuple of integers that identifies the
       training step. It must change nothing. Ranks in different steps raise ``ExchangeMismatch``.
+    - ``is_attached(exchange)`` is called before ``step()``. If it returns ``False``, because a new
+      loop has started since the Exchange was bound, ``attach`` is called again.
     - ``ddp()`` returns the ``DistributedDataParallel`` that the runtime has created, or ``None``.
     - ``count_batches(loader)`` returns how many batches the runtime takes from an evaluation
       loader, or ``None`` if it does not know. ``gather_samples`` then expects that many outputs.

@@ -209,11 +209,6 @@ class Tracker:
         ]
 
 
-def detach(exchange: Exchange) -> None:
-    """Have an Exchange call its adapter's ``attach`` again, because its loop has ended."""
-    exchange._endpoint.awaits_loop = True
-
-
 def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> None:
     """Let an Exchange that may have been used before ask its adapter again, if that is needed.
 
@@ -225,7 +220,6 @@ def start_run(exchange: Exchange, *, world_size: int, device: torch.device) -> N
         world_size: The number of processes of the run that starts.
         device: The device of this process in that run.
     """
-    detach(exchange)  # The previous run may have ended without its teardown.
     bound = exchange._endpoint.bound
     if bound is None:
         return

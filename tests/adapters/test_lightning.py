@@ -175,6 +175,7 @@ def test_checkpoints_and_copies_contain_no_callback(
     def on_train_batch_end(self: Any, *_: object) -> None:
         copies[:] = [copy.deepcopy(self), cloudpickle.dumps(self)]
         pickle.dumps(self.trainer.callbacks)
+        pickle.dumps(self.trainer.fit_loop.epoch_loop.batch_progress)
 
     net = make_net(on_train_batch_end=on_train_batch_end)
     trainer = make_runtime("Trainer")
@@ -652,9 +653,11 @@ def test_reading_the_step_changes_nothing() -> None:
     steps = []
 
     def on_train_batch_end(self: Any, *_: object) -> None:
+        steps.append(self.adapter.step())
         callbacks = self.trainer.callbacks
         self.trainer.callbacks = []
-        steps.append(self.adapter.step())
+        self.adapter.step()
+        assert not self.adapter.is_attached(self.exchange)
         assert self.trainer.callbacks == []
         self.trainer.callbacks = callbacks
 
@@ -742,3 +745,20 @@ def test_loss_is_joined_during_and_after_tuning_in_mid_run(epoch: int, tmp_path:
     assert any(is_tuning)
     assert not is_tuning[-1]
     assert counts == [2 * (index + 1) for index in range(len(counts))]  # Forward and backward.
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_exception_reaches_a_group_that_only_an_earlier_run_has_used(rank: int) -> None:
+    def validation_step(self: Any, batch: list[Tensor], _batch_idx: int) -> None:
+        self.exchange.shift(batch[0])
+        if self.fails:
+            raise ValueError("bad batch")
+        self.other.shift(batch[0])
+
+    net = make_net(validation_step=validation_step, fails=False)
+    net.other = Exchange(Ring, LightningAdapter(net, group=dist.new_group()), timeout=20)
+    make_runtime("Trainer").validate(net, batches())
+    net.fails = rank == 1
+    with pytest.raises(ValueError if rank == 1 else PeerLost, match="bad batch"):
+        make_runtime("Trainer").validate(net, batches())
+    dist.barrier()  # Rank 0 must not learn of the exception from the exit of rank 1.

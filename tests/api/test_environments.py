@@ -125,6 +125,7 @@ if __name__ == "__main__":
 def test_both_import_paths_lead_to_the_same_class(name: str) -> None:
     first = importlib.import_module(f"adapters.{name}")
     second = importlib.import_module(f"collectives.adapters.{name}")
+    assert second is getattr(importlib.import_module("collectives.adapters"), name)
     assert second.__all__ == first.__all__
     for member in first.__all__:
         assert getattr(second, member) is getattr(first, member)

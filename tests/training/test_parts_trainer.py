@@ -749,6 +749,54 @@ def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: P
         check_main_process("ddp_fork", JOBS["stages"], None, tmp_path)
 
 
+class Sliced(pl.LightningModule):
+    """Each rank has two elements of ``weight``, and rank r lowers them by r + 1 in each step."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.full((2,), 10.0))
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+        rank_local(self, self.exchange, "weight", samples="own", dims={"weight": 0})
+
+    def forward(self) -> Tensor:
+        return self.exchange.all_gather(self.weight)
+
+    def training_step(self, _batch: object) -> Tensor:
+        return self.exchange.size * (self.global_rank + 1) * self.weight.sum()
+
+    def train_dataloader(self) -> list[int]:
+        return [0]
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=1)
+
+
+@pytest.mark.ranks(1, backend=None, timeout=100)
+def test_forked_ranks_continue_with_their_slices() -> None:
+    module = Sliced()
+    for _ in range(2):
+        options: Any = {"accelerator": "cpu", "devices": 2, "barebones": True, "max_epochs": 1}
+        pl.Trainer(strategy="ddp_fork", **options).fit(module)
+    assert module.state_dict()["weight"].tolist() == [8, 8, 6, 6]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_trained_module_may_teach_another_but_not_be_inside_it() -> None:
+    teacher = Sliced()
+    trainer = make_trainer(precision="32-true")
+    trainer.fit(teacher)
+
+    class Student(pl.LightningModule):
+        def test_step(self, *_: object) -> None:
+            assert teacher().tolist() == [9, 9, 8, 8]
+
+    student = Student()
+    trainer.test(student, [[0]])
+    student.teacher = teacher
+    with pytest.raises(ContextError, match="mark the outer LightningModule instead"):
+        trainer.test(student, [[0]])
+
+
 @pytest.mark.ranks(1, backend=None, timeout=100)
 def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
     class Late(Spawned):

@@ -182,9 +182,9 @@ class Weights:
 
         In each entry that is kept, part 0 shares the module's memory, so it follows later changes.
         """
+        self.carried = {}  # Otherwise, the entries would be those that an earlier run has left.
         own = self.selection.entries()
         dims = self.selection.find_dims()
-        self.carried = {}
         first = {}
         for key, value in whole.items():
             name = key.removeprefix(prefix)
