@@ -83,6 +83,9 @@ def under_accelerate(recipe: Recipe) -> Weights:
     net = recipe.net(Exchange(Ring, RawDDPAdapter(), timeout=TIMEOUT))
     model, *optimizers = accelerator.prepare(net, *recipe.optimizers(net))
     run(recipe, net, optimizers, lambda x: compute_loss(model(x), net), accelerator.backward)
+    # DDP must not outlive the group, or gloo may deadlock in its destructor (pytorch#56297).
+    model = None
+    accelerator.free_memory()
     accelerator.end_training()  # This destroys the process group.
     return full_weights(net)
 

@@ -885,7 +885,8 @@ def test_smollm2(name: str, rank: int, tmp_path: Path) -> None:
 @pytest.mark.parametrize("launcher", ["torchrun --standalone", "accelerate"])
 def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
     _, code, _ = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
-    report = "print('replicas', trainer.accelerator.num_processes, 'of', config.world_size)"
+    # The ranks write each argument of print separately, so two lines could interleave.
+    report = "print(f'replicas {trainer.accelerator.num_processes} of {config.world_size}')"
     (tmp_path / "finetune.py").write_text(f"{code}{report}")
     if launcher == "accelerate":
         # On CPUs, accelerate starts several processes only through MPI. This flag selects torchrun.
@@ -899,7 +900,7 @@ def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
 @pytest.mark.matrix
 def test_loop_of_the_documentation(tmp_path: Path) -> None:
     _, _, code = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
-    report = "print('replicas', accelerator.num_processes, 'batches', len(loader))"
+    report = "print(f'replicas {accelerator.num_processes} batches {len(loader)}')"
     (tmp_path / "loop.py").write_text(f"{code}{report}")
     command = "torchrun --standalone --nproc-per-node 2 loop.py"
     output = run_command(f"cd {shlex.quote(str(tmp_path))} && {command}")
