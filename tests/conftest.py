@@ -25,6 +25,7 @@ from collectives._runtime import bind
 pytest_plugins = [
     "tests.support.plugin",
     "tests.support.slow",
+    "tests.support.systems",
     "pytester",
     "tests.support.accelerator",
 ]

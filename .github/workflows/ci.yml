@@ -27,6 +27,27 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables
       - run: make .venv .venv-cuda/installed
       - run: sudo make test-hosts
+  # The next two jobs have not run yet. Windows has been tested only under Wine, and macOS not at all.
+  macos:
+    runs-on: macos-14
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make demo
+      - run: make test
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python .ci/windows.py demo
+      - run: python .ci/windows.py test
   versions:
     name: ${{ matrix.target }} on Python ${{ matrix.python }}
     runs-on: ubuntu-latest

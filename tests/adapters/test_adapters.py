@@ -24,6 +24,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError
 from tests.support.fake_world import fake_world
+from tests.support.systems import needs_fork
 
 
 class FakeStrategy:
@@ -253,6 +254,7 @@ def context_error(_: object = None) -> str:
     return str(caught.value)
 
 
+@needs_fork
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_dataloader_workers_and_forked_children_are_refused() -> None:
     rows = TensorDataset(torch.zeros(1))
@@ -267,6 +269,7 @@ def test_dataloader_workers_and_forked_children_are_refused() -> None:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
 
 
+@needs_fork
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_exchange_that_has_run_without_a_group_also_runs_in_a_forked_worker() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())

@@ -120,7 +120,7 @@ def test_private_names_are_in_one_module_and_belong_to_a_feature() -> None:
     paths = [*NAMES, *internals.FABRIC_CHECKPOINTS.names]
     declared = {name for path in paths for name in path.split(".")}
     for file in ADAPTERS.rglob("*.py"):
-        lines = [x for x in file.read_text().splitlines() if "# private Lightning API" in x]
+        lines = [x for x in file.read_text("utf-8").splitlines() if "# private Lightning API" in x]
         names = set(re.findall(r"(?<!self)\.(_[a-z]\w+)", "\n".join(lines)))
         allowed = declared if file.name == "internals.py" else set()
         assert names <= allowed, file.name

@@ -17,6 +17,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, rank_local
 from tests.support.docs import ROOT
 from tests.support.reference import documented_objects
+from tests.support.systems import needs_hash_store
 
 PUBLIC_NAMES = {
     "adapters.fabric": "FabricAdapter",
@@ -127,6 +128,7 @@ def test_eager_exchanges_do_not_import_dynamo() -> None:
     assert run_script(script) == "[]"
 
 
+@needs_hash_store
 @pytest.mark.slow
 def test_importing_dynamo_later_does_not_keep_the_default_group_alive() -> None:
     script = """
@@ -143,6 +145,7 @@ def test_importing_dynamo_later_does_not_keep_the_default_group_alive() -> None:
     assert run_script(script) == "None"
 
 
+@needs_hash_store
 @pytest.mark.slow
 def test_importing_the_library_late_does_not_keep_the_default_group_alive() -> None:
     script = """

@@ -31,6 +31,7 @@ from collectives.nn import ClipLoss, SigLipLoss, ring_attention
 from tests.support.fake_world import fake_world
 from tests.support.lightnings import make_runtime
 from tests.support.operations import OPERATIONS, example, reference, weights
+from tests.support.systems import needs_fork
 
 QUIET: dict[str, Any] = {
     "accelerator": "cpu",
@@ -274,6 +275,7 @@ def test_checkpoint_loads_and_runs(tmp_path: Path) -> None:
     torch.testing.assert_close(program.module()(X), model.mixer.expected(X))
 
 
+@needs_fork
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_model_runs_in_the_main_process_before_and_after_its_ranks(tmp_path: Path) -> None:

@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
     FileStore,
-    HashStore,
     PrefixStore,
     Store,
     TCPStore,
 )
 
 from collectives._network.store_health import StoreHealth, read_key
+from collectives._runtime.store import single_process_store
+from tests.support.systems import needs_hash_store
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """
@@ -35,6 +36,7 @@ sys.exit(3)
 """
 
 
+@needs_hash_store
 @pytest.mark.slow
 def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> None:
     command = [sys.executable, "-c", ABANDONS_CALLS]
@@ -42,10 +44,10 @@ def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> N
     assert result.returncode == 3, result.stderr
 
 
-@pytest.mark.parametrize("kind", ["hash", "file", "tcp"])
+@pytest.mark.parametrize("kind", [pytest.param("hash", marks=needs_hash_store), "file", "tcp"])
 def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> None:
     stores: dict[str, Callable[[], Store]] = {
-        "hash": HashStore,
+        "hash": single_process_store,
         "file": partial(FileStore, str(tmp_path / "store"), 1),
         "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True),
     }

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network import heartbeat
 from collectives._network.heartbeat import Heartbeat, Straggler
@@ -19,6 +18,7 @@ from collectives._network.transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTIC
 from collectives._network.watchdog import Watchdog
 from collectives._protocol.description import Description, Label, Moment
 from collectives._protocol.records import encode
+from collectives._runtime.store import single_process_store
 from tests.support.descriptions import long_label
 
 TICK = 0.05
@@ -74,7 +74,7 @@ class Job:
         self.broken: list[set[int]] = []
         self.lost: set[int] = set()
         self.causes: dict[int, Cause] = {}
-        self.store = HashStore()
+        self.store = single_process_store()
         self.progress = [Progress(has_streams=True) for _ in range(size)]
         self.links = [FakeLinks(self, rank) for rank in range(size)]
         self.watchdogs = []

@@ -39,8 +39,8 @@ def test_code_runs(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize("page", CHINESE)
 def test_translation_has_the_same_headings_and_code(page: str) -> None:
     parts = re.compile(r"^#+ |^```.*?^```$", re.MULTILINE | re.DOTALL)
-    translated = (ROOT / CHINESE[page]).read_text()
-    assert parts.findall(translated) == parts.findall((ROOT / page).read_text())
+    translated = (ROOT / CHINESE[page]).read_text("utf-8")
+    assert parts.findall(translated) == parts.findall((ROOT / page).read_text("utf-8"))
 
 
 @pytest.mark.parametrize(
@@ -48,15 +48,15 @@ def test_translation_has_the_same_headings_and_code(page: str) -> None:
 )
 def test_relative_links_exist(page: str) -> None:
     """These are the links as GitHub renders them. ``make docs`` checks the built pages."""
-    links = LINK.findall((ROOT / page).read_text())
+    links = LINK.findall((ROOT / page).read_text("utf-8"))
     assert [link for link in links if not (ROOT / page).parent.joinpath(link).exists()] == []
 
 
 def test_troubleshooting_quotes_real_error_messages() -> None:
     files = [path for root in ("collectives", "adapters") for path in ROOT.glob(f"{root}/**/*.py")]
     # Join string literals that are implicitly concatenated across lines.
-    source = re.sub(r'"\s*f?"', "", "\n".join(path.read_text() for path in files))
-    page = (ROOT / "docs/troubleshooting.md").read_text()
+    source = re.sub(r'"\s*f?"', "", "\n".join(path.read_text("utf-8") for path in files))
+    page = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
     entries = page.partition("\n### ")[2].partition("\n## ")[0]
     quoted = [
         text for line in entries.split("\n- ")[1:] for text in QUOTED.findall(line.split(": ")[0])

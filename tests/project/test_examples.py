@@ -23,7 +23,7 @@ NOTEBOOK = ROOT / "examples" / "tour.ipynb"
 def outputs(path: Path) -> list[str]:
     """Return the text that each cell printed, without Lightning's status lines on stderr."""
     printed = []
-    for cell in json.loads(path.read_text())["cells"]:
+    for cell in json.loads(path.read_text("utf-8"))["cells"]:
         streams = [output for output in cell.get("outputs", []) if output["name"] == "stdout"]
         printed.append("".join("".join(stream["text"]) for stream in streams))
     return printed
@@ -41,7 +41,7 @@ def test_saved_notebook_output_is_current(tmp_path: Path) -> None:
 
 
 def test_make_examples_runs_every_script() -> None:
-    recipe = (ROOT / "Makefile").read_text().partition("EXAMPLES :=")[2].partition("\n\n")[0]
+    recipe = (ROOT / "Makefile").read_text("utf-8").partition("EXAMPLES :=")[2].partition("\n\n")[0]
     scripts = {path.stem for path in ROOT.glob("examples/*.py")} - {"__init__", "demo"}
     assert scripts <= set(re.findall(r"\w+", recipe))
 

@@ -24,7 +24,7 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{ABSENT}")
 
 def rows() -> list[list[str]]:
     """Return the cells of each row of the table."""
-    text = (Path(__file__).parents[2] / "docs/limits.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/limits.md").read_text("utf-8")
     table = text[text.index("| feature |") :].partition("\n\n")[0]
     lines = table.splitlines()
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
@@ -72,7 +72,7 @@ def test_table_is_well_formed() -> None:
 
 
 def test_quoted_errors_are_asserted_by_tests() -> None:
-    tests = "".join(path.read_text() for path in MATRIX.glob("test_*.py"))
+    tests = "".join(path.read_text("utf-8") for path in MATRIX.glob("test_*.py"))
     quotes = [match[1] for row in rows() for cell in row if (match := UNSUPPORTED.fullmatch(cell))]
     assert len(quotes) > 10
     assert [quote for quote in quotes if f'"{quote}"' not in tests] == []

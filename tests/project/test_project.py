@@ -76,7 +76,7 @@ def test_no_module_inspects_bytecode() -> None:
 def imported_modules(path: Path) -> set[str | None]:
     """Return the modules that a file imports by their absolute names."""
     modules: set[str | None] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
         if isinstance(node, ast.Import):
             modules.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.level == 0:
@@ -88,7 +88,7 @@ def test_private_modules_have_docstrings_too() -> None:
     """Ruff asks for docstrings only in modules whose path has no leading underscore."""
     undocumented = []
     for path in SOURCES:
-        tree = ast.parse(path.read_text())
+        tree = ast.parse(path.read_text("utf-8"))
         if not ast.get_docstring(tree):
             undocumented.append(str(path))
         for node in tree.body:
@@ -103,7 +103,7 @@ def test_no_two_classes_share_a_name() -> None:
     """A name in a traceback or a search then has one meaning. Leading underscores do not count."""
     places = defaultdict(list)
     for path in SOURCES:
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.ClassDef):
                 places[node.name.lstrip("_")].append(f"{path.relative_to(ROOT)}:{node.lineno}")
     assert {name: found for name, found in places.items() if len(found) > 1} == {}
@@ -151,12 +151,12 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
 
 
 def test_the_reading_path_names_existing_code() -> None:
-    page = (ROOT / "docs/inside.md").read_text()
+    page = (ROOT / "docs/inside.md").read_text("utf-8")
     section = page.partition("### The files to read")[2].partition("\n### ")[0]
     rows = re.findall(r"^\| `(\S+)` \| (.*?) \|", section, re.MULTILINE)
     assert len(rows) > 10
     for path, starts in rows:
-        source = (ROOT / "collectives" / path).read_text()
+        source = (ROOT / "collectives" / path).read_text("utf-8")
         defined = re.findall(r"(?:def|class) (\w+)", source)
         for name in re.findall(r"\w+", " ".join(re.findall(r"`(.*?)`", starts))):
             assert name in defined, path

@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.support.docs import FILE_NAME, blocks, check_output, run_command
+from tests.support.systems import needs_posix
 
 BLOCKS = blocks("README.md")
 COMMANDS = [line for language, code in BLOCKS if language == "console" for line in code.split("\n")]
@@ -61,6 +62,7 @@ def run_snippet(name: str, code: str, install_line: str, command: str) -> None:
     check_output(code, run_command(command, bin_directory), default="...")
 
 
+@needs_posix("a POSIX shell and a working torchrun; see test_without_fork.py")
 @pytest.mark.parametrize("name", SNIPPETS)
 def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -37,11 +37,11 @@ def test_other_text_is_kept(markdown: str) -> None:
 
 @pytest.mark.parametrize("repository", [None, REPOSITORY])
 def test_description_has_no_relative_links(repository: str | None) -> None:
-    description = rewrite_links((ROOT / "README.md").read_text(), repository, "v1")
+    description = rewrite_links((ROOT / "README.md").read_text("utf-8"), repository, "v1")
     prose = re.sub(r"```.*?```", "", description, flags=re.DOTALL)
     targets = TARGET.findall(prose)
     assert [target for target in targets if not target.startswith(("https://", "#"))] == []
 
 
 def test_changelog_describes_this_version() -> None:
-    assert f"\n## {collectives.__version__}" in (ROOT / "CHANGELOG.md").read_text()
+    assert f"\n## {collectives.__version__}" in (ROOT / "CHANGELOG.md").read_text("utf-8")

@@ -17,7 +17,7 @@ from collectives._runtime.launch import Launch
 def test_a_single_process_needs_no_hash_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(dist, "HashStore")
+    monkeypatch.delattr(dist, "HashStore", raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     own = store.single_process_store()
     own.set("key", "value")

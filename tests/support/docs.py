@@ -19,8 +19,12 @@ from io import StringIO
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
+from tests.support.systems import IS_WINDOWS
+
 ROOT = Path(__file__).parents[2]
-PAGES = ["README.md", *sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md"))]
+PAGES = ["README.md", *sorted(p.relative_to(ROOT).as_posix() for p in ROOT.glob("docs/**/*.md"))]
 # Only the environment of the `third_party` tests has the libraries that these pages import.
 THIRD_PARTY_PAGES = ["docs/parallel/diffusion.md"]
 FILE_NAME = re.compile(r"# (\w+\.py)\n")
@@ -64,6 +68,8 @@ def check_output(code: str, output: str, default: str = "") -> None:
 
 def run_command(line: str, bin_directory: Path = Path(sys.executable).parent) -> str:
     """Run a shell command with ``bin_directory`` first on the path, and return its stdout."""
+    if IS_WINDOWS:
+        pytest.skip("Windows lacks a POSIX shell and a working torchrun.")
     environment = {
         **os.environ,
         "PATH": f"{bin_directory}:{os.environ['PATH']}",

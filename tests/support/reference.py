@@ -12,7 +12,7 @@ DIRECTIVE = re.compile(r"\.\. auto(?P<kind>\w+):: (?P<name>[\w.]+).*(?P<options>
 
 def documented_objects() -> list[object]:
     """Return the classes and functions for which the reference has an entry."""
-    text = "\n".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
+    text = "\n".join(page.read_text("utf-8") for page in ROOT.glob("docs/reference/*.md"))
     objects = []
     for directive in DIRECTIVE.finditer(text):
         target = pkgutil.resolve_name(directive["name"])

@@ -5,7 +5,9 @@ from __future__ import annotations
 from threading import Lock
 from typing import TYPE_CHECKING
 
-from torch.distributed import HashStore, Store  # type: ignore[attr-defined]  # not in __all__
+from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+from collectives._runtime.store import single_process_store
 
 if TYPE_CHECKING:
     import builtins
@@ -28,7 +30,7 @@ class CountingStore(Store):
     def __init__(self) -> None:
         super().__init__()
         self.bytes = self.operations = self.largest_value = 0
-        self._store, self._lock = HashStore(), Lock()
+        self._store, self._lock = single_process_store(), Lock()
 
     def set(self, key: str, value: str) -> None:
         self._count([key], [value])

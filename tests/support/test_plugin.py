@@ -6,6 +6,8 @@ from textwrap import dedent
 
 import pytest
 
+from tests.support.systems import needs_fork
+
 HEADER = """
 import os, signal, sys, time, warnings
 import pytest
@@ -27,6 +29,7 @@ def run(pytester: pytest.Pytester, source: str, *options: str, **outcomes: int) 
     return str(result.stdout)
 
 
+@needs_fork
 def test_body_runs_on_every_rank(pytester: pytest.Pytester) -> None:
     source = """
     @pytest.mark.ranks(1, 2, 3)
@@ -80,6 +83,7 @@ def test_body_runs_on_every_rank(pytester: pytest.Pytester) -> None:
     assert "no GPU here" in text
 
 
+@needs_fork
 def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) -> None:
     source = """
     @pytest.mark.ranks(2)

@@ -18,6 +18,7 @@ from collectives._protocol.transport import Message, Work
 from collectives._utils.torch_internals import dispatch_mode_flags
 from collectives.errors import ArgumentError, ExchangeClosed, ExchangeMismatch, PeerLost
 from collectives.testing import SimulatedAdapter, Simulation, Traffic, check_adjoint, simulate
+from tests.support.systems import IS_WINDOWS
 
 
 @pytest.fixture(autouse=True)
@@ -309,7 +310,10 @@ def test_ctrl_c_stops_waiting_and_busy_ranks() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         if adapter.rank == 0:
             shift_right(adapter)
-        os.kill(os.getpid(), signal.SIGINT)
+        if IS_WINDOWS:  # There, os.kill would end pytest.
+            signal.raise_signal(signal.SIGINT)
+        else:
+            os.kill(os.getpid(), signal.SIGINT)
         while True:
             pass
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-import resource
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -59,6 +58,7 @@ from tests.support.releases import (
     if_accepted,
     needs_save_on_exception,
 )
+from tests.support.systems import needs_linux
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
@@ -747,9 +747,12 @@ def test_a_part_is_not_saved_as_the_whole_after_the_job(tmp_path: Path) -> None:
         parts.save(tmp_path / "last.ckpt", {"model": model})
 
 
+@needs_linux("an ru_maxrss in KiB")
 @pytest.mark.slow
 @pytest.mark.ranks(4, timeout=100)
 def test_rank_0_needs_little_more_memory_than_the_file(rank: int, tmp_path: Path) -> None:
+    import resource  # Windows lacks it.
+
     model, parts = marked_layer(RawDDPAdapter(), rows=2**24, **SLICED)  # Each slice has 64 MiB.
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     parts.save(tmp_path / "last.ckpt", {"model": model})

@@ -15,7 +15,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
@@ -26,6 +25,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._engine.autograd import fsdp
 from collectives._network.rendezvous import group_store
+from collectives._runtime.store import single_process_store
 from collectives._utils import torch_internals
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from tests.support import accelerator
@@ -414,7 +414,7 @@ def test_training_goes_on_without_the_store(
 def test_malformed_record_of_the_check_fails_the_backward_pass(
     rank: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = HashStore()
+    store = single_process_store()
     store.set("1/7", '[0, [["first", "once", false]]]')
     monkeypatch.setattr(fsdp, "group_store", lambda *_, **__: store)
     monkeypatch.setattr(torch_internals, "count_collectives", lambda _: 7)

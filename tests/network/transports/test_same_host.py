@@ -15,10 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 import torch
-from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
-    FileStore,
-    HashStore,
-)
+from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.transports import same_host
 from collectives._network.transports.same_host import SameHost, connect, host_identity
@@ -28,6 +25,7 @@ from collectives._protocol.transport import (
     TransportTimeoutError,
     Work,
 )
+from collectives._runtime.store import single_process_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,7 +40,7 @@ LARGE = 1 << 20
 
 def run(size: int, program: Callable[[int, SameHost], None]) -> None:
     """Call ``program(rank, connections)`` on every rank."""
-    store = HashStore()
+    store = single_process_store()
 
     def rank(number: int) -> None:
         host = connect(store, number, range(size), 20)

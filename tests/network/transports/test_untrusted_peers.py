@@ -17,7 +17,6 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from torch.distributed import HashStore  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.transports import same_host
 from collectives._network.transports.same_host import SameHost, connect, host_identity
@@ -28,6 +27,7 @@ from collectives._protocol.transport import (
     Message,
     TransportTimeoutError,
 )
+from collectives._runtime.store import single_process_store
 from collectives.errors import MalformedRecord
 
 pytestmark = [
@@ -83,7 +83,7 @@ def other_process(action: Callable[[], object] = lambda: None) -> Iterator[int]:
 
 def forged_store(rank: int, endpoint: list[object]) -> Any:
     """Return a store in which someone who is no rank has completed all steps as ``rank``."""
-    store = HashStore()
+    store = single_process_store()
     for step in STEPS:
         store.set(f"{step}/{rank}", "true")
     store.set(f"listen/{rank}", json.dumps(endpoint))
@@ -192,7 +192,7 @@ class EditedStore:
 
 
 def test_ranks_cannot_be_swapped() -> None:
-    store = HashStore()
+    store = single_process_store()
     swapped = EditedStore(store, "listen", lambda values: [values[1], values[0], values[2]])
     stores: list[Any] = [store, store, swapped]
     with ThreadPoolExecutor(3) as pool:

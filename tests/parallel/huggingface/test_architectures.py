@@ -53,7 +53,7 @@ pytestmark = pytest.mark.slow_except(
 def documented_architectures() -> list[Any]:
     """Return the model types in the how-to's table, each with how its tokens are mixed."""
     pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"
-    rows = re.findall(pattern, HOW_TO.read_text(), re.MULTILINE)
+    rows = re.findall(pattern, HOW_TO.read_text("utf-8"), re.MULTILINE)
     assert len(rows) > 3
     quick = ("qwen2", "mistral", "gpt2", "bart", "bloom", "llama4_text")
     return [

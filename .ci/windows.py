@@ -1,0 +1,66 @@
+"""Does on Windows, which has no make, what `make demo` and `make test` do elsewhere.
+
+    python .ci/windows.py demo
+    python .ci/windows.py test [arguments of pytest]
+
+Both commands install what they need into the virtual environment `.venv-windows`.
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+# This is not `.venv`, because WSL or Wine may share the clone with Linux.
+VENV = Path(".venv-windows")
+PYTHON = VENV / "Scripts" / "python.exe"
+ON_CPUS = "not matrix and not accelerator and not hosts"
+
+
+def run(*command: str | Path) -> None:
+    """Run a command, and exit with its status if it fails."""
+    if status := subprocess.call(command):
+        sys.exit(status)
+
+
+def install(name: str, *requirements: str) -> None:
+    """Install the requirements, unless that was done since the versions last changed."""
+    stamp = VENV / name
+    changed = max(Path(file).stat().st_mtime for file in ("pyproject.toml", "constraints.txt"))
+    if stamp.exists() and stamp.stat().st_mtime >= changed:
+        return
+    print(f"Installing into {VENV}. This happens once, and takes a few minutes.", flush=True)
+    run(sys.executable, "-m", "venv", VENV)
+    run(
+        PYTHON, "-m", "pip", "install", "-q", "--no-compile", "-c", "constraints.txt", *requirements
+    )
+    stamp.touch()
+
+
+def demo() -> None:
+    install("demo", "-e", ".[lightning,plot]", "scikit-learn")
+    run(PYTHON, "-m", "examples.demo")
+
+
+def test(arguments: list[str]) -> None:
+    install("installed", "-e", ".[dev]")
+    # If the arguments select tests by name or by path, the slow ones among them run too.
+    selects = any(argument.startswith(("-k", "tests")) for argument in arguments)
+    markers = ON_CPUS if selects else f"{ON_CPUS} and not slow"
+    os.environ["OMP_NUM_THREADS"] = "1"
+    run(PYTHON, "-m", "pytest", "-n", "3", "--dist", "loadgroup", "-m", markers, *arguments)
+
+
+if __name__ == "__main__":
+    if os.name != "nt":
+        sys.exit("This script is for Windows. Run `make demo` or `make test` instead.")
+    os.chdir(Path(__file__).resolve().parents[1])
+    # Without cached bytecode, every process would recompile torch.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    match sys.argv[1:]:
+        case ["demo"]:
+            demo()
+        case ["test", *arguments]:
+            test(arguments)
+        case _:
+            sys.exit(__doc__)

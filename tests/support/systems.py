@@ -1,0 +1,48 @@
+"""Pytest plugin and markers for the tests that macOS or Windows cannot run.
+
+A test with the marker ``ranks`` needs nothing from here to be skipped on Windows.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+IS_WINDOWS = os.name == "nt"
+_TESTS = Path(__file__).parents[1]
+# These name signals that Windows lacks, so they cannot even be imported there.
+_POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts"]
+
+needs_fork = pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork.")
+
+
+def needs_posix(feature: str) -> pytest.MarkDecorator:
+    """Skip a test on Windows, and name the feature that is missing there."""
+    return pytest.mark.skipif(IS_WINDOWS, reason=f"Windows lacks {feature}.")
+
+
+def needs_linux(feature: str) -> pytest.MarkDecorator:
+    """Skip a test on macOS and Windows, and name the feature that is missing there."""
+    return pytest.mark.skipif(sys.platform != "linux", reason=f"Only Linux has {feature}.")
+
+
+needs_hash_store = needs_posix("torch's HashStore")
+
+
+class _PosixModule(pytest.Module):
+    """A module that is reported as skipped without being imported."""
+
+    def collect(self) -> NoReturn:
+        pytest.skip(f"Windows lacks fork and POSIX signals, which {self.nodeid} needs.")
+
+
+def pytest_pycollect_makemodule(
+    module_path: Path, parent: pytest.Collector
+) -> pytest.Module | None:
+    if IS_WINDOWS and any(module_path.is_relative_to(_TESTS / path) for path in _POSIX_ONLY):
+        return _PosixModule.from_parent(parent, path=module_path)
+    return None
