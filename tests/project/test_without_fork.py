@@ -20,11 +20,14 @@ import pytest
 from tests.support.docs import FILE_NAME, ROOT, blocks
 from tests.support.systems import IS_WINDOWS
 
-# One worker runs them all, so that their ranks do not slow each other down.
-pytestmark = pytest.mark.xdist_group("without fork")
+# This limit only ends a hang. Under Wine on a busy machine, Lightning takes minutes to start.
+LIMIT_SECONDS = 600
+pytestmark = [
+    pytest.mark.timeout(2 * LIMIT_SECONDS + 60),
+    pytest.mark.xdist_group("without fork"),  # Their ranks should not slow each other down.
+]
 
 SCRIPTS = {name[1]: code for _, code in blocks("README.md") if (name := FILE_NAME.match(code))}
-LIMIT_SECONDS = 240  # Under Wine on a busy machine, importing torch can take minutes.
 
 
 class Process:
