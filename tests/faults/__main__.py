@@ -10,7 +10,7 @@ import time
 
 from tests.support import cuda_emulator
 
-from .harness import ACCELERATOR, GLOO, SAME_HOST, Fault, run_faults
+from .harness import ACCELERATOR, CPU_TRANSPORTS, Fault, run_faults
 from .table import FAULTS
 
 
@@ -51,7 +51,7 @@ def main() -> None:
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
-    transports = [ACCELERATOR] if cuda_emulator.IS_ACTIVE else [SAME_HOST, GLOO]
+    transports = [ACCELERATOR] if cuda_emulator.IS_ACTIVE else list(CPU_TRANSPORTS)
     if options.pytest:
         serve_pytest()
     elif not print_report(faults, transports, quick=options.quick):

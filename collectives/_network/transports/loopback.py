@@ -1,0 +1,388 @@
+"""Replaces the private gloo backend on macOS and Windows, with TCP sockets within one host.
+
+There, gloo runs on libuv, which lacks three things that ``gloo.py`` relies on:
+
+- A receive accepts a message that is shorter than its buffer.
+- A closed connection fails its pending messages, and rejects new ones.
+- A wait that times out closes all connections.
+
+Each pair of ranks has one socket, which carries messages of the form ``tag | length | content``.
+One thread reads and writes all of them. The caller's thread never does, because Ctrl-C could
+interrupt it between sending some bytes and counting them.
+"""
+
+from __future__ import annotations
+
+import secrets
+import selectors
+import socket
+import struct
+import sys
+import threading
+import time
+from collections import defaultdict, deque
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..._protocol.description import format_ranks
+from ..._protocol.records import parse, write_record
+from ..._protocol.transport import memory_of
+from ..._runtime.timeouts import start_daemon
+from .address import one_host_address
+from .gloo import PROBE_TAG
+from .interfaces import family_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from torch import Tensor
+    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+REPLACES_GLOO = sys.platform != "linux"
+# macOS renames a laptop when it joins another network, and ranks may first exchange much later.
+_HOSTNAME = socket.gethostname()
+
+_HEADER = struct.Struct("<IQ")  # The tag and the length of a message.
+_GREETING = struct.Struct("<I32s")  # The rank that connects, and the token of the one that listens.
+_WELCOME = b"\x01"
+_CLOSED = "the connection was closed"
+
+_MAX_STRANGERS = 64  # The connections that have yet to greet. macOS allows 256 open files.
+_MAX_WRITE_BYTES = 1 << 20  # Windows would copy a whole tensor to the kernel, however large.
+# The sender of a message of this size does not wait for it, and may exit right after posting it.
+_MAX_UNWAITED_BYTES = 16 << 10
+# The thread never blocks, so this many seconds pass only if it is gone, as at the end of a process.
+_HANDOVER_TIMEOUT = 1.0
+_MAX_SOCKET_TIMEOUT = 1e6  # In seconds. The system calls count milliseconds in 31 bits.
+
+
+def required_settings() -> dict[str, str]:
+    """Return what the ranks must agree on at the rendezvous, so that they can connect."""
+    return {"host": _HOSTNAME} if REPLACES_GLOO else {}
+
+
+class LoopbackBackend:
+    """A :class:`~.gloo.Backend` that connects to all other ranks, which must do the same.
+
+    Raises:
+        OSError: A connection has failed or timed out.
+        RuntimeError: A rank has not published its port in time.
+    """
+
+    def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
+        sockets = _connect_all(store, rank, size, deadline=time.monotonic() + timeout)
+        self._lock = threading.RLock()  # A signal handler may post while its thread holds it.
+        self._pairs = {peer: _Pair(sock, self._lock) for peer, sock in sockets.items()}
+        self._is_closing = False
+        # A byte on this pair of sockets ends the thread's wait.
+        self._wake_writer, self._wake_reader = socket.socketpair()
+        self._wake_writer.settimeout(0)
+        self._thread = start_daemon(self._serve, "collectives-loopback")
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _Work:
+        """Post a send. Like gloo, hand a small message to the kernel at once, if none is ahead."""
+        work = _Work(tensors[0], on_timeout=self._close)
+        pair = self._pairs[peer]
+        is_first = not pair.has_output
+        pair.post_send(tag, work)
+        self._wake()
+        if is_first and len(work.memory) <= _MAX_UNWAITED_BYTES:
+            work.join(_HANDOVER_TIMEOUT)
+        return work
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> _Work:
+        """Post a receive."""
+        work = _Work(tensors[0], on_timeout=self._close)
+        self._pairs[peer].post_receive(tag, work)
+        return work
+
+    def _close(self) -> None:
+        """Close all connections. Afterward, no tensor is read or written."""
+        self._is_closing = True
+        self._wake()
+        self._thread.join(_HANDOVER_TIMEOUT)
+
+    def _wake(self) -> None:
+        with self._lock, suppress(OSError):  # The thread has ended, or has many bytes to read.
+            self._wake_writer.send(b"\0")
+
+    def _serve(self) -> None:
+        try:
+            with selectors.DefaultSelector() as selector:
+                self._transfer_until_closed(selector)
+        finally:
+            with self._lock:
+                for pair in self._pairs.values():
+                    pair.close()
+                self._wake_writer.close()
+                self._wake_reader.close()
+
+    def _transfer_until_closed(self, selector: selectors.BaseSelector) -> None:
+        open_pairs = set(self._pairs.values())
+        for pair in open_pairs:
+            selector.register(pair.socket, selectors.EVENT_READ, pair)
+        selector.register(self._wake_reader, selectors.EVENT_READ)
+        while open_pairs:
+            # This is read first, so that a notice that precedes the close is still written.
+            is_closing = self._is_closing
+            for pair in open_pairs:
+                pair.write()
+                for_writing = selectors.EVENT_WRITE if pair.has_output else 0
+                selector.modify(pair.socket, selectors.EVENT_READ | for_writing, pair)
+            if is_closing:
+                return
+            for key, _ in selector.select():
+                pair = key.data
+                if key.fileobj is self._wake_reader:
+                    self._wake_reader.recv(4096)
+                elif not pair.read():
+                    selector.unregister(pair.socket)
+                    open_pairs.remove(pair)
+                    pair.close()
+
+
+class _Work:
+    """One send or receive."""
+
+    def __init__(self, tensor: Tensor, on_timeout: Callable[[], None]) -> None:
+        self.memory = memory_of(tensor)
+        self._tensor = tensor  # This reference keeps the memory alive.
+        self._on_timeout = on_timeout
+        self._is_finished = False
+        self._is_lost = False
+        self._running = threading.Lock()  # Ctrl-C can leave the inner lock of an Event held.
+        self._running.acquire()
+
+    def finish(self, *, is_lost: bool) -> None:
+        self._is_lost = is_lost
+        self._is_finished = True
+        self._running.release()
+
+    def join(self, seconds: float) -> bool:
+        """Return whether the message has completed or failed within this time."""
+        return self._is_finished or self._running.acquire(timeout=seconds)
+
+    def wait(self, timeout: timedelta) -> None:
+        seconds = min(timeout.total_seconds(), threading.TIMEOUT_MAX)
+        if not self.join(seconds):
+            self._on_timeout()
+            raise RuntimeError(f"a message did not complete within {seconds:g} s")
+        if self._is_lost:
+            raise RuntimeError(_CLOSED)
+
+
+class _Pair:
+    """The connection to one peer. Messages with the same tag are matched by order.
+
+    Any thread may post. Only that of the backend reads, writes and closes, none of which blocks.
+    """
+
+    def __init__(self, sock: socket.socket, lock: threading.RLock) -> None:
+        sock.settimeout(0)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket = sock
+        self._lock = lock
+        self._is_closed = False
+        # What remains to be written, each with the send that it completes. A header completes none.
+        self._output: deque[tuple[memoryview, _Work | None]] = deque()
+        self._receives: dict[int, deque[_Work]] = defaultdict(deque)  # By tag.
+        self._early: dict[int, deque[bytearray]] = defaultdict(deque)  # These await a receive.
+        self._buffers = self._buffers_to_fill()
+        self._unfilled = next(self._buffers)
+
+    @property
+    def has_output(self) -> bool:
+        return bool(self._output)
+
+    def post_send(self, tag: int, work: _Work) -> None:
+        header = memoryview(_HEADER.pack(tag, len(work.memory)))
+        with self._lock:
+            if self._is_closed:
+                raise RuntimeError(_CLOSED)
+            self._output.extend([(header, None), (work.memory, work)])
+
+    def post_receive(self, tag: int, work: _Work) -> None:
+        with self._lock:
+            # A peer may have sent its last message and exited before this rank asks for it.
+            if self._is_closed and not self._early[tag]:
+                raise RuntimeError(_CLOSED)
+            if tag != PROBE_TAG:  # No message matches a probe, so they would pile up.
+                self._receives[tag].append(work)
+                self._deliver_early(tag)
+
+    def write(self) -> None:
+        """Write what the kernel takes."""
+        while self._output:
+            memory, work = self._output[0]
+            try:
+                count = self.socket.send(memory[:_MAX_WRITE_BYTES])
+            except BlockingIOError:
+                return
+            except OSError:
+                # Nothing may follow half a message. But what the peer has sent is still read.
+                with suppress(OSError):
+                    self.socket.shutdown(socket.SHUT_WR)
+                self._fail_sends()
+                return
+            if count < len(memory):
+                self._output[0] = (memory[count:], work)
+                return
+            self._output.popleft()
+            if work is not None:
+                work.finish(is_lost=False)
+
+    def read(self) -> bool:
+        """Read some of what has arrived, and return whether more can follow."""
+        try:
+            count = self.socket.recv_into(self._unfilled)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        self._unfilled = self._unfilled[count:]
+        while not self._unfilled:
+            self._unfilled = next(self._buffers)
+        return count > 0
+
+    def close(self) -> None:
+        """Close the socket, and fail all pending messages."""
+        with self._lock:
+            self._is_closed = True
+            self.socket.close()
+            self._fail_sends()
+            for works in self._receives.values():
+                while works:
+                    works.pop().finish(is_lost=True)
+
+    def _fail_sends(self) -> None:
+        while self._output:
+            _, work = self._output.popleft()
+            if work is not None:
+                work.finish(is_lost=True)
+
+    def _buffers_to_fill(self) -> Iterator[memoryview]:
+        """Yield where the next bytes belong. The caller resumes this once they are all there."""
+        header = bytearray(_HEADER.size)
+        while True:
+            yield memoryview(header)
+            tag, length = _HEADER.unpack(header)
+            with self._lock:
+                works = self._receives[tag]
+                is_expected = bool(works) and length <= len(works[0].memory)
+            if is_expected:  # The receive stays in its queue, so that a close fails it.
+                yield works[0].memory[:length]
+                works.popleft().finish(is_lost=False)
+            else:
+                yield from self._buffer_early_message(tag, length)
+
+    def _buffer_early_message(self, tag: int, length: int) -> Iterator[memoryview]:
+        data = bytearray(length)
+        yield memoryview(data)
+        with self._lock:
+            self._early[tag].append(data)
+            self._deliver_early(tag)
+
+    def _deliver_early(self, tag: int) -> None:
+        if self._early[tag] and self._receives[tag]:
+            data = self._early[tag].popleft()
+            work = self._receives[tag].popleft()
+            fits = len(data) <= len(work.memory)
+            if fits:
+                work.memory[: len(data)] = data
+            work.finish(is_lost=not fits)
+
+
+# ---- connection setup ----------------------------------------------------------------------------
+
+
+class _Endpoint(NamedTuple):
+    """The port on which a rank listens, and what a peer must say to be let in."""
+
+    port: int
+    token: str
+
+
+def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[int, socket.socket]:
+    """Accept the higher ranks, then connect to the lower ones, and return the sockets by peer."""
+    address = one_host_address()
+    token = secrets.token_hex(16)
+    sockets = {}
+    with ExitStack() as on_failure:
+        with socket.create_server((address, 0), family=family_of(address)) as listener:
+            _, port, *_ = listener.getsockname()
+            write_record(store, str(rank), _Endpoint(port, token))
+            for peer, sock in _accept(listener, token, set(range(rank + 1, size)), deadline):
+                sockets[peer] = on_failure.enter_context(sock)
+                sock.sendall(_WELCOME)
+        for peer in range(rank):
+            store.wait([str(peer)], timedelta(seconds=_remaining(deadline, [peer])))
+            endpoint = parse(_Endpoint, store.get(str(peer)), f"the port of rank {peer}")
+            greeting = _GREETING.pack(rank, endpoint.token.encode())
+            while peer not in sockets:  # A listener drops its oldest connections if it has many.
+                timeout = _remaining(deadline, [peer])
+                sock = socket.create_connection((address, endpoint.port), timeout)
+                on_failure.enter_context(sock)
+                if _is_welcome(sock, greeting):
+                    sockets[peer] = sock
+                else:
+                    sock.close()
+        on_failure.pop_all()
+    return sockets
+
+
+def _is_welcome(sock: socket.socket, greeting: bytes) -> bool:
+    with suppress(ConnectionError):
+        sock.sendall(greeting)
+        return sock.recv(1) == _WELCOME
+    return False
+
+
+def _accept(
+    listener: socket.socket, token: str, missing: set[int], deadline: float
+) -> Iterator[tuple[int, socket.socket]]:
+    """Yield each peer with its socket. Any process can connect, so this waits for no single one."""
+    strangers: list[socket.socket] = []  # These have yet to greet. The oldest one is first.
+    listener.settimeout(0)
+    selector = selectors.DefaultSelector()
+    selector.register(listener, selectors.EVENT_READ)
+    try:
+        while missing:
+            ready = {key.fileobj for key, _ in selector.select(_remaining(deadline, missing))}
+            for sock in strangers.copy():
+                if sock not in ready and len(strangers) < _MAX_STRANGERS:
+                    continue
+                selector.unregister(sock)
+                strangers.remove(sock)
+                peer = _greeted_by(sock, token)
+                if peer in missing:
+                    missing.remove(peer)
+                    yield peer, sock
+                else:
+                    sock.close()
+            with suppress(BlockingIOError, ConnectionError):
+                sock, _ = listener.accept()
+                sock.settimeout(0)
+                strangers.append(sock)
+                selector.register(sock, selectors.EVENT_READ)
+    finally:
+        selector.close()
+        for sock in strangers:
+            sock.close()
+
+
+def _greeted_by(sock: socket.socket, token: str) -> int | None:
+    """Return the rank at the other end, if its whole greeting is there and has the token."""
+    with suppress(OSError, struct.error):
+        peer, claim = _GREETING.unpack(sock.recv(_GREETING.size))
+        if secrets.compare_digest(claim, token.encode()):
+            return int(peer)
+    return None
+
+
+def _remaining(deadline: float, peers: Iterable[int]) -> float:
+    """Return the timeout for the next wait for these peers, or raise if the time is up."""
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
+        raise TimeoutError(f"{format_ranks(sorted(peers))} did not connect in time")
+    return min(seconds, _MAX_SOCKET_TIMEOUT)
