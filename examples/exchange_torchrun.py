@@ -1,6 +1,7 @@
-"""Exchange tensors with both neighbors in a plain DistributedDataParallel script.
+r"""Exchange tensors with both neighbors in a plain DistributedDataParallel script.
 
-torchrun --standalone --nproc-per-node 3 examples/exchange_torchrun.py --accelerator cpu
+torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 3 \
+    examples/exchange_torchrun.py --accelerator cpu
 """
 
 import argparse
