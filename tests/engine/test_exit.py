@@ -19,7 +19,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.store_health import StoreHealth, read_key
 from collectives._runtime.store import single_process_store
-from tests.support.systems import needs_hash_store
+from tests.support.systems import IS_WINDOWS, needs_hash_store
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """
@@ -49,7 +49,7 @@ def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> N
     stores: dict[str, Callable[[], Store]] = {
         "hash": single_process_store,
         "file": partial(FileStore, str(tmp_path / "store"), 1),
-        "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True),
+        "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS),
     }
     store = PrefixStore("prefix", stores[kind]())
     assert read_key(store, "key") is None
