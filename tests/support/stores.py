@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING
 
 from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
-from collectives._runtime.store import single_process_store
-
 if TYPE_CHECKING:
     import builtins
     from collections.abc import Sequence
@@ -19,7 +17,8 @@ if TYPE_CHECKING:
 class CountingStore(Store):
     """A thread-safe, in-process store that counts what a ``TCPStore`` would send and receive.
 
-    A ``PrefixStore`` can wrap it, but does not keep it alive, so hold a reference to it.
+    A ``PrefixStore`` can wrap it, but does not keep it alive, so hold a reference to it. Reading a
+    missing key raises instead of waiting.
 
     Attributes:
         bytes: The total size of all keys and values, in both directions. A number counts as 8.
@@ -30,46 +29,53 @@ class CountingStore(Store):
     def __init__(self) -> None:
         super().__init__()
         self.bytes = self.operations = self.largest_value = 0
-        self._store, self._lock = single_process_store(), Lock()
+        # Windows has no HashStore, and a FileStore takes minutes for thousands of ranks.
+        self._values: dict[str, builtins.bytes] = {}
+        self._lock = Lock()
 
     def set(self, key: str, value: str) -> None:
-        self._count([key], [value])
-        self._store.set(key, value)
+        self.multi_set([key], [value])
 
     def get(self, key: str) -> builtins.bytes:
-        value = self._store.get(key)
-        self._count([key], [value])
-        return value
+        return self.multi_get([key])[0]
 
     def check(self, keys: list[str]) -> bool:
-        self._count(keys, [])
-        return self._store.check(keys)
+        with self._lock:
+            self._count(keys, [])
+            return all(key in self._values for key in keys)
 
     def add(self, key: str, value: int) -> int:
-        self._count([key], [bytes(8), bytes(8)])
-        return self._store.add(key, value)
+        with self._lock:
+            self._count([key], [bytes(8), bytes(8)])
+            total = int(self._values.get(key, 0)) + value
+            self._values[key] = _encode(str(total))
+            return total
 
     def compare_set(self, key: str, expected_value: str, desired_value: str) -> builtins.bytes:
-        value = self._store.compare_set(key, expected_value, desired_value)
-        self._count([key], [expected_value, desired_value, value])
-        return value
+        with self._lock:
+            if self._values.get(key, b"") == _encode(expected_value):
+                self._values[key] = _encode(desired_value)
+            value = self._values.get(key, _encode(expected_value))
+            self._count([key], [expected_value, desired_value, value])
+            return value
 
     def multi_get(self, keys: list[str]) -> list[builtins.bytes]:
-        values = self._store.multi_get(keys)
-        self._count(keys, values)
-        return values
+        with self._lock:
+            values = [self._values[key] for key in keys]
+            self._count(keys, values)
+            return values
 
     def multi_set(self, keys: list[str], values: list[str]) -> None:
-        self._count(keys, values)
-        self._store.multi_set(keys, values)  # type: ignore[attr-defined]  # missing from the stubs
+        with self._lock:
+            self._count(keys, values)
+            self._values.update(zip(keys, map(_encode, values), strict=True))
 
     def _count(self, keys: Sequence[str], values: Sequence[Value]) -> None:
-        sizes = [_size(value) for value in values]
-        with self._lock:
-            self.operations += 1
-            self.bytes += sum(map(_size, keys)) + sum(sizes)
-            self.largest_value = max([self.largest_value, *sizes])
+        sizes = [len(_encode(value)) for value in values]
+        self.operations += 1
+        self.bytes += sum(len(_encode(key)) for key in keys) + sum(sizes)
+        self.largest_value = max([self.largest_value, *sizes])
 
 
-def _size(value: Value) -> int:
-    return len(value.encode() if isinstance(value, str) else value)
+def _encode(value: Value) -> bytes:
+    return value.encode() if isinstance(value, str) else value
