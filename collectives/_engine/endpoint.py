@@ -72,6 +72,7 @@ class Endpoint:
         read_step: Returns the position of the framework's training loop, if the adapter knows it.
         is_closed: Whether the Exchange has been closed.
         read_alone_at: The user's line that has read the rank or the size without a process group.
+        marks: The states of the models that ``rank_local`` has spread over its ranks.
         statistics: The counters of each operation.
         calls: The cache of :func:`prepare_call`.
         sequence_numbers: For each peer, the sequence number of the latest forward exchange.
@@ -90,6 +91,7 @@ class Endpoint:
         self.read_step = getattr(settings.adapter, "step", None)
         self.is_closed = False
         self.read_alone_at = ""
+        self.marks: weakref.WeakSet[Any] = weakref.WeakSet()
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
         self.calls: dict[object, Any] = {}
         self.sequence_numbers: dict[int, int] = {}
@@ -231,6 +233,13 @@ def find_endpoint(handle: str) -> Endpoint | None:
 def _bind_while_compiling(handle: str) -> None:
     """Bind while Dynamo traces the caller, instead of tracing ``bind`` too."""
     _endpoints[handle].bind()
+
+
+@assume_constant_result
+def check_models_are_whole(handle: str, operation: str) -> None:
+    """Before an operation on one rank, raise if its caller is only a part of a model."""
+    for mark in _endpoints[handle].marks:
+        mark.check_is_whole(operation)
 
 
 def _report(communicator: Communicator, error: BaseException) -> None:

@@ -1,10 +1,13 @@
-"""Locates the line of user code that called the library."""
+"""Locates the user code that called the library."""
 
 from __future__ import annotations
 
 import sys
+import traceback
 from types import CodeType, FrameType
 from typing import NamedTuple
+
+from torch import nn
 
 
 class CallSite(NamedTuple):
@@ -53,3 +56,13 @@ def find_direct_caller(depth: int) -> CallSite | None:
     if module.startswith(_LIBRARY_PREFIXES):
         return None
     return CallSite(frame.f_code, frame.f_lasti)
+
+
+def find_running_modules() -> list[nn.Module]:
+    """Return the modules whose methods have led to the caller. This is too slow for every step."""
+    owners = []
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        # torch.export may trace its argument without calling it.
+        name = "mod" if frame.f_code.co_name == "export" else "self"
+        owners.append(frame.f_locals.get(name))
+    return [owner for owner in owners if isinstance(owner, nn.Module)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from dataclasses import replace
 from functools import partial
@@ -10,15 +11,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._utils.reporting import rank_error
+from ..._utils.call_site import find_running_modules
+from ..._utils.reporting import RankAndSize, rank_error
 from ..._utils.torch_internals import active_ddp, assume_constant_result
-from ...errors import ArgumentError, CheckpointError, ContextError
+from ...errors import ArgumentError, CheckpointError, CollectivesError, ContextError
 from ..agreement import companion, gather_integers, run_on_all_ranks
 from . import gradients
 from .ddp import check_same_tensors, shared_tensors
 from .entries import Catalog
 from .run import Run, start_replicas, warn_if_buffers_differ, warn_if_drifted
-from .weights import Weights
+from .weights import Weights, is_alone
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -83,6 +85,8 @@ class PartsState:
     def _register(self) -> None:
         self._key = str(id(self))  # Dynamo would make an integer symbolic.
         _instances[self._key] = self
+        if hasattr(self.exchange, "_endpoint"):  # In a cycle, pickle may restore that later.
+            self.exchange._endpoint.marks.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the run, because the copy of a parameter has no hooks."""
@@ -111,6 +115,7 @@ class PartsState:
         if earlier is None:
             # These hooks are plain functions, so that those of a copy find the copy's mark.
             module.register_forward_pre_hook(_before_forward, with_kwargs=True)
+            module.register_forward_hook(_after_forward)
             module.register_state_dict_post_hook(_after_state_dict)
             module.register_load_state_dict_pre_hook(_before_load_state_dict)
 
@@ -123,6 +128,7 @@ class PartsState:
                 f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
             )
         self.weights = replace(earlier.weights, exchange=self.companion, is_returning=False)
+        earlier.weights = self.weights  # Its Exchange may still ask it what the module holds.
         earlier.end_run()
 
     # ---- runs ------------------------------------------------------------------------------------
@@ -204,6 +210,21 @@ class PartsState:
         """Warn if the shared parameters differ between ranks. All ranks must call this."""
         warn_if_drifted(self.selection, self.companion)
 
+    def check_is_whole(self, operation: str) -> None:
+        """Raise if the module holds one part, and calls an operation of its Exchange on one rank.
+
+        The Exchange may also serve another model, such as the one that has loaded the checkpoint.
+        So only the modules that are running tell whose operation it is.
+        """
+        if not self.weights.is_part:
+            return
+        local = set(self.selection.tensors().values())
+        running = find_running_modules()
+        if any(x is self.module or not local.isdisjoint(x.parameters()) for x in running):
+            raise _part_is_alone(operation)
+        if not running:
+            warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
+
     def _check_forward(self) -> None:
         """Raise if the running forward pass would give the parts wrong gradients."""
         ddp = active_ddp()
@@ -220,6 +241,17 @@ class PartsState:
             tensors = self.selection.tensors().values()
             if any(x.requires_grad for x in tensors):
                 raise self._not_set_up()
+
+
+def _part_is_alone(operation: str) -> CollectivesError:
+    return rank_error(
+        RankAndSize(0, 1),
+        operation,
+        "the model holds only one rank's part of what rank_local has spread over several ranks,"
+        " but the others are gone",
+        "to compute with all parts, save a checkpoint on all ranks, and load it into a new model",
+        kind=ContextError,
+    )
 
 
 # ---- hooks ---------------------------------------------------------------------------------------
@@ -244,6 +276,17 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
 def _check_while_compiling(key: str) -> None:
     """Run the check at trace time instead of tracing it."""
     _instances[key]._check_forward()
+
+
+def _after_forward(module: nn.Module, *_: object) -> None:
+    _warn_if_part_is_alone(getattr(module, _ATTRIBUTE)._key)
+
+
+@assume_constant_result
+def _warn_if_part_is_alone(key: str) -> None:
+    """Only warn about a pass without operations, since it may have used only the shared layers."""
+    if _instances[key].weights.is_part and is_alone():
+        warnings.warn(str(_part_is_alone("forward")), stacklevel=1)
 
 
 def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:

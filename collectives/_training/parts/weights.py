@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 from torch import distributed as dist
 
+from ..._runtime.context import simulated_rank
 from ..._utils.reporting import rank_error
 from ...errors import CheckpointError
 from .checkpoint import gather_whole, select_own
@@ -57,6 +58,11 @@ class Weights:
     lineage: str = field(default_factory=lambda: uuid.uuid4().hex)
     carried: StateDict = field(default_factory=dict)
     is_returning: bool = False
+
+    @property
+    def is_part(self) -> bool:
+        """Whether the module lacks what other ranks hold. Any replica is a whole model."""
+        return bool(self.origin or self.carried) and not self.selection.independent
 
     def check_origin(self, origin: Origin | None, place: Place) -> None:
         """Raise if weights of this origin do not belong on this rank."""
@@ -122,9 +128,13 @@ class Weights:
         if note == self.lineage:
             self.origin = None
             return self._carry(state_dict, prefix)
-        if SLICES in metadata or any(map(is_by_part, state_dict.values())):
-            state_dict = self._divide(state_dict, prefix, metadata.get(SLICES, {}))
         origin = note if isinstance(note, tuple) else None
+        if SLICES in metadata or any(map(is_by_part, state_dict.values())):
+            state_dict, origin = self._divide(state_dict, prefix, metadata.get(SLICES, {}))
+            if origin == (0, 1):  # One process has no room for all of the file.
+                if self.is_part:
+                    return state_dict  # So the module remains the part that it is.
+                origin = None
         self._accept_origin(origin, state_dict, prefix, run)
         return state_dict
 
@@ -137,13 +147,15 @@ class Weights:
         if not any(is_loaded):
             return
         self.carried = {}
-        if run is not None:
+        if run is not None and not (self.origin and is_alone()):  # A plain loop ends no run.
             self.check_origin(origin, run.place)
         elif origin is not None or all(is_loaded):
             self.origin = origin
 
-    def _divide(self, whole: StateDict, prefix: str, slices: Mapping[str, list[int]]) -> StateDict:
-        """Return this rank's part of the whole model of a checkpoint, as it was saved.
+    def _divide(
+        self, whole: StateDict, prefix: str, slices: Mapping[str, list[int]]
+    ) -> tuple[StateDict, Origin | None]:
+        """Return this rank's part of the whole model of a checkpoint, and its origin.
 
         This is for ``load_from_checkpoint``. Any number of ranks may call that, so they cannot
         build a :class:`Catalog` together.
@@ -167,7 +179,10 @@ class Weights:
                 divided[key] = _select_slice(value, x, dims[id(x)], sizes, part)
             else:
                 divided[key] = value
-        return divided
+        local = [key for key in whole if selection.includes(key.removeprefix(prefix))]
+        if all(_fits(whole[key], own.get(key.removeprefix(prefix))) for key in local):
+            return divided, None
+        return divided, (part, parts)
 
     def _select_part(self, key: str, value: dict[str, Any], part: int, parts: int) -> Any:
         """Return one part's value of an entry that is stored by part."""
@@ -202,6 +217,18 @@ class Weights:
             else:
                 first[key] = value
         return first
+
+
+def is_alone() -> bool:
+    """Return whether this process has no other ranks. After the job, an adapter may raise."""
+    if dist.is_initialized():
+        return dist.get_world_size() == 1
+    return simulated_rank.adapter is None
+
+
+def _fits(value: object, own: object) -> bool:
+    """Return whether the module holds all of an entry of the file."""
+    return own is not None and getattr(value, "shape", None) == getattr(own, "shape", None)
 
 
 def _select_slice(value: Tensor, own: Any, dim: int, sizes: list[int], part: int) -> Any:
