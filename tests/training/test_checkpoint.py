@@ -543,6 +543,121 @@ def test_experts_that_take_turns_are_in_the_order_of_one_process(tmp_path: Path)
     assert_same(loaded.state_dict()["state"], expected.state_dict()["state"])
 
 
+def stepped_layers(layers: list[str], kept: list[str], *, has_groups: bool) -> tuple[Any, Any]:
+    """Return a model with the kept layers, and an optimizer whose state tells them apart."""
+    model = nn.ModuleDict({name: linear(layers.index(name)) for name in layers if name in kept})
+    groups: Any = model.parameters()
+    if has_groups:
+        groups = [
+            {"params": [getattr(x, key) for x in model.values()]} for key in ("weight", "bias")
+        ]
+    optimizer = adam(groups)
+    for x in model.parameters():
+        x.grad = x.detach().clone()
+    optimizer.step()
+    return model, optimizer
+
+
+@pytest.mark.parametrize("has_groups", [False, True])
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize(
+    "listed",
+    [
+        "expert_0 expert_1 expert_2 expert_3",
+        "trunk expert_1 expert_0 expert_3 expert_2 head",
+        "expert_0 expert_1 expert_2 trunk expert_8 expert_9 expert_10",
+        "expert_en expert_fr expert_de",
+        "5 4 3 2 1 0",
+    ],
+)
+def test_optimizer_never_guesses_the_order_of_the_experts(
+    listed: str, size: int, has_groups: bool, tmp_path: Path
+) -> None:
+    path = tmp_path / "last.ckpt"
+    layers = listed.split()
+    experts = [name for name in layers if name not in ("trunk", "head")]
+    build = partial(stepped_layers, layers, has_groups=has_groups)
+
+    def program(adapter: Any, *, saves: bool) -> None:
+        others = set(experts) - set(experts[adapter.rank :: adapter.size])
+        model, optimizer = build([name for name in layers if name not in others])
+        parts = rank_local(model, Exchange(Ring, adapter), *experts, samples="own")
+        expected = copy.deepcopy(optimizer.state_dict()["state"])
+        if saves:
+            parts.save(path, {"optimizer": optimizer})
+            optimizer.load_state_dict(parts.load(path, {})["optimizer"])
+        else:
+            optimizer.state.clear()
+            parts.load(path, {"optimizer": optimizer})
+        assert_same(optimizer.state_dict()["state"], expected)
+
+    simulate(size, partial(program, saves=True))
+    for other_size in (1, 2, 3):
+        simulate(other_size, partial(program, saves=False))
+
+    model, optimizer = build(layers)
+    expected = copy.deepcopy(optimizer.state_dict()["state"])
+    saved = torch.load(path, weights_only=True)["optimizer"]
+    with pytest.raises(ValueError, match="doesn't match the size of optimizer's group"):
+        optimizer.load_state_dict(saved)
+    # This is the remedy of the guide.
+    name_of = {x: name for name, x in model.named_parameters()}
+    for group, own in zip(saved["param_groups"], optimizer.param_groups, strict=True):
+        group["params"] = [name_of[x] for x in own["params"]]
+    optimizer.state.clear()
+    optimizer.load_state_dict(saved)
+    assert_same(optimizer.state_dict()["state"], expected)
+
+
+def test_plain_optimizer_loads_named_parts_whose_order_is_known(tmp_path: Path) -> None:
+    layers = ["embedding", "trunk", "head"]
+
+    def program(adapter: Any) -> None:
+        model, optimizer = stepped_layers(layers, layers[adapter.rank :][:2], has_groups=False)
+        parts = rank_local(model, Exchange(Ring, adapter), "embedding", "head", samples="own")
+        parts.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
+
+    simulate(2, program)
+    model, expected = stepped_layers(layers, layers, has_groups=False)
+    loaded = adam(model.parameters())
+    loaded.load_state_dict(torch.load(tmp_path / "last.ckpt")["optimizer"])
+    assert_same(loaded.state_dict()["state"], expected.state_dict()["state"])
+
+
+class NamedExperts(pl.LightningModule):
+    def __init__(self, indices: range, *, is_marked: bool = True) -> None:
+        super().__init__()
+        for index in indices:
+            self.add_module(f"expert_{index}", linear(index))
+        if is_marked:
+            rank_local(self, Exchange(Ring, LightningAdapter(self)), "expert_*", samples="own")
+
+    def training_step(self, x: Tensor) -> Any:
+        return sum(expert(x).square().mean() for expert in self.children())
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return adam(self.parameters())
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_trainer_resumes_named_experts_in_one_process(rank: int, tmp_path: Path) -> None:
+    path = tmp_path / "last.ckpt"
+    trainer = make_trainer()
+    trainer.fit(NamedExperts(range(rank, 4, 2)), loader(rank))
+    trainer.save_checkpoint(path)
+    dist.barrier()
+    dist.destroy_process_group()
+
+    def resume(module: NamedExperts) -> dict[str, Any]:
+        alone = pl.Trainer(accelerator="cpu", devices=1, barebones=True, max_epochs=1)
+        alone.fit(module, loader(0), ckpt_path=path)
+        return {name: alone.optimizers[0].state[x] for name, x in module.named_parameters()}
+
+    assert_same(resume(NamedExperts(range(4))), torch.load(path)["optimizer_states"][0]["state"])
+    with pytest.raises(ValueError, match="doesn't match the size of optimizer's group"):
+        resume(NamedExperts(range(4), is_marked=False))
+
+
 @pytest.mark.parametrize("is_wrapped_at_first", [False, True])
 def test_wrappers_that_hide_from_the_state_dict(is_wrapped_at_first: bool, tmp_path: Path) -> None:
     def program(adapter: Any, is_wrapped: bool) -> Any:

@@ -13,7 +13,9 @@ The first three can be divided among any number of ranks. The last is the kind o
 have equal names and no ``dims``, and of independent replicas.
 
 An optimizer numbers its parameters, and the numbers differ between ranks. Its state is therefore
-saved under their names, as ``torch.distributed.checkpoint`` does.
+saved under their names, as ``torch.distributed.checkpoint`` does. A plain optimizer ignores the
+names and assigns the state by position, so the file lists them in the order of one process. If no
+rank knows that order, the list gets one more item, for which a plain optimizer refuses it.
 """
 
 from __future__ import annotations
@@ -50,6 +52,9 @@ ABSENT: Any = object()
 PARAMS = (
     ""  # This stands for a name in the entry that lists the parameters of an optimizer's group.
 )
+
+# Like the name of any parameter outside of the model, this starts with "#".
+_UNORDERED = "# The order of these parameters in one process is unknown; match them by name."
 
 _WRAPPERS = re.compile(
     r"^((module|_orig_mod)\.)+"
@@ -181,7 +186,7 @@ class Catalog:
             keys = dict.fromkeys(saved_group["params"])
             unknown = [key for key in keys if key not in known and not str(key).startswith("#")]
             missing = [name for name in own if name not in keys]
-            if unknown and len(unknown) != len(missing):
+            if unknown and (len(unknown) != len(missing) or _UNORDERED in keys):
                 return saved
             for key, name in zip(unknown, missing, strict=False):
                 if key in state:
@@ -251,7 +256,9 @@ class Catalog:
             CheckpointError: The entry cannot be divided among the parts.
         """
         if name == PARAMS:
-            return [key for key in value if key in self._own or key not in self.holders]
+            names = [key for key in value if key in self._own or key not in self.holders]
+            as_in_model = [key for key in self._own if key in names]
+            return as_in_model if names == [*as_in_model, _UNORDERED] else names
         if is_by_part(value):
             return self._take_part(name, value)
         if name not in self._own:
@@ -342,7 +349,7 @@ def _has_rows(x: object, dim: int, size: int) -> bool:
 def _merge_orders(orders: list[list[str]]) -> list[str]:
     """Merge lists of names, so that ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
 
-    That is the order of one process, in which a plain optimizer assigns its state.
+    That is the order of one process. If the lists do not determine it, ``_UNORDERED`` is appended.
     """
     common = set(orders[0]).intersection(*orders)
     runs: dict[str | None, list[str]] = {None: []}  # Each common name, and the others after it.
@@ -357,10 +364,24 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     seen: dict[str, int] = {}
 
     def place_in_tree(name: str) -> list[int]:
-        words = name.split(".")
-        pairs = zip(words, itertools.accumulate(words, "{}.{}".format), strict=True)
+        pairs = zip(name.split("."), _paths(name), strict=True)
         return [int(word) if word.isdigit() else seen.setdefault(x, len(seen)) for word, x in pairs]
 
-    by_module = sorted(merged, key=place_in_tree)
     follows_modules = all(names == sorted(names, key=place_in_tree) for names in orders)
-    return by_module if follows_modules else merged
+    if follows_modules:
+        merged.sort(key=place_in_tree)
+    # The order of two names is known if one rank has both, or the modules in which they differ.
+    by_rank = [{path for name in names for path in _paths(name)} for names in orders]
+    for pair in itertools.pairwise(merged):
+        siblings = pair
+        if follows_modules:
+            siblings = next((a, b) for a, b in zip(*map(_paths, pair), strict=False) if a != b)
+        are_indices = follows_modules and all(x.split(".")[-1].isdigit() for x in siblings)
+        if not are_indices and not any(paths.issuperset(siblings) for paths in by_rank):
+            return [*merged, _UNORDERED]
+    return merged
+
+
+def _paths(name: str) -> list[str]:
+    """Return ``a``, ``a.0`` and ``a.0.bias`` for the last of these."""
+    return list(itertools.accumulate(name.split("."), "{}.{}".format))
