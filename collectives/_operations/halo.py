@@ -9,7 +9,8 @@ With the width ``(before, after) = (1, 2)``, the middle one of three shards is p
     padded           3   4 5 6 7   8 9
 
 It sends its first ``after`` rows, 4 and 5, to the left, and its last ``before`` rows, here only 7,
-to the right. At the end of a non-periodic axis, a halo arrives as zeros.
+to the right. At the end of a non-periodic axis, a halo arrives as zeros. Nothing is sent in that
+direction, so the shard need not have those rows.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def halo_exchange(
     pass is equivalent to :func:`halo_reduce`. In grad mode, the result always requires grad.
 
     Args:
-        x: This rank's shard. Shards may differ in size, but none may be narrower than the halo,
+        x: This rank's shard. Shards may differ in size, but each must have the rows that it sends,
             because a halo comes only from the adjacent shard.
         dims: Maps each sharded dimension of ``x`` to a mesh axis, for example ``{2: "y", 3: "x"}``.
         width: The halo width in rows: an int, a ``(before, after)`` pair, or a mapping from each
@@ -109,7 +110,7 @@ def halo_exchange(
         A new tensor of the padded shape, or ``out``.
 
     Raises:
-        ArgumentError: An argument is invalid, or the shard is narrower than the halo.
+        ArgumentError: An argument is invalid, or the shard lacks rows that a halo copies.
         ExchangeMismatch: The ranks passed different arguments.
 
     Example:
@@ -168,7 +169,7 @@ def halo_reduce(
         mode: The padding at the ends of a non-periodic axis. ``"zeros"`` discards those halos.
 
     Raises:
-        ArgumentError: An argument is invalid, or the unpadded shard is narrower than the halo.
+        ArgumentError: An argument is invalid, or the unpadded shard lacks rows that a halo copies.
         ExchangeMismatch: The ranks passed different arguments.
 
     Example:
@@ -205,8 +206,11 @@ def _reduce_edges(
     if before or after:
         plan = halo.plan.reverse()
         from_left, from_right = communicate(exchange._endpoint, plan, [back, front])
-        total = _add_to_rows(total, from_left, dim, start=0)
-        total = _add_to_rows(total, from_right, dim, start=size - before)
+        # More rows than the shard has can only be the zeros from a missing neighbor.
+        if after <= size:
+            total = _add_to_rows(total, from_left, dim, start=0)
+        if before <= size:
+            total = _add_to_rows(total, from_right, dim, start=size - before)
 
     for mirror in halo.mirrors:
         edge = front if mirror.side == _BEFORE else back
@@ -269,8 +273,9 @@ def _exchange_edges(
         first_rows, middle, last_rows = x.split([after, unsent_rows, before], dim)
         pieces = [first_rows, middle, last_rows]
     else:  # Some rows may go to both neighbors.
-        first_rows = x.narrow(dim, 0, after)
-        last_rows = x.narrow(dim, size - before, before)
+        to_left, to_right = halo.plan.sends
+        first_rows = _edge(x, dim, 0, after, to_left)
+        last_rows = _edge(x, dim, size - before, before, to_right)
         pieces = [x]
 
     # The exchange replaces the edges that are sent by the halos that are received.
@@ -284,6 +289,13 @@ def _exchange_edges(
         # Adding to the received zeros, instead of replacing them, keeps the exchange in the graph.
         edges[side] = edges[side] + copied_rows.flip(dim)
     return [edges[_BEFORE], *pieces, edges[_AFTER]]
+
+
+def _edge(x: Tensor, dim: int, start: int, rows: int, send: Transfer) -> Tensor:
+    """Return the rows to send. Without a neighbor, only their shape matters, so x may lack them."""
+    if send.peer is None:
+        return x.new_zeros(*x.shape[:dim], rows, *x.shape[dim + 1 :])
+    return x.narrow(dim, start, rows)
 
 
 # ---- planning and arguments ----------------------------------------------------------------------
@@ -310,7 +322,7 @@ def _plan_halo(
     )
 
     mirrors = []
-    min_size = max(width)
+    min_size = max(0 if left is None else after, 0 if right is None else before)
     for side, halo_rows in ((_AFTER, after), (_BEFORE, before)):
         has_neighbor = plan.receives[side].peer is not None
         if has_neighbor or mode == "zeros" or not halo_rows:
@@ -332,7 +344,7 @@ def _plan_halo(
             exchange,
             plan.operation,
             f"expected shards of at least {min_size} rows, got {size}",
-            "use a narrower halo or fewer ranks along this axis",
+            "use a narrower halo, or give this rank more rows",
         )
     return _Halo(dim, before, after, plan, mirrors)
 

@@ -19,7 +19,7 @@ from torch.utils.checkpoint import (
 )
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring
+from collectives import Adapter, Exchange, Mesh, Ring, functional
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch, TopologyError
 from collectives.testing import Simulation, check_adjoint, simulate
 
@@ -261,6 +261,63 @@ def test_message_and_byte_counts() -> None:
     simulate(9, program)
 
 
+def test_one_frame_is_padded_in_one_process() -> None:
+    """CogVideo#609. Nothing is sent, so the shard may be narrower than the halo."""
+    x = torch.ones(1, requires_grad=True)
+    pad = partial(functional.halo_exchange, dim=0, width=(2, 0))
+    for function in (pad, torch.compile(pad, backend="aot_eager", fullgraph=True)):
+        assert function(x).tolist() == [0, 0, 1]
+        assert torch.autograd.grad(function(x), x, torch.arange(3.0))[0].tolist() == [2]
+    assert torch.vmap(pad)(torch.ones(2, 1)).tolist() == [[0, 0, 1]] * 2
+    assert pad(x, mode="replicate").tolist() == [1, 1, 1]
+    for mode, rows in (("circular", 2), ("reflect", 3)):
+        with pytest.raises(ArgumentError, match=f"at least {rows} rows, got 1 .* this rank more"):
+            pad(x, mode=mode)
+        pad(torch.ones(rows), mode=mode)
+
+
+@pytest.mark.parametrize("mode", ["zeros", "replicate"])
+@pytest.mark.parametrize(
+    ("field", "width"),
+    [
+        (Field(Mesh((1,)), ((1,),)), (2, 3)),
+        (Field(Mesh((2,)), ((3, 1),)), (3, 1)),
+        (Field(Mesh((3,)), ((1, 2, 3),)), (0, 2)),
+        (Field(Mesh((5,)), ((2, 2, 3, 2, 1),)), (2, 0)),
+        (Field(Mesh((2, 1), axes=("y", "x")), ((2, 1), (1,))), (2, 1)),
+    ],
+    ids=str,
+)
+def test_only_what_is_sent_needs_a_width(field: Field, width: tuple[int, int], mode: Any) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(field.mesh, adapter)
+        x = field.shard(field.whole(), exchange.rank)
+        expected = field.shard(field.padded(width, mode), exchange.rank, width)
+        extend = partial(exchange.halo_exchange, dims=field.dims, width=width, mode=mode)
+        reduce = partial(exchange.halo_reduce, dims=field.dims, width=width, mode=mode)
+        with torch.no_grad():
+            assert torch.equal(extend(x), expected)
+        leaf = x.clone().requires_grad_()
+        padded = extend(leaf)
+        assert torch.equal(padded, expected)
+        exchange.join((padded * expected).sum()).backward()
+        torch.testing.assert_close(reduce(expected), leaf.grad, rtol=0, atol=1e-12)
+        check_adjoint(exchange, extend, x)
+        check_adjoint(exchange, reduce, expected)
+
+    simulate(field.mesh.size, program)
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_last_shard_of_a_causal_model_may_be_narrow(rank: int) -> None:
+    x = torch.tensor([[1.0, 2.0], [3.0]][rank], requires_grad=True)
+    pad = partial(functional.halo_exchange, dim=0, width=(2, 0))
+    for function in (pad, torch.compile(pad, backend="aot_eager", fullgraph=True)):
+        padded = function(x)
+        assert padded.tolist() == [[0, 0, 1, 2], [1, 2, 3]][rank]
+        assert torch.autograd.grad(padded.sum(), x)[0].tolist() == [[2, 2], [1]][rank]
+
+
 def test_narrow_shard_is_rejected_before_anything_is_sent() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
@@ -323,7 +380,7 @@ INVALID_CALLS: list[tuple[str, Halo]] = [
     ("use a periodic axis", lambda e, x: e.halo_exchange(x, {0: "x"}, 1, "circular")),  # type: ignore[arg-type]
     ("a dense tensor", lambda e, x: e.halo_exchange([x], {0: "x"})),  # type: ignore[arg-type]
     ("a dense tensor", lambda e, x: e.halo_exchange(x.to_sparse(), {0: "x"})),
-    ("at least 3 rows", lambda e, x: e.halo_reduce(x, {0: "x"}, 3)),
+    ("rows, got -2", lambda e, x: e.halo_reduce(x, {0: "x"}, 3)),
     ("at least 5 rows", lambda e, x: e.halo_exchange(x, {0: "x"}, 4, "reflect")),
     ("axis must be one of", lambda e, x: e.halo_exchange(x, {0: "z"})),
 ]
