@@ -27,7 +27,7 @@ from .._engine.endpoint import Endpoint, find_endpoint
 from .._protocol.messages import differentiable
 from .._protocol.plan import Plan, Transfer, plan_edges
 from .._utils.compiler import disable_compile, specialize
-from .._utils.precision import cat, fan_out, upcast, with_dtypes
+from .._utils.precision import cat, fan_out, upcast, with_dtypes, widest_float
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import assume_constant_result
 from .._utils.values import Arguments, format_arguments
@@ -329,8 +329,8 @@ def consensus_distance(self: ExchangeBase, params: Module | Iterable[Tensor]) ->
     """Return the root mean square distance of the ranks' parameters from their mean.
 
     This is ``sqrt(mean_i(|x_i - mean_j(x_j)|**2))``, where ``x_i`` is the flattened parameter
-    vector of rank ``i``. It is computed in float64, is identical on all ranks, and is exactly zero
-    if all ranks hold the same parameters.
+    vector of rank ``i``. It is computed in float64, or on MPS in float32. It is identical on all
+    ranks, and is exactly zero if all ranks hold the same parameters.
 
     Every rank must call this with the same shapes in the same order. It sends about one copy of the
     parameters, so use it for occasional logging. The result is a scalar tensor without a gradient.
@@ -359,9 +359,9 @@ def consensus_distance(self: ExchangeBase, params: Module | Iterable[Tensor]) ->
         gather_sizes(self, all_ranks, subject)
 
         # Each rank receives one slice of every rank's bucket, and sums the squares of that slice.
-        squares = buckets[0].new_zeros(1, dtype=torch.float64)
+        squares = buckets[0].new_zeros(1, dtype=widest_float(buckets[0].device))
         for slices in all_to_all(self, buckets, shapes="same"):
-            precise_dtype = torch.promote_types(slices.dtype, torch.float64)
+            precise_dtype = torch.promote_types(slices.dtype, squares.dtype)
             values = slices.to(precise_dtype).view(self.size, -1)
             offsets = values - values[0]  # Exactly zero if the ranks agree, unlike values - mean.
             squares += (offsets - offsets.mean(0)).abs().square().sum()

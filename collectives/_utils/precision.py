@@ -42,3 +42,11 @@ def fan_out(x: Tensor, count: int) -> tuple[Tensor, ...]:
     if count > 2 and x.requires_grad and x.dtype in HALF_DTYPES and x.layout == torch.strided:
         return x.expand(count, *x.shape).unbind()
     return (x,) * count
+
+
+def widest_float(device: torch.device) -> torch.dtype:
+    """Return float64, or float32 on a device that has none, such as MPS."""
+    try:
+        return torch.empty(0, dtype=torch.float64, device=device).dtype
+    except TypeError:
+        return torch.float32

@@ -15,6 +15,7 @@ from torch.utils.hooks import unserializable_hook
 
 from ..._operations.pytrees.metadata import Subject, all_reduce_max
 from ..._protocol.messages import differentiable
+from ..._utils.precision import widest_float
 from ..._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
 from ..._utils.values import format_arguments
 from ..overrides import override, restore
@@ -160,11 +161,12 @@ def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
 
 
 def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.device) -> Tensor:
-    """Return the norm of this rank's gradients as a ``float64[1]``, even if it has none."""
+    """Return the norm of this rank's gradients with the shape ``(1,)``, even if it has none."""
+    dtype = widest_float(device)
     gradients = [x.grad for x in parameters if x.grad is not None]
     if not gradients:
-        return torch.zeros(1, dtype=torch.float64, device=device)
-    return nn.utils.get_total_norm(gradients, norm_type).to(device, torch.float64).reshape(1)
+        return torch.zeros(1, dtype=dtype, device=device)
+    return nn.utils.get_total_norm(gradients, norm_type).to(device, dtype).reshape(1)
 
 
 def share_overflows(scaler: object, exchange: Exchange | None) -> None:
