@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import resource
+import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -822,6 +823,47 @@ def test_a_kill_in_the_middle_of_a_save_leaves_the_previous_file(
     monkeypatch.undo()
     simulate(2, save_layer, path)
     assert names(tmp_path) == ["last.ckpt"]
+
+
+@pytest.mark.parametrize("form", [Path, str, Path.as_uri])
+def test_an_interrupted_save_leaves_the_previous_file_on_windows(
+    form: Callable[[Path], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stand-in has only the rename of Windows, after whose refusal ``shutil.move`` copies."""
+
+    def rename(source: str, target: str) -> None:
+        if Path(target).exists():
+            raise FileExistsError(target)
+        real_rename(source, target)
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    def copy_half(_source: str, target: str, **_: object) -> None:
+        Path(target).write_bytes(b"half of a checkpoint")
+        interrupt()
+
+    real_rename = os.rename
+    monkeypatch.setattr(os, "rename", rename)
+    monkeypatch.setattr(shutil, "copyfile", copy_half)
+    path = tmp_path / "last.ckpt"
+    checkpoints.write_file({"step": 1}, form(path))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            checkpoints.write_file({"step": 2}, form(path))
+    assert torch.load(path) == {"step": 1}
+    checkpoints.write_file({"step": 3}, form(path))
+    assert torch.load(path) == {"step": 3}
+    assert names(tmp_path) == ["last.ckpt"]
+
+
+def test_saving_replaces_a_link_and_not_the_checkpoint_behind_it(tmp_path: Path) -> None:
+    """``ModelCheckpoint(save_last="link")`` leaves such a link."""
+    checkpoints.write_file({"step": 1}, tmp_path / "best.ckpt")
+    (tmp_path / "last.ckpt").symlink_to("best.ckpt")
+    checkpoints.write_file({"step": 2}, tmp_path / "last.ckpt")
+    assert [torch.load(tmp_path / name)["step"] for name in names(tmp_path)] == [1, 2]
 
 
 @pytest.mark.parametrize("victim", [0, 1])
