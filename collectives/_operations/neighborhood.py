@@ -27,7 +27,7 @@ from .._engine.endpoint import Endpoint, find_endpoint
 from .._protocol.messages import differentiable
 from .._protocol.plan import Plan, Transfer, plan_edges
 from .._utils.compiler import disable_compile, specialize
-from .._utils.precision import cat, fan_out, upcast, with_dtypes, widest_float
+from .._utils.precision import cat, fan_out, upcast, widest_float, with_dtypes
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import assume_constant_result
 from .._utils.values import Arguments, format_arguments

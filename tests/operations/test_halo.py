@@ -264,7 +264,7 @@ def test_message_and_byte_counts() -> None:
 def test_one_frame_is_padded_in_one_process() -> None:
     """CogVideo#609. Nothing is sent, so the shard may be narrower than the halo."""
     x = torch.ones(1, requires_grad=True)
-    pad = partial(functional.halo_exchange, dim=0, width=(2, 0))
+    pad: Any = partial(functional.halo_exchange, dim=0, width=(2, 0))
     for function in (pad, torch.compile(pad, backend="aot_eager", fullgraph=True)):
         assert function(x).tolist() == [0, 0, 1]
         assert torch.autograd.grad(function(x), x, torch.arange(3.0))[0].tolist() == [2]

@@ -93,8 +93,8 @@ def ways_to_run(model: Mixture) -> list[Callable[[Tensor], Any]]:
         model.forward,
         model.mixture,
         model.embed,
-        lambda x: copy.deepcopy(model).eval()(x),
-        lambda x: pickle.loads(pickle.dumps(model))(x),
+        copy.deepcopy(model).eval(),
+        pickle.loads(pickle.dumps(model)),
         lambda x: torch.export.export(model, (x,), strict=False).module()(x),
     ]
 
@@ -115,9 +115,10 @@ def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: 
     for run in [*ways_to_run(model), loaded_in_job]:
         with is_refused():
             run(X)
-    for run in (compiled, lambda x: torch.export.export(model, (x,), strict=True)):
-        with pytest.raises(Exception, match=MESSAGE):  # Dynamo may wrap the error.
-            run(X)
+    with pytest.raises(Exception, match=MESSAGE):  # Dynamo may wrap the error.
+        compiled(X)
+    with pytest.raises(Exception, match=MESSAGE):
+        torch.export.export(model, (X,), strict=True)
     with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
     model.trunk(X)
