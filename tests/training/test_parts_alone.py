@@ -112,7 +112,7 @@ def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: 
     assert_same(compiled(X), expected)
     end_job(trainer)
 
-    for run in [*ways_to_run(model), loaded_in_job]:
+    for run in ways_to_run(model) + ways_to_run(loaded_in_job):
         with is_refused():
             run(X)
     with pytest.raises(Exception, match=MESSAGE):  # Dynamo may wrap the error.
