@@ -80,9 +80,9 @@ class LoopbackBackend:
         self._wake_writer.settimeout(0)
         self._thread = start_daemon(self._serve, "collectives-loopback")
 
-    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _Work:
+    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
         """Post a send. Like gloo, hand a small message to the kernel at once, if none is ahead."""
-        work = _Work(tensors[0], on_timeout=self._close)
+        work = _LoopbackWork(tensors[0], on_timeout=self._close)
         pair = self._pairs[peer]
         is_first = not pair.has_output
         pair.post_send(tag, work)
@@ -91,9 +91,9 @@ class LoopbackBackend:
             work.join(_HANDOVER_TIMEOUT)
         return work
 
-    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> _Work:
+    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
         """Post a receive."""
-        work = _Work(tensors[0], on_timeout=self._close)
+        work = _LoopbackWork(tensors[0], on_timeout=self._close)
         self._pairs[peer].post_receive(tag, work)
         return work
 
@@ -142,7 +142,7 @@ class LoopbackBackend:
                     pair.close()
 
 
-class _Work:
+class _LoopbackWork:
     """One send or receive."""
 
     def __init__(self, tensor: Tensor, on_timeout: Callable[[], None]) -> None:
@@ -185,8 +185,8 @@ class _Pair:
         self._lock = lock
         self._is_closed = False
         # What remains to be written, each with the send that it completes. A header completes none.
-        self._output: deque[tuple[memoryview, _Work | None]] = deque()
-        self._receives: dict[int, deque[_Work]] = defaultdict(deque)  # By tag.
+        self._output: deque[tuple[memoryview, _LoopbackWork | None]] = deque()
+        self._receives: dict[int, deque[_LoopbackWork]] = defaultdict(deque)  # By tag.
         self._early: dict[int, deque[bytearray]] = defaultdict(deque)  # These await a receive.
         self._buffers = self._buffers_to_fill()
         self._unfilled = next(self._buffers)
@@ -195,14 +195,14 @@ class _Pair:
     def has_output(self) -> bool:
         return bool(self._output)
 
-    def post_send(self, tag: int, work: _Work) -> None:
+    def post_send(self, tag: int, work: _LoopbackWork) -> None:
         header = memoryview(_HEADER.pack(tag, len(work.memory)))
         with self._lock:
             if self._is_closed:
                 raise RuntimeError(_CLOSED)
             self._output.extend([(header, None), (work.memory, work)])
 
-    def post_receive(self, tag: int, work: _Work) -> None:
+    def post_receive(self, tag: int, work: _LoopbackWork) -> None:
         with self._lock:
             # A peer may have sent its last message and exited before this rank asks for it.
             if self._is_closed and not self._early[tag]:
@@ -296,7 +296,7 @@ class _Pair:
 # ---- connection setup ----------------------------------------------------------------------------
 
 
-class _Endpoint(NamedTuple):
+class _PortAndToken(NamedTuple):
     """The port on which a rank listens, and what a peer must say to be let in."""
 
     port: int
@@ -311,13 +311,13 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     with ExitStack() as on_failure:
         with socket.create_server((address, 0), family=family_of(address)) as listener:
             _, port, *_ = listener.getsockname()
-            write_record(store, str(rank), _Endpoint(port, token))
+            write_record(store, str(rank), _PortAndToken(port, token))
             for peer, sock in _accept(listener, token, set(range(rank + 1, size)), deadline):
                 sockets[peer] = on_failure.enter_context(sock)
                 sock.sendall(_WELCOME)
         for peer in range(rank):
             store.wait([str(peer)], timedelta(seconds=_remaining(deadline, [peer])))
-            endpoint = parse(_Endpoint, store.get(str(peer)), f"the port of rank {peer}")
+            endpoint = parse(_PortAndToken, store.get(str(peer)), f"the port of rank {peer}")
             greeting = _GREETING.pack(rank, endpoint.token.encode())
             while peer not in sockets:  # A listener drops its oldest connections if it has many.
                 timeout = _remaining(deadline, [peer])

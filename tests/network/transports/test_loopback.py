@@ -196,9 +196,9 @@ def test_rank_may_vanish_right_after_its_last_exchange(
 # ---- other processes on the host -----------------------------------------------------------------
 
 
-def endpoint_of(store: Store, rank: int) -> loopback._Endpoint:
+def endpoint_of(store: Store, rank: int) -> loopback._PortAndToken:
     store.wait([str(rank)], TIMEOUT)
-    return parse(loopback._Endpoint, store.get(str(rank)), "the endpoint")
+    return parse(loopback._PortAndToken, store.get(str(rank)), "the endpoint")
 
 
 def is_rejected(stranger: socket.socket) -> bool:
