@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import math
 import mmap
 import os
@@ -82,10 +83,18 @@ def total_memory(device: torch.device) -> float:
     """Return the size of a device's memory in bytes, or infinity if the platform does not tell."""
     try:
         if device.type == "cpu":
-            return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+            return _host_memory()
         return float(torch.get_device_module(device).get_device_properties(device).total_memory)
     except (AttributeError, ValueError):
         return math.inf
+
+
+def _host_memory() -> float:
+    if sys.platform == "win32":
+        # This is a MEMORYSTATUSEX, which begins with its own size. Its second word is the total.
+        status = (ctypes.c_uint64 * 8)(64)
+        return status[1] if ctypes.windll.kernel32.GlobalMemoryStatusEx(status) else math.inf
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def _find_block(nbytes: int) -> mmap.mmap:
