@@ -37,6 +37,8 @@ settings.load_profile("deterministic")
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 # Ranks are forked from pytest, so asking whether there is a GPU must not initialize CUDA.
 os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+# On macOS and Windows, matplotlib would otherwise create windows.
+os.environ["MPLBACKEND"] = "agg"
 
 
 def pytest_collectstart() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import doctest
 import importlib
+import inspect
 import pkgutil
 import re
 import subprocess
@@ -21,6 +22,7 @@ from collectives import Adapter, Exchange, Ring, testing
 from collectives._operations import p2p
 from tests.support import operations
 from tests.support.docs import ROOT, blocks
+from tests.support.systems import IS_WINDOWS
 
 MODULES = [
     importlib.import_module(info.name)
@@ -52,6 +54,8 @@ def test_contributing_recipe_adds_an_operation(size: int, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
 def test_docstring_examples(module: ModuleType) -> None:
+    if IS_WINDOWS and "NamedTemporaryFile" in inspect.getsource(module):
+        pytest.skip("The example saves over an open file, which Windows refuses.")
     names = {**vars(collectives), **vars(testing), "torch": torch, "nn": torch.nn}
     assert doctest.testmod(module, extraglobs=names).failed == 0
 
@@ -147,7 +151,8 @@ def test_boundary_lint_reports_each_violation(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / ".ci/check_boundaries.py")]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 1
-    assert {line.split(":")[0] for line in result.stderr.splitlines()} == set(forbidden)
+    reported = {Path(line.split(":")[0]) for line in result.stderr.splitlines()}
+    assert reported == set(map(Path, forbidden))
 
 
 def test_the_reading_path_names_existing_code() -> None:

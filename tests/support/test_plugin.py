@@ -131,7 +131,12 @@ def test_failure_report_starts_with_the_root_cause(pytester: pytest.Pytester) ->
         ("ranks()", "", "*ranks() takes one or more world sizes, got ()"),
         ("ranks(0)", "", "*ranks() takes one or more world sizes, got (0,)"),
         ("ranks(2, size=3)", "", "*ranks(): *unexpected keyword argument 'size'"),
-        ("ranks(1)", "capsys", "ranks: expected a picklable fixture value*'capsys'*"),
+        pytest.param(
+            "ranks(1)",
+            "capsys",
+            "ranks: expected a picklable fixture value*'capsys'*",
+            marks=needs_fork,
+        ),
         ("filterwarnings('error')", "rank", "*fixture 'world_size' not found"),
     ],
 )
