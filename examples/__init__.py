@@ -1,1 +1,1 @@
-"""Runnable examples. See `make demo` and `make examples`."""
+"""Runnable examples. See `make demo` (or `python -m examples.demo`) and `make examples`."""

@@ -7,11 +7,8 @@ from collections.abc import Callable
 import lightning
 import pytest
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
-from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
@@ -21,10 +18,15 @@ from tests.support import accelerator
 pytestmark = [pytest.mark.filterwarnings("ignore:::lightning"), accelerator.lightning_ddp]
 
 STEPS = 6
-Result = tuple[nn.Module, list[Tensor]]  # The trained model and this rank's loss at each step.
 
 
-def fit(module: demo.Module, world_size: int) -> Result:
+def shorten_demo(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demo, "STEPS", STEPS)
+    monkeypatch.setattr(demo, "RECORD_EVERY", 1)
+    monkeypatch.setattr(demo, "BATCH_SIZE", 12)  # Two and three ranks get equal shards.
+
+
+def fit(module: demo.Module, world_size: int) -> demo.TwoTowers:
     lightning.Trainer(
         accelerator="gpu",
         devices=world_size,
@@ -33,43 +35,35 @@ def fit(module: demo.Module, world_size: int) -> Result:
         use_distributed_sampler=False,
         barebones=True,
     ).fit(module)
-    return module.model, module.losses
+    return module.model
 
 
-def train_lightning(world_size: int) -> Result:
+def train_lightning(world_size: int) -> demo.TwoTowers:
     return fit(demo.Module(), world_size)
 
 
-def train_fabric(world_size: int) -> Result:
+def train_fabric(world_size: int) -> demo.TwoTowers:
     fabric = lightning.Fabric(accelerator="gpu", devices=world_size, strategy="ddp")
-    fabric.launch()
-    exchange = Exchange(Ring, FabricAdapter(fabric))
-    model, optimizer = demo.new_model()
-    ddp, optimizer = fabric.setup(model, optimizer)
-    return model, demo.train_loop(exchange, ddp, optimizer, fabric.backward)
+    return demo.train_fabric(fabric)
 
 
-def train_torchrun(_: int) -> Result:
-    with RawDDPAdapter() as adapter:
-        exchange = Exchange(Ring, adapter)
-        model, optimizer = demo.new_model()
-        ddp = DistributedDataParallel(model.to(exchange.device), device_ids=[exchange.device])
-        return model, demo.train_loop(exchange, ddp, optimizer, Tensor.backward)
+def train_torchrun(_: int) -> demo.TwoTowers:
+    return demo.train_plain(RawDDPAdapter())
 
 
-def check(result: Result) -> None:
-    model, losses = result
-    assert [loss.device for loss in losses] == [accelerator.device()] * STEPS
-    expected, _ = demo.train_single_process()
+def check(model: demo.TwoTowers) -> None:
+    _, *trained = model.history  # The first record precedes the move to the device.
+    assert [weights.device for weights in trained] == [accelerator.device()] * STEPS
+    expected = demo.train_single_process()
     assert_close(model.cpu().state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
 
 
 @pytest.mark.parametrize("train", [train_lightning, train_fabric, train_torchrun])
 @accelerator.ranks(2, 3, group=False)
 def test_demo_matches_single_process(
-    world_size: int, train: Callable[[int], Result], monkeypatch: pytest.MonkeyPatch
+    world_size: int, train: Callable[[int], demo.TwoTowers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(demo, "STEPS", STEPS)
+    shorten_demo(monkeypatch)
     check(train(world_size))
 
 
@@ -87,5 +81,5 @@ class ModuleWithOwnGroup(demo.Module):
 
 @accelerator.ranks(4, group=False)
 def test_group_created_in_setup(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo, "STEPS", STEPS)
+    shorten_demo(monkeypatch)
     check(fit(ModuleWithOwnGroup(), world_size))
