@@ -13,7 +13,7 @@ interrupt it between sending some bytes and counting them.
 
 from __future__ import annotations
 
-import secrets
+import errno
 import selectors
 import socket
 import struct
@@ -44,15 +44,12 @@ REPLACES_GLOO = sys.platform != "linux"
 _HOSTNAME = socket.gethostname()
 
 _HEADER = struct.Struct("<IQ")  # The tag and the length of a message.
-_GREETING = struct.Struct("<I32s")  # The rank that connects, and the token of the one that listens.
-_WELCOME = b"\x01"
 _CLOSED = "the connection was closed"
 
-_MAX_STRANGERS = 64  # The connections that have yet to greet. macOS allows 256 open files.
 _MAX_WRITE_BYTES = 1 << 20  # Windows would copy a whole tensor to the kernel, however large.
 # The sender of a message of this size does not wait for it, and may exit right after posting it.
 _MAX_UNWAITED_BYTES = 16 << 10
-# The thread never blocks, so this many seconds pass only if it is gone, as at the end of a process.
+# A caller waits this many seconds for the thread, which may be gone, as at the end of a process.
 _HANDOVER_TIMEOUT = 1.0
 _MAX_SOCKET_TIMEOUT = 1e6  # In seconds. The system calls count milliseconds in 31 bits.
 
@@ -78,6 +75,8 @@ class LoopbackBackend:
         # A byte on this pair of sockets ends the thread's wait.
         self._wake_writer, self._wake_reader = socket.socketpair()
         self._wake_writer.settimeout(0)
+        if self._wake_writer.family == socket.AF_INET:  # On Windows, TCP would delay the byte.
+            self._wake_writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._thread = start_daemon(self._serve, "collectives-loopback")
 
     def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
@@ -132,7 +131,7 @@ class LoopbackBackend:
                 selector.modify(pair.socket, selectors.EVENT_READ | for_writing, pair)
             if is_closing:
                 return
-            for key, _ in selector.select():
+            for key in dict(selector.select()):  # On macOS, a socket is listed once per event.
                 pair = key.data
                 if key.fileobj is self._wake_reader:
                     self._wake_reader.recv(4096)
@@ -219,7 +218,9 @@ class _Pair:
                 count = self.socket.send(memory[:_MAX_WRITE_BYTES])
             except BlockingIOError:
                 return
-            except OSError:
+            except OSError as error:
+                if error.errno == errno.ENOBUFS:  # macOS is short of buffers for a moment.
+                    return
                 # Nothing may follow half a message. But what the peer has sent is still read.
                 with suppress(OSError):
                     self.socket.shutdown(socket.SHUT_WR)
@@ -296,88 +297,50 @@ class _Pair:
 # ---- connection setup ----------------------------------------------------------------------------
 
 
-class _PortAndToken(NamedTuple):
-    """The port on which a rank listens, and what a peer must say to be let in."""
+class _Ports(NamedTuple):
+    """The port on which a rank listens, and the one from which it connects to each lower rank."""
 
-    port: int
-    token: str
+    listening: int
+    outgoing: list[int]
 
 
 def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[int, socket.socket]:
-    """Accept the higher ranks, then connect to the lower ones, and return the sockets by peer."""
+    """Accept the higher ranks, then connect to the lower ones, and return the sockets by peer.
+
+    Any process can connect, but only a peer can do so from the port that it holds and has
+    published. So nothing is read from a stranger, and none is waited for.
+    """
     address = one_host_address()
-    token = secrets.token_hex(16)
-    sockets = {}
-    with ExitStack() as on_failure:
-        with socket.create_server((address, 0), family=family_of(address)) as listener:
-            _, port, *_ = listener.getsockname()
-            write_record(store, str(rank), _PortAndToken(port, token))
-            for peer, sock in _accept(listener, token, set(range(rank + 1, size)), deadline):
-                sockets[peer] = on_failure.enter_context(sock)
-                sock.sendall(_WELCOME)
-        for peer in range(rank):
-            store.wait([str(peer)], timedelta(seconds=_remaining(deadline, [peer])))
-            endpoint = parse(_PortAndToken, store.get(str(peer)), f"the port of rank {peer}")
-            greeting = _GREETING.pack(rank, endpoint.token.encode())
-            while peer not in sockets:  # A listener drops its oldest connections if it has many.
-                timeout = _remaining(deadline, [peer])
-                sock = socket.create_connection((address, endpoint.port), timeout)
-                on_failure.enter_context(sock)
-                if _is_welcome(sock, greeting):
-                    sockets[peer] = sock
-                else:
+    family = family_of(address)
+
+    def ports_of(peer: int) -> _Ports:
+        store.wait([str(peer)], timedelta(seconds=_remaining(deadline, [peer])))
+        return parse(_Ports, store.get(str(peer)), f"the ports of rank {peer}")
+
+    listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+    with listener, ExitStack() as on_failure:
+        sockets = {peer: on_failure.enter_context(socket.socket(family)) for peer in range(rank)}
+        for sock in sockets.values():
+            sock.bind((address, 0))
+        outgoing = [sock.getsockname()[1] for sock in sockets.values()]
+        write_record(store, str(rank), _Ports(listener.getsockname()[1], outgoing))
+
+        missing = {(address, ports_of(peer).outgoing[rank]): peer for peer in range(rank + 1, size)}
+        while missing:
+            listener.settimeout(_remaining(deadline, missing.values()))
+            with suppress(TimeoutError, ConnectionError):
+                sock, source = listener.accept()
+                sender = missing.pop(source[:2], None)
+                if sender is None:
                     sock.close()
+                else:
+                    sockets[sender] = on_failure.enter_context(sock)
+
+        for peer in range(rank):
+            sockets[peer].settimeout(_remaining(deadline, [peer]))
+            sockets[peer].connect((address, ports_of(peer).listening))
         on_failure.pop_all()
     return sockets
-
-
-def _is_welcome(sock: socket.socket, greeting: bytes) -> bool:
-    with suppress(ConnectionError):
-        sock.sendall(greeting)
-        return sock.recv(1) == _WELCOME
-    return False
-
-
-def _accept(
-    listener: socket.socket, token: str, missing: set[int], deadline: float
-) -> Iterator[tuple[int, socket.socket]]:
-    """Yield each peer with its socket. Any process can connect, so this waits for no single one."""
-    strangers: list[socket.socket] = []  # These have yet to greet. The oldest one is first.
-    listener.settimeout(0)
-    selector = selectors.DefaultSelector()
-    selector.register(listener, selectors.EVENT_READ)
-    try:
-        while missing:
-            ready = {key.fileobj for key, _ in selector.select(_remaining(deadline, missing))}
-            for sock in strangers.copy():
-                if sock not in ready and len(strangers) < _MAX_STRANGERS:
-                    continue
-                selector.unregister(sock)
-                strangers.remove(sock)
-                peer = _greeted_by(sock, token)
-                if peer in missing:
-                    missing.remove(peer)
-                    yield peer, sock
-                else:
-                    sock.close()
-            with suppress(BlockingIOError, ConnectionError):
-                sock, _ = listener.accept()
-                sock.settimeout(0)
-                strangers.append(sock)
-                selector.register(sock, selectors.EVENT_READ)
-    finally:
-        selector.close()
-        for sock in strangers:
-            sock.close()
-
-
-def _greeted_by(sock: socket.socket, token: str) -> int | None:
-    """Return the rank at the other end, if its whole greeting is there and has the token."""
-    with suppress(OSError, struct.error):
-        peer, claim = _GREETING.unpack(sock.recv(_GREETING.size))
-        if secrets.compare_digest(claim, token.encode()):
-            return int(peer)
-    return None
 
 
 def _remaining(deadline: float, peers: Iterable[int]) -> float:

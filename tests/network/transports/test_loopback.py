@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import gc
+import itertools
 import os
+import selectors
 import socket
 import threading
 import time
@@ -13,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -23,7 +27,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network.transports import gloo, loopback
 from collectives._network.transports.loopback import LoopbackBackend
-from collectives._protocol.records import parse
+from collectives._protocol.records import parse, write_record
 from collectives.errors import ContextError, ExchangeTimeout, PeerLost
 from tests.support.transports import use_transport
 
@@ -135,13 +139,46 @@ def test_last_message_of_a_peer_outlives_its_connection(connect: Connect) -> Non
         receiver.send([result], 0, 0)
 
 
-def test_close_fails_only_the_messages_of_that_peer(connect: Connect) -> None:
+class LikeKqueue(selectors.DefaultSelector):
+    """Lists a socket once for each of its events, as the selector of macOS does."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        kinds = selectors.EVENT_READ, selectors.EVENT_WRITE
+        ready = super().select(timeout)
+        return [(key, kind) for key, events in ready for kind in kinds if events & kind]
+
+
+def test_close_fails_only_the_messages_of_that_peer(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(selectors, "DefaultSelector", LikeKqueue)
     first, second, third = connect_all(connect, 3)
-    lost = first.recv([torch.zeros(1)], 2, 0)
+    with third._lock:  # It is frozen, so the send is under way when it closes.
+        lost = [first.recv([torch.zeros(1)], 2, 0), first.send([torch.ones(LARGE)], 2, 0)]
+        time.sleep(0.2)
+        third._is_closing = True
     third._close()
-    with pytest.raises(RuntimeError, match="closed"):
-        lost.wait(TIMEOUT)
+    for work in lost:
+        with pytest.raises(RuntimeError, match="closed"):
+            work.wait(TIMEOUT)
     check_ring([first, second])
+
+
+def test_send_is_repeated_if_the_kernel_lacks_buffers(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = socket.socket.send
+    calls = itertools.count()
+
+    def fail_sometimes(sock: socket.socket, data: bytes | memoryview) -> int:
+        is_wakeup = isinstance(data, bytes)
+        if not is_wakeup and next(calls) % 2:
+            raise OSError(errno.ENOBUFS, "No buffer space available")
+        return send(sock, data)
+
+    backends = connect_all(connect, 2)
+    monkeypatch.setattr(socket.socket, "send", fail_sometimes)
+    check_ring(backends, 1 << 20)
 
 
 def test_nothing_is_read_from_a_tensor_after_a_disconnect(connect: Connect) -> None:
@@ -196,62 +233,37 @@ def test_rank_may_vanish_right_after_its_last_exchange(
 # ---- other processes on the host -----------------------------------------------------------------
 
 
-def endpoint_of(store: Store, rank: int) -> loopback._PortAndToken:
-    store.wait([str(rank)], TIMEOUT)
-    return parse(loopback._PortAndToken, store.get(str(rank)), "the endpoint")
-
-
 def is_rejected(stranger: socket.socket) -> bool:
     with suppress(ConnectionError):
         return stranger.recv(1) == b""
     return True
 
 
-STRANGERS: dict[str, Callable[[bytes], bytes]] = {  # What they send, given the token.
-    "silent": lambda _: b"",
-    "junk": lambda _: b"GET / HTTP/1.1\r\n" * 100,
-    "half a greeting": lambda token: loopback._GREETING.pack(1, token)[:-1],
-    "wrong token": lambda _: loopback._GREETING.pack(1, b"0" * 32),
-    "rank of the listener": lambda token: loopback._GREETING.pack(0, token),
-    "rank out of range": lambda token: loopback._GREETING.pack(2, token),
+STRANGERS = {  # What they send.
+    "silent": b"",
+    "junk": b"GET / HTTP/1.1\r\n" * 100,
+    "a valid message": loopback._HEADER.pack(0, 12) + bytes(12),
 }
 
 
-@pytest.mark.parametrize("count", [1, loopback._MAX_STRANGERS + 20])
+@pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("kind", STRANGERS)
 def test_strangers_neither_get_in_nor_fail_the_job(
     kind: str, count: int, store: Store, connect: Connect
 ) -> None:
     with ThreadPoolExecutor() as pool, ExitStack() as sockets:
         first = pool.submit(connect, 0, 2)
-        port, token = endpoint_of(store, 0)
+        store.wait(["0"], TIMEOUT)
+        address = "127.0.0.1", parse(loopback._Ports, store.get("0"), "the ports").listening
         strangers = []
         for _ in range(count):
-            stranger = sockets.enter_context(socket.create_connection(("127.0.0.1", port), SECONDS))
-            stranger.sendall(STRANGERS[kind](token.encode()))
+            stranger = sockets.enter_context(socket.create_connection(address, SECONDS))
+            stranger.sendall(STRANGERS[kind])
             strangers.append(stranger)
-        socket.create_connection(("127.0.0.1", port), SECONDS).close()  # This is a port scan.
+        socket.create_connection(address, SECONDS).close()  # This is a port scan.
         second = connect(1, 2)
         check_ring([first.result(), second])
         assert all(map(is_rejected, strangers))
-
-
-def test_peer_that_strangers_have_displaced_connects_again(
-    store: Store, connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    is_welcome = loopback._is_welcome
-
-    def greet_after_strangers(sock: socket.socket, greeting: bytes) -> bool:
-        monkeypatch.setattr(loopback, "_is_welcome", is_welcome)
-        address = "127.0.0.1", endpoint_of(store, 0).port
-        with ExitStack() as strangers:
-            for _ in range(loopback._MAX_STRANGERS):
-                strangers.enter_context(socket.create_connection(address, SECONDS))
-            assert is_rejected(sock)
-        return is_welcome(sock, greeting)
-
-    monkeypatch.setattr(loopback, "_is_welcome", greet_after_strangers)
-    check_ring(connect_all(connect, 2))
 
 
 def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
@@ -260,8 +272,8 @@ def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
     create_server = socket.create_server
     listeners = {}
 
-    def record(address: tuple[str, int], *, family: socket.AddressFamily) -> socket.socket:
-        listener = create_server(address, family=family)
+    def record(address: tuple[str, int], **options: Any) -> socket.socket:
+        listener = create_server(address, **options)
         listeners[listener] = listener.getsockname()[0]
         return listener
 
@@ -276,6 +288,7 @@ def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
 
 def test_wait_for_a_rank_that_never_connects_ends_and_names_it(store: Store) -> None:
     threads = set(threading.enumerate())
+    write_record(store, "1", loopback._Ports(listening=1, outgoing=[1]))
     with pytest.raises(TimeoutError, match="rank 1 did not connect"):
         LoopbackBackend(store, 0, 2, timeout=0.2)
     assert set(threading.enumerate()) <= threads
