@@ -44,6 +44,7 @@ def demo() -> None:
 
 def test(arguments: list[str]) -> None:
     install("installed", "-e", ".[dev]")
+    (VENV / "demo").touch()  # That includes all that the demo needs.
     # If the arguments select tests by name or by path, the slow ones among them run too.
     selects = any(argument.startswith(("-k", "tests")) for argument in arguments)
     markers = ON_CPUS if selects else f"{ON_CPUS} and not slow"
