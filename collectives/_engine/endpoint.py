@@ -73,6 +73,7 @@ class Endpoint:
         is_closed: Whether the Exchange has been closed.
         read_alone_at: The user's line that has read the rank or the size without a process group.
         marks: The states of the models that ``rank_local`` has spread over its ranks.
+        has_served_a_part: Whether this is a copy of an Exchange whose model was one rank's part.
         statistics: The counters of each operation.
         calls: The cache of :func:`prepare_call`.
         sequence_numbers: For each peer, the sequence number of the latest forward exchange.
@@ -92,6 +93,7 @@ class Endpoint:
         self.is_closed = False
         self.read_alone_at = ""
         self.marks: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.has_served_a_part = False
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
         self.calls: dict[object, Any] = {}
         self.sequence_numbers: dict[int, int] = {}
@@ -235,11 +237,24 @@ def _bind_while_compiling(handle: str) -> None:
     _endpoints[handle].bind()
 
 
-@assume_constant_result
-def check_models_are_whole(handle: str, operation: str) -> None:
+def check_models_are_whole(endpoint: Endpoint, operation: str) -> None:
     """Before an operation on one rank, raise if its caller is only a part of a model."""
-    for mark in _endpoints[handle].marks:
+    if endpoint.communicator.size == 1:
+        _check_marks(endpoint.handle, operation)
+
+
+@assume_constant_result
+def _check_marks(handle: str, operation: str) -> None:
+    endpoint = _endpoints[handle]
+    for mark in endpoint.marks:
         mark.check_is_whole(operation)
+    if endpoint.has_served_a_part and not endpoint.marks:  # Only a submodule has been copied.
+        warnings.warn(
+            f"{operation}: this Exchange was copied from a model that held only one rank's part,"
+            " and now runs on one rank. If its module holds such a part, the result is wrong; save"
+            " a checkpoint on all ranks, and load it into a new model",
+            stacklevel=1,
+        )
 
 
 def _report(communicator: Communicator, error: BaseException) -> None:

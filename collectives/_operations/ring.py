@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
+from .._engine.endpoint import check_models_are_whole
 from .._protocol.plan import Axis, Plan, Transfer, find_group
 from .._utils.compiler import disable_compile
 from .._utils.reporting import rank_error
@@ -109,6 +110,7 @@ def circulate(
         grad: Whether the exchanges run in grad mode.
         shapes: See :func:`~collectives._operations.p2p.shift`.
     """
+    check_models_are_whole(exchange._endpoint, subject.operation)  # One block takes no exchange.
     num_blocks = len(group.ranks)
     is_abandoned = False
     try:

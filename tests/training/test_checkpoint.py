@@ -8,6 +8,7 @@ import resource
 import shutil
 from collections.abc import Callable
 from functools import partial
+from itertools import combinations, product
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ from collectives import (
     read_checkpoint,
 )
 from collectives._training.parts import checkpoint as checkpoints
+from collectives._training.parts import entries
 from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -608,6 +610,17 @@ def test_optimizer_never_guesses_the_order_of_the_experts(
     optimizer.state.clear()
     optimizer.load_state_dict(saved)
     assert_same(optimizer.state_dict()["state"], expected)
+
+
+def test_order_is_right_or_unknown_wherever_three_parts_hold_four_layers() -> None:
+    """A layer may be on some of the parts, as a tied embedding is in a pipeline."""
+    names = ["a.weight", "b.weight", "c.weight", "d.weight"]
+    holders = [set(parts) for count in (1, 2, 3) for parts in combinations(range(3), count)]
+    for layout in product(holders, repeat=len(names)):
+        placed = list(zip(names, layout, strict=True))
+        orders = [[name for name, parts in placed if part in parts] for part in range(3)]
+        merged = entries._merge_orders(orders)
+        assert merged == names or merged[-1] == entries._UNORDERED, orders
 
 
 def test_plain_optimizer_loads_named_parts_whose_order_is_known(tmp_path: Path) -> None:

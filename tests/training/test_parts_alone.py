@@ -23,6 +23,7 @@ from collectives import Exchange, Ring, functional, independent_replicas, rank_l
 from collectives.errors import CheckpointError, ContextError
 from collectives.testing import simulate
 from tests.support.lightnings import make_runtime
+from tests.support.operations import OPERATIONS, example
 from tests.support.parts import adam, assert_same, linear, loader, make_trainer, random
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
@@ -121,6 +122,12 @@ def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: 
         torch.export.export(model, (X,), strict=True)
     with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
+    restored = copy.deepcopy(model)  # This is how a loop usually returns to its best weights.
+    restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})
+    with is_refused():
+        restored(X)
+    with pytest.warns(UserWarning, match="copied from a model that held only one rank's part"):
+        pickle.loads(pickle.dumps(model.mixture))(X)
     model.trunk(X)
     model.mixture.experts[str(rank)](X)
     assert model.exchange.size == 1
@@ -211,6 +218,34 @@ def test_part_is_refused_in_a_job_of_one_rank() -> None:
     for model in simulate(2, pickled_layer, mark_experts):
         with is_refused(), torch.no_grad():
             model(X)
+
+
+class AnyOperation(Layer):
+    def forward(self, call: Any) -> Any:
+        return call(self.exchange, example(0, 1))
+
+
+def check_every_operation_is_refused() -> None:
+    def program(adapter: Any) -> AnyOperation:
+        model = AnyOperation(Exchange(Ring, adapter))
+        mark_experts(model, model.exchange)
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    model, _ = simulate(2, program)
+    # These layers combine pieces of a sequence, of which one rank has all, and not of a model.
+    for name in sorted(OPERATIONS.keys() - {"scan_states", "ring_attention"}):
+        print(name)
+        with is_refused(), torch.no_grad():
+            model(OPERATIONS[name].call)
+
+
+def test_every_operation_is_refused_without_a_group() -> None:
+    check_every_operation_is_refused()
+
+
+@pytest.mark.ranks(1)
+def test_every_operation_is_refused_in_a_group_of_one_rank() -> None:
+    check_every_operation_is_refused()
 
 
 def test_pass_without_operations_of_the_exchange_only_warns() -> None:

@@ -370,6 +370,9 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     follows_modules = all(names == sorted(names, key=place_in_tree) for names in orders)
     if follows_modules:
         merged.sort(key=place_in_tree)
+    position = {name: index for index, name in enumerate(merged)}
+    if any(names != sorted(names, key=position.__getitem__) for names in orders):
+        return [*merged, _UNORDERED]
     # The order of two names is known if one rank has both, or the modules in which they differ.
     by_rank = [{path for name in names for path in _paths(name)} for names in orders]
     for pair in itertools.pairwise(merged):

@@ -174,7 +174,7 @@ class PartsState:
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 start_replicas(selection, world, init_sync=self._init_sync)
-        self.weights.origin = (place.part, place.parts) if place.parts > 1 else None
+        self.weights.set_origin((place.part, place.parts) if place.parts > 1 else None)
         self._run = Run(selection, place, self.exchange, world)
         if is_final:
             self.weights.is_new = False
@@ -285,7 +285,7 @@ def _after_forward(module: nn.Module, *_: object) -> None:
 @assume_constant_result
 def _warn_if_part_is_alone(key: str) -> None:
     """Only warn about a pass without operations, since it may have used only the shared layers."""
-    if _instances[key].weights.is_part and is_alone():
+    if is_alone() and _instances[key].weights.is_part:
         warnings.warn(str(_part_is_alone("forward")), stacklevel=1)
 
 

@@ -17,7 +17,7 @@ import uuid
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
+from torch import Size, Tensor
 from torch import distributed as dist
 
 from ..._runtime.context import simulated_rank
@@ -45,6 +45,7 @@ class Weights:
         selection: The local tensors.
         exchange: The Exchange for traffic between steps.
         origin: Which part the values are, once that is known.
+        part_shapes: The shapes of the local tensors when they were last known to be a part.
         is_new: Whether they have been neither used in a run nor resumed.
         lineage: Identifies the module. Its copies keep it, also in other processes.
         carried: After ``ddp_spawn``, the entries of all parts.
@@ -54,6 +55,7 @@ class Weights:
     selection: Selection
     exchange: Exchange
     origin: Origin | None = None
+    part_shapes: dict[str, Size] | None = None
     is_new: bool = True
     lineage: str = field(default_factory=lambda: uuid.uuid4().hex)
     carried: StateDict = field(default_factory=dict)
@@ -62,7 +64,22 @@ class Weights:
     @property
     def is_part(self) -> bool:
         """Whether the module lacks what other ranks hold. Any replica is a whole model."""
-        return bool(self.origin or self.carried) and not self.selection.independent
+        if self.selection.independent:
+            return False
+        if self.origin or self.carried:
+            return True
+        # Values of an unknown origin do not make it whole, unless it has gained room for them.
+        return self.part_shapes is not None and self.part_shapes == self._shapes()
+
+    def set_origin(self, origin: Origin | None) -> None:
+        """Note which part the values are, or that they are not known to be one."""
+        self.origin = origin
+        if origin is not None:
+            self.part_shapes = self._shapes()
+
+    def _shapes(self) -> dict[str, Size]:
+        # A lazy parameter has no shape yet, but its data does.
+        return {name: x.data.shape for name, x in self.selection.tensors().items()}
 
     def check_origin(self, origin: Origin | None, place: Place) -> None:
         """Raise if weights of this origin do not belong on this rank."""
@@ -150,7 +167,7 @@ class Weights:
         if run is not None and not (self.origin and is_alone()):  # A plain loop ends no run.
             self.check_origin(origin, run.place)
         elif origin is not None or all(is_loaded):
-            self.origin = origin
+            self.set_origin(origin)
 
     def _divide(
         self, whole: StateDict, prefix: str, slices: Mapping[str, list[int]]
