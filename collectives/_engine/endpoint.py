@@ -36,6 +36,8 @@ _TRANSFERS_PER_CALL = 4
 
 _handles = count()
 _endpoints: weakref.WeakValueDictionary[str, Endpoint] = weakref.WeakValueDictionary()
+# The PartsState of each model that is marked as rank-local, under a key that Dynamo can hold.
+marks: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 
 
 class Settings(NamedTuple):
@@ -72,7 +74,6 @@ class Endpoint:
         read_step: Returns the position of the framework's training loop, if the adapter knows it.
         is_closed: Whether the Exchange has been closed.
         read_alone_at: The user's line that has read the rank or the size without a process group.
-        marks: The states of the models that ``rank_local`` has spread over its ranks.
         has_served_a_part: Whether this is a copy of an Exchange whose model was one rank's part.
         statistics: The counters of each operation.
         calls: The cache of :func:`prepare_call`.
@@ -92,7 +93,6 @@ class Endpoint:
         self.read_step = getattr(settings.adapter, "step", None)
         self.is_closed = False
         self.read_alone_at = ""
-        self.marks: weakref.WeakSet[Any] = weakref.WeakSet()
         self.has_served_a_part = False
         self.statistics: defaultdict[str, Statistics] = defaultdict(Statistics)
         self.calls: dict[object, Any] = {}
@@ -243,12 +243,20 @@ def check_models_are_whole(endpoint: Endpoint, operation: str) -> None:
         _check_marks(endpoint.handle, operation)
 
 
+def list_marks() -> list[Any]:
+    """Return the values of :data:`marks`, to which another thread may be adding."""
+    return [mark for reference in marks.valuerefs() if (mark := reference()) is not None]
+
+
 @assume_constant_result
 def _check_marks(handle: str, operation: str) -> None:
     endpoint = _endpoints[handle]
-    for mark in endpoint.marks:
-        mark.check_is_whole(operation)
-    if endpoint.has_served_a_part and not endpoint.marks:  # Only a submodule has been copied.
+    has_mark = False
+    for mark in list_marks():
+        is_own_exchange = getattr(mark.exchange, "_endpoint", None) is endpoint
+        has_mark |= is_own_exchange
+        mark.check_is_whole(operation, is_own_exchange=is_own_exchange)
+    if endpoint.has_served_a_part and not has_mark:  # Only a submodule has been copied.
         warnings.warn(
             f"{operation}: this Exchange was copied from a model that held only one rank's part,"
             " and now runs on one rank. If its module holds such a part, the result is wrong; save"

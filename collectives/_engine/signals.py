@@ -41,6 +41,7 @@ class SignalListener:
         if self._writer is None:
             reader, self._writer = socket.socketpair()
             self._writer.settimeout(0)
+            reader.settimeout(None)  # The user may have set a default for all sockets.
             self._thread = start_daemon(partial(self._run, reader), "collectives-signals")
         own_fd = self._writer.fileno()
         previous_fd = signal.set_wakeup_fd(own_fd, warn_on_full_buffer=False)

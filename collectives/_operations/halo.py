@@ -453,7 +453,7 @@ def _check_out(exchange: ExchangeBase, x: Tensor, halos: Sequence[_Halo], out: T
     interior = _nested_views(x, halos, out)[0]
     starts_at_interior = x.data_ptr() == interior.data_ptr()
     is_interior = starts_at_interior and x.stride() == interior.stride()
-    shares_memory = storage_address(x) == storage_address(out)
+    shares_memory = x.numel() > 0 and storage_address(x) == storage_address(out)
     if shares_memory and not is_interior:
         problem = "x shares memory with out= but is not its interior"
         raise rank_error(exchange, "halo_exchange", problem, "pass x.clone()")

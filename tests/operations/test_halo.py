@@ -231,6 +231,12 @@ def test_interior_of_out_is_not_copied(size: int) -> None:
     simulate(size, program)
 
 
+def test_empty_batch_does_not_share_memory_with_out() -> None:
+    out = torch.empty(0, 6, 7)
+    exchange = grid(RawDDPAdapter())
+    assert exchange.halo_exchange(torch.ones(0, 4, 5), {1: "y", 2: "x"}, out=out).shape == out.shape
+
+
 def test_reusing_out_before_backward_raises() -> None:
     exchange, out = grid(RawDDPAdapter()), torch.empty(5, 6)
     x = torch.ones(3, 4, requires_grad=True)

@@ -7,6 +7,7 @@ import pickle
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -15,6 +16,7 @@ import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments.lightning import LightningEnvironment
 from torch import Tensor, nn
+from torch._dynamo.testing import CompileCounter
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -248,12 +250,47 @@ def test_every_operation_is_refused_in_a_group_of_one_rank() -> None:
     check_every_operation_is_refused()
 
 
-def test_pass_without_operations_of_the_exchange_only_warns() -> None:
+def test_pass_without_operations_only_warns() -> None:
     """Such a pass may use only the shared layers, as that of a model with a split classifier."""
     model, _ = simulate(2, pickled_layer, mark_experts)
-    model.exchange = functional
+    model.exchange = SimpleNamespace(all_gather=torch.clone, reduce_scatter=torch.clone)
     with pytest.warns(UserWarning, match=f"forward: .*{MESSAGE}"), torch.no_grad():
         model(X)
+
+
+def test_functional_operation_of_a_part_warns_and_that_of_another_model_does_not() -> None:
+    model, _ = simulate(2, pickled_layer, mark_experts)
+    model.exchange = functional
+    with pytest.warns(UserWarning, match=MESSAGE), torch.no_grad():
+        model.forward(X)  # Like any other method, this runs no hook.
+    Layer(functional)(X)
+
+
+def test_model_whose_parts_the_user_has_merged_or_deleted_runs() -> None:
+    def mark_own(model: Layer, exchange: Exchange) -> None:
+        model.keep_own()
+        mark_experts(model, exchange)
+
+    first, second = simulate(2, pickled_layer, mark_own)
+    first.experts.update(dict(second.experts.items()))
+    second.experts = nn.ModuleDict({"identity": nn.Identity()})
+    with torch.no_grad():
+        torch.testing.assert_close(first(X), Layer(functional)(X))
+        assert_same(second(X), X.tanh())
+
+
+@pytest.mark.slow
+def test_replicas_share_one_compiled_graph() -> None:
+    def program(adapter: Any) -> nn.Module:
+        model = linear(0)
+        independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    counter = CompileCounter()
+    for model in simulate(3, program):
+        with torch.no_grad():
+            torch.compile(model, backend=counter, fullgraph=True)(X)
+    assert counter.frame_count == 1
 
 
 def test_each_replica_is_a_whole_model() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-import weakref
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from ..._engine.endpoint import marks
 from ..._utils.call_site import find_running_modules
 from ..._utils.reporting import RankAndSize, rank_error
 from ..._utils.torch_internals import active_ddp, assume_constant_result
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from .selection import Selection
 
 _ATTRIBUTE = "_local_parts_state"
-# Compiled code can pass only constants to a function that runs while it is traced.
-_instances: weakref.WeakValueDictionary[str, PartsState] = weakref.WeakValueDictionary()
 
 
 def find_parts(module: object) -> PartsState | None:
@@ -84,9 +82,7 @@ class PartsState:
 
     def _register(self) -> None:
         self._key = str(id(self))  # Dynamo would make an integer symbolic.
-        _instances[self._key] = self
-        if hasattr(self.exchange, "_endpoint"):  # In a cycle, pickle may restore that later.
-            self.exchange._endpoint.marks.add(self)
+        marks[self._key] = self
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the run, because the copy of a parameter has no hooks."""
@@ -210,20 +206,25 @@ class PartsState:
         """Warn if the shared parameters differ between ranks. All ranks must call this."""
         warn_if_drifted(self.selection, self.companion)
 
-    def check_is_whole(self, operation: str) -> None:
+    def check_is_whole(self, operation: str, *, is_own_exchange: bool) -> None:
         """Raise if the module holds one part, and calls an operation of its Exchange on one rank.
 
         The Exchange may also serve another model, such as the one that has loaded the checkpoint.
-        So only the modules that are running tell whose operation it is.
+        So only the modules that are running tell whose operation it is. One of another Exchange
+        only warns, because it may have nothing to do with the parts.
         """
-        if not self.weights.is_part:
-            return
-        local = set(self.selection.tensors().values())
-        running = find_running_modules()
-        if any(x is self.module or not local.isdisjoint(x.parameters()) for x in running):
-            raise _part_is_alone(operation)
-        if not running:
-            warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
+        if not is_own_exchange:
+            was_part = self.weights.part_shapes is not None
+            is_caller = was_part and is_alone() and self.module in find_running_modules()
+            if is_caller and self.weights.is_part:
+                warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
+        elif self.weights.is_part:
+            local = set(self.selection.tensors().values())
+            running = find_running_modules()
+            if any(x is self.module or not local.isdisjoint(x.parameters()) for x in running):
+                raise _part_is_alone(operation)
+            if not running:
+                warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
 
     def _check_forward(self) -> None:
         """Raise if the running forward pass would give the parts wrong gradients."""
@@ -275,17 +276,15 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
 @assume_constant_result
 def _check_while_compiling(key: str) -> None:
     """Run the check at trace time instead of tracing it."""
-    _instances[key]._check_forward()
+    marks[key]._check_forward()
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    _warn_if_part_is_alone(getattr(module, _ATTRIBUTE)._key)
-
-
-@assume_constant_result
-def _warn_if_part_is_alone(key: str) -> None:
     """Only warn about a pass without operations, since it may have used only the shared layers."""
-    if is_alone() and _instances[key].weights.is_part:
+    if torch.compiler.is_dynamo_compiling():  # Each instance would need a graph of its own.
+        return
+    parts: PartsState = getattr(module, _ATTRIBUTE)
+    if is_alone() and parts.weights.is_part:
         warnings.warn(str(_part_is_alone("forward")), stacklevel=1)
 
 

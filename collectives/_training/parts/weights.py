@@ -66,9 +66,9 @@ class Weights:
         """Whether the module lacks what other ranks hold. Any replica is a whole model."""
         if self.selection.independent:
             return False
-        if self.origin or self.carried:
+        if self.carried:
             return True
-        # Values of an unknown origin do not make it whole, unless it has gained room for them.
+        # Other values do not make it whole, but the user may have added the missing tensors.
         return self.part_shapes is not None and self.part_shapes == self._shapes()
 
     def set_origin(self, origin: Origin | None) -> None:
