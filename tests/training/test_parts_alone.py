@@ -7,6 +7,7 @@ import pickle
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -15,6 +16,7 @@ import torch
 import torch.distributed as dist
 from lightning.fabric.plugins.environments.lightning import LightningEnvironment
 from torch import Tensor, nn
+from torch._dynamo.testing import CompileCounter
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -23,6 +25,7 @@ from collectives import Exchange, Ring, functional, independent_replicas, rank_l
 from collectives.errors import CheckpointError, ContextError
 from collectives.testing import simulate
 from tests.support.lightnings import make_runtime
+from tests.support.operations import OPERATIONS, example
 from tests.support.parts import adam, assert_same, linear, loader, make_trainer, random
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
@@ -121,6 +124,12 @@ def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: 
         torch.export.export(model, (X,), strict=True)
     with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
+    restored = copy.deepcopy(model)  # This is how a loop usually returns to its best weights.
+    restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})
+    with is_refused():
+        restored(X)
+    with pytest.warns(UserWarning, match="copied from a model that held only one rank's part"):
+        pickle.loads(pickle.dumps(model.mixture))(X)
     model.trunk(X)
     model.mixture.experts[str(rank)](X)
     assert model.exchange.size == 1
@@ -213,12 +222,75 @@ def test_part_is_refused_in_a_job_of_one_rank() -> None:
             model(X)
 
 
-def test_pass_without_operations_of_the_exchange_only_warns() -> None:
+class AnyOperation(Layer):
+    def forward(self, call: Any) -> Any:
+        return call(self.exchange, example(0, 1))
+
+
+def check_every_operation_is_refused() -> None:
+    def program(adapter: Any) -> AnyOperation:
+        model = AnyOperation(Exchange(Ring, adapter))
+        mark_experts(model, model.exchange)
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    model, _ = simulate(2, program)
+    # These layers combine pieces of a sequence, of which one rank has all, and not of a model.
+    for name in sorted(OPERATIONS.keys() - {"scan_states", "ring_attention"}):
+        print(name)
+        with is_refused(), torch.no_grad():
+            model(OPERATIONS[name].call)
+
+
+def test_every_operation_is_refused_without_a_group() -> None:
+    check_every_operation_is_refused()
+
+
+@pytest.mark.ranks(1)
+def test_every_operation_is_refused_in_a_group_of_one_rank() -> None:
+    check_every_operation_is_refused()
+
+
+def test_pass_without_operations_only_warns() -> None:
     """Such a pass may use only the shared layers, as that of a model with a split classifier."""
     model, _ = simulate(2, pickled_layer, mark_experts)
-    model.exchange = functional
+    model.exchange = SimpleNamespace(all_gather=torch.clone, reduce_scatter=torch.clone)
     with pytest.warns(UserWarning, match=f"forward: .*{MESSAGE}"), torch.no_grad():
         model(X)
+
+
+def test_functional_operation_of_a_part_warns_and_that_of_another_model_does_not() -> None:
+    model, _ = simulate(2, pickled_layer, mark_experts)
+    model.exchange = functional
+    with pytest.warns(UserWarning, match=MESSAGE), torch.no_grad():
+        model.forward(X)  # Like any other method, this runs no hook.
+    Layer(functional)(X)
+
+
+def test_model_whose_parts_the_user_has_merged_or_deleted_runs() -> None:
+    def mark_own(model: Layer, exchange: Exchange) -> None:
+        model.keep_own()
+        mark_experts(model, exchange)
+
+    first, second = simulate(2, pickled_layer, mark_own)
+    first.experts.update(dict(second.experts.items()))
+    second.experts = nn.ModuleDict({"identity": nn.Identity()})
+    with torch.no_grad():
+        torch.testing.assert_close(first(X), Layer(functional)(X))
+        assert_same(second(X), X.tanh())
+
+
+@pytest.mark.slow
+def test_replicas_share_one_compiled_graph() -> None:
+    def program(adapter: Any) -> nn.Module:
+        model = linear(0)
+        independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    counter = CompileCounter()
+    for model in simulate(3, program):
+        with torch.no_grad():
+            torch.compile(model, backend=counter, fullgraph=True)(X)
+    assert counter.frame_count == 1
 
 
 def test_each_replica_is_a_whole_model() -> None:
