@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import doctest
 import importlib
-import inspect
 import pkgutil
 import re
 import subprocess
@@ -22,7 +21,6 @@ from collectives import Adapter, Exchange, Ring, testing
 from collectives._operations import p2p
 from tests.support import operations
 from tests.support.docs import ROOT, blocks
-from tests.support.systems import IS_WINDOWS
 
 MODULES = [
     importlib.import_module(info.name)
@@ -54,8 +52,6 @@ def test_contributing_recipe_adds_an_operation(size: int, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
 def test_docstring_examples(module: ModuleType) -> None:
-    if IS_WINDOWS and "NamedTemporaryFile" in inspect.getsource(module):
-        pytest.skip("The example saves over an open file, which Windows refuses.")
     names = {**vars(collectives), **vars(testing), "torch": torch, "nn": torch.nn}
     assert doctest.testmod(module, extraglobs=names).failed == 0
 
