@@ -250,7 +250,8 @@ def _part_is_alone(operation: str) -> CollectivesError:
         operation,
         "the model holds only one rank's part of what rank_local has spread over several ranks,"
         " but the others are gone",
-        "to compute with all parts, save a checkpoint on all ranks, and load it into a new model",
+        "to compute with all parts, save a checkpoint on all ranks, and load it into a new model"
+        " after destroy_process_group() or in a new process",
         kind=ContextError,
     )
 
