@@ -110,7 +110,7 @@ def circulate(
         grad: Whether the exchanges run in grad mode.
         shapes: See :func:`~collectives._operations.p2p.shift`.
     """
-    check_models_are_whole(exchange._endpoint, subject.operation)  # One block takes no exchange.
+    check_models_are_whole(exchange._endpoint, subject.name)  # One block takes no exchange.
     num_blocks = len(group.ranks)
     is_abandoned = False
     try:
