@@ -46,6 +46,7 @@ SCRIPTS = [
     for code in python_blocks(page, scripts=True)
     if "with RawDDPAdapter(" in code or 'accelerator="cpu", devices=2' in code
     if "from_pretrained" not in code  # Tests must not download models.
+    if "multiprocessing.spawn" not in code  # It starts its own ranks on Windows, which has no NCCL.
 ]
 
 
