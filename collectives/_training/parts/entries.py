@@ -257,7 +257,8 @@ class Catalog:
         """
         if name == PARAMS:
             names = [key for key in value if key in self._own or key not in self.holders]
-            as_in_model = [key for key in self._own if key in names]
+            listed = set(names)
+            as_in_model = [key for key in self._own if key in listed]
             return as_in_model if names == [*as_in_model, _UNORDERED] else names
         if is_by_part(value):
             return self._take_part(name, value)
