@@ -83,9 +83,10 @@ class GradientFlow:
     def __init__(self, call: Call, requires_grad: Sequence[bool]) -> None:
         self._call = call
         self.sends: set[int] = set()
+        native = call.plan.native
         for i, transfer in enumerate(call.plan.sends):
             is_placeholder = transfer.peer is None
-            if call.plan.native == "broadcast":
+            if native is not None and native.name == "broadcast":
                 is_placeholder = transfer.peer != call.communicator.rank
             if requires_grad[i] and not is_placeholder:
                 self.sends.add(i)

@@ -7,7 +7,9 @@
 ``collective``       all_gather, gather, scatter, reduce_scatter, all_reduce, all_to_all, broadcast
 ``same_loss``        the collectives with Megatron's convention for gradients
 ``collective_call``  the ranks and the arguments of one call of a collective
-``algorithms``       builds the collectives from exchanges
+``algorithms``       chooses how a collective travels, and builds it from messages
+``native``           runs it as a collective of the accelerator's backend
+``steps``            the exchanges that both of them use
 ``pytrees/``         reduces arguments to tensors whose shapes are known
 
 **To add an operation,** write a function like ``p2p.shift`` in the module that has similar ones,

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
-from .._protocol.plan import Axis, Plan, Transfer, find_group
+from .._protocol.plan import Axis, Plan, Transfer, axis_ranks, find_group
 from .._utils.compiler import is_jit_tracing, is_tracing, specialize
 from .._utils.memory import in_format_of, memory_format_of, storage_address
 from .._utils.precision import HALF_DTYPES, cat, upcast
@@ -319,6 +319,7 @@ def _plan_halo(
         sends=(Transfer(left, channel=_AFTER), Transfer(right, channel=_BEFORE)),
         receives=(Transfer(right, channel=_AFTER), Transfer(left, channel=_BEFORE)),
         arguments=format_arguments(dim=dim, axis=group.axis_name, width=(before, after), mode=mode),
+        ranks=axis_ranks(group),
     )
 
     mirrors = []

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 
 from .._engine.endpoint import check_models_are_whole
-from .._protocol.plan import Axis, Plan, Transfer, find_group
+from .._protocol.plan import Axis, Plan, Transfer, axis_ranks, find_group
 from .._utils.compiler import disable_compile
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import inside_backward
@@ -155,7 +155,7 @@ def plan_hop(
         destination = group.ranks[(position + 1) % size]
     sends = tuple(Transfer(destination, leaf=leaf) for leaf in range(tensor_count))
     receives = tuple(Transfer(source, leaf=leaf) for leaf in range(tensor_count))
-    return Plan(subject.name, sends, receives, subject.arguments)
+    return Plan(subject.name, sends, receives, subject.arguments, ranks=axis_ranks(group))
 
 
 def _raise(error: BaseException) -> None:

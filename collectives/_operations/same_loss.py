@@ -28,7 +28,7 @@ from .collective_call import CollectiveCall
 
 if TYPE_CHECKING:
     from .._engine.base import ExchangeBase
-    from .algorithms import Op
+    from .._protocol.plan import Op
     from .collective_call import Sizes
     from .pytrees.send import Shapes
 

@@ -10,7 +10,7 @@ rank 1 has these plans for ``shift(x)``::
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 import torch
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ..topology import Cartesian, Topology
 
 Axis = str | int | None
+Op = Literal["sum", "mean", "max", "min"]
 
 # The backward of each native collective. The others are their own adjoints.
 _ADJOINTS = {
@@ -69,17 +70,37 @@ class Transfer(NamedTuple):
             ring of two, only the channel tells the left neighbor from the right one.
         leaf: The index of the tensor within its pytree.
         tree: The structure of that pytree as a string, or "" for a single tensor.
+        splits: For a native collective, how many rows of the tensor go to each participant, or come
+            from it. It is empty if the tensor is not cut, or is cut into equal parts.
     """
 
     peer: int | None
     channel: int = 0
     leaf: int = 0
     tree: str = ""
+    splits: tuple[int, ...] = ()
 
     @property
     def sort_key(self) -> tuple[int, int]:
         """The position among the transfers between two ranks, which is equal on both ends."""
         return self.channel, self.leaf
+
+
+class Native(NamedTuple):
+    """A collective of an accelerator's backend.
+
+    Args:
+        name: "all_gather", "reduce_scatter", "all_to_all", "all_reduce", "broadcast" or "reduce".
+        op: The reduction. An "all_gather" with "mean" divides, as the adjoint of that mean does.
+        upcasts: Whether fp16 and bf16 are summed in float32, in either pass, for twice the bytes.
+        compares_splits: Whether each pair of ranks has yet to compare the ``splits`` of an
+            "all_to_all".
+    """
+
+    name: str
+    op: Op = "sum"
+    upcasts: bool = False
+    compares_splits: bool = False
 
 
 class Plan(NamedTuple):
@@ -93,9 +114,9 @@ class Plan(NamedTuple):
         collective: Whether the plan is a step of a collective. Its results then require grad only
             if some rank's input does (see ``gradient_flow.py``).
         native: If set, each input goes through this collective of the backend, and the peer of its
-            transfer is the root. It is one of "all_gather", "reduce_scatter", "all_to_all",
-            "all_reduce", "broadcast" and "reduce". Per-rank parts are stacked along dimension 0.
-        ranks: The ranks of a native collective along a mesh axis. It is empty for the whole group.
+            transfer is the root.
+        ranks: The ranks of a mesh axis, if they all make the call. Tensors on an accelerator then
+            travel on a communicator of these ranks, and not on that of the whole group.
         inputs: The shapes and dtypes that the user passed, if the transfers carry parts or
             converted copies of them. They appear in messages, and are not compared.
     """
@@ -105,7 +126,7 @@ class Plan(NamedTuple):
     receives: tuple[Transfer, ...]
     arguments: Arguments = ()
     collective: bool = False
-    native: str = ""
+    native: Native | None = None
     ranks: tuple[int, ...] = ()
     inputs: tuple[Spec, ...] = ()
 
@@ -129,13 +150,16 @@ class Plan(NamedTuple):
 
     def reverse(self) -> Plan:
         """Return the adjoint plan, which sends each gradient back to its source."""
+        native = self.native
+        if native is not None:
+            native = native._replace(name=_ADJOINTS.get(native.name, native.name))
         return Plan(
             name=self.name,
             sends=self.receives,
             receives=self.sends,
             arguments=self.arguments,
             collective=self.collective,
-            native=_ADJOINTS.get(self.native, self.native),
+            native=native,
             ranks=self.ranks,
             inputs=self.inputs,
         )
@@ -151,6 +175,7 @@ def plan_shift(topology: Topology, rank: int, axis: Axis, offset: int) -> Plan:
         sends=(Transfer(destination),),
         receives=(Transfer(source),),
         arguments=format_arguments(offset=offset, axis=mesh.axes[index]),
+        ranks=axis_ranks(_find_group(topology, rank, index)),
     )
 
 
@@ -165,7 +190,13 @@ def plan_exchange(topology: Topology, rank: int, axis: Axis) -> Plan:
         # What travels leftward comes from the right.
         receives=(Transfer(right, _LEFTWARD), Transfer(left, _RIGHTWARD)),
         arguments=format_arguments(axis=mesh.axes[index]),
+        ranks=axis_ranks(_find_group(topology, rank, index)),
     )
+
+
+def axis_ranks(group: Group) -> tuple[int, ...]:
+    """Return :attr:`Plan.ranks` for a group, which is empty unless it needs a communicator."""
+    return group.ranks if 1 < len(group.ranks) < group.topology.size else ()
 
 
 def find_axis(topology: Topology, axis: Axis, operation: str) -> tuple[Cartesian, int]:

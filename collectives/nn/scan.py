@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from .._operations.pytrees.send import send_trees
-from .._protocol.plan import Plan, Transfer, find_group
+from .._protocol.plan import Plan, Transfer, axis_ranks, find_group
 from .._utils.precision import upcast, with_dtypes
 from .._utils.values import format_arguments
 
@@ -79,6 +79,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
             sends=(Transfer(destination),),
             receives=(Transfer(source),),
             arguments=with_dtypes(arguments, inputs),
+            ranks=axis_ranks(group),
         )
         # Appending this rank's shard gives the gain and the state of `distance` shards.
         outgoing = (decay * gain, decay * initial + state)

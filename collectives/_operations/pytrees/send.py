@@ -236,7 +236,7 @@ def _prepare(
 
     sends = _per_tensor(plan.sends, [tree.spec for tree in outgoing])
     receives = _per_tensor(plan.receives, [tree.spec for tree in incoming])
-    flat_plan = Plan(plan.name, sends, receives, plan.arguments)
+    flat_plan = Plan(plan.name, sends, receives, plan.arguments, ranks=plan.ranks)
     parts = _divide_by_device(exchange, flat_plan, tensors, incoming)
     return _PreparedCall(parts, incoming, [x for tree in templates for x in tree.tensors])
 

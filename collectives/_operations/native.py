@@ -1,0 +1,178 @@
+"""Runs the collectives as those of an accelerator's backend, so that they cost what torch's do.
+
+A backend cuts a tensor along its first dimension. The functions here therefore pass it a view in
+which the parts come first. Only if that view is not contiguous does the exchange copy it. This is
+how a tensor of shape ``(5, 6)`` is cut along dimension 1 for two participants::
+
+    lengths   view        splits
+    [3, 3]    (2, 5, 3)   ()        The parts keep their layout, so a copy moves whole rows.
+    [4, 2]    (6, 5)      (4, 2)    Nothing is padded, however uneven the parts are.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from .._protocol.plan import Native, Spec
+from .._utils.precision import upcast
+from .._utils.torch_internals import forward_ad_active
+from .steps import all_equal, resized, specs_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .._protocol.plan import Op
+    from .steps import Leaves, Lengths, Specs, Steps
+
+
+def can_reduce(steps: Steps, op: Op) -> bool:
+    """Return whether the backend can reduce. Tangents travel like values, which suits only sums."""
+    return steps.supports_native and (op in ("sum", "mean") or not forward_ad_active())
+
+
+def all_gather(
+    steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, upcasts: bool
+) -> Leaves:
+    """Concatenate the leaves of all participants."""
+    collective = Native("all_gather", upcasts=upcasts)
+    if all(map(all_equal, lengths)):
+        expected = [Spec((steps.size, *x.shape), x.dtype) for x in leaves]
+        stacked = steps.native(collective, leaves, expected)
+        return [_merge(x, dim) for x in stacked]
+
+    rows = [x.movedim(dim, 0) for x in leaves]
+    expected = _with_rows(rows, [sum(sizes) for sizes in lengths])
+    gathered = steps.native(collective, rows, expected, receive_lengths=lengths)
+    return [_as_result(x.movedim(0, dim)) for x in gathered]
+
+
+def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, op: Op) -> Leaves:
+    """Return this participant's part of the reduction."""
+    collective = Native("reduce_scatter", op)
+    if all(map(all_equal, lengths)):
+        stacked = [_unmerge(x, dim, steps.size) for x in leaves]
+        expected = [Spec(tuple(x.shape[1:]), x.dtype) for x in stacked]
+        parts = steps.native(collective, stacked, expected)
+    else:
+        rows = [x.movedim(dim, 0) for x in leaves]
+        expected = _with_rows(rows, [sizes[steps.position] for sizes in lengths])
+        reduced = steps.native(collective, rows, expected, send_lengths=lengths)
+        parts = [_as_result(x.movedim(0, dim)) for x in reduced]
+    if not _needs_ties(parts, op):
+        return parts
+
+    # To find its ties, a participant needs the extremes of all parts.
+    results = []
+    for whole, sizes in zip(all_reduce(steps, leaves, op=op), lengths, strict=True):
+        own_part = whole.split(list(sizes), dim)[steps.position]
+        results.append(own_part.clone())  # A view would keep the whole tensor alive.
+    return results
+
+
+def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
+    """Return the reduction over all participants."""
+    reduced = steps.native(Native("all_reduce", op), leaves, specs_of(leaves))
+    if _needs_ties(reduced, op):
+        return _share_among_ties(steps, leaves, extremes=reduced)
+    return reduced
+
+
+def all_to_all_even(steps: Steps, leaves: Leaves, *, dim: int, cat_dim: int) -> Leaves:
+    """Send each participant its part, if the parts of all participants have the same shape."""
+    stacked = [_unmerge(x, dim, steps.size) for x in leaves]
+    received = steps.native(Native("all_to_all"), stacked, specs_of(stacked))
+    return [_merge(x, cat_dim) for x in received]
+
+
+def all_to_all_uneven(
+    steps: Steps,
+    leaves: Leaves,
+    lengths: Lengths,
+    incoming: Sequence[Specs],
+    *,
+    dim: int,
+    is_discovered: bool,
+) -> Leaves:
+    """Send each participant its part, and concatenate what arrives along the same dimension."""
+    incoming_lengths = [[spec.shape[dim] for spec in specs] for specs in incoming]
+    rows = [x.movedim(dim, 0) for x in leaves]
+    received = steps.native(
+        Native("all_to_all", compares_splits=not is_discovered),
+        rows,
+        expected=_with_rows(rows, [sum(sizes) for sizes in incoming_lengths]),
+        send_lengths=lengths,
+        receive_lengths=incoming_lengths,
+    )
+    return [_as_result(x.movedim(0, dim)) for x in received]
+
+
+def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Leaves:
+    """Return the leaves of ``root``."""
+    return steps.native(Native("broadcast"), leaves, specs_of(leaves), root=root)
+
+
+# ---- the gradient of a maximum or a minimum ------------------------------------------------------
+
+
+def _needs_ties(results: Leaves, op: Op) -> bool:
+    """Return whether extremes need a gradient. All participants learn that from the envelopes."""
+    return op in ("max", "min") and any(x.requires_grad for x in results)
+
+
+def _share_among_ties(steps: Steps, leaves: Leaves, extremes: Leaves) -> Leaves:
+    """Return ``extremes``, with gradients that the participants who hold them share equally.
+
+    The backward of an exchange is linear, so that of the backend's maximum is of no use. A maximum
+    is the mean of the inputs that equal it, however. Averaging their distances from it, which are
+    zero, gives the same gradient without rounding the value.
+    """
+    indices = [index for index, x in enumerate(extremes) if x.requires_grad]
+    origins = []
+    matches = []
+    distances = []
+    for index in indices:
+        x = upcast(leaves[index])
+        extreme = upcast(extremes[index].detach())
+        origin = extreme.nan_to_num(0, 0, 0)  # An infinity has no distance from itself.
+        is_match = x == extreme
+        origins.append(origin)
+        matches.append(is_match.float())
+        distances.append(torch.where(is_match, x - origin, 0))
+    with torch.no_grad():
+        counts = all_reduce(steps, matches, op="sum")
+    totals = all_reduce(steps, distances, op="sum")
+
+    results = list(extremes)
+    for index, origin, total, count in zip(indices, origins, totals, counts, strict=True):
+        results[index] = origin + total / count
+    return results
+
+
+# ---- views ---------------------------------------------------------------------------------------
+
+
+def _unmerge(x: Tensor, dim: int, count: int) -> Tensor:
+    """Return a view that has the ``count`` equal parts along ``dim`` in a new first dimension."""
+    dim %= x.dim()
+    return torch.unflatten(x, dim, (count, x.size(dim) // count)).movedim(dim, 0)
+
+
+def _merge(stacked: Tensor, dim: int) -> Tensor:
+    """Invert :func:`_unmerge`."""
+    dim %= stacked.dim() - 1
+    return _as_result(stacked.movedim(0, dim).flatten(dim, dim + 1))
+
+
+def _as_result(view: Tensor) -> Tensor:
+    """Turn a view of a received buffer into a contiguous tensor that may be modified in place."""
+    result = view.contiguous()
+    if result.requires_grad or forward_ad_active():
+        return result
+    return result.detach()  # A view from under no_grad could not be modified in grad mode.
+
+
+def _with_rows(leaves: Leaves, counts: Sequence[int]) -> list[Spec]:
+    return [resized(x, 0, length=count) for x, count in zip(leaves, counts, strict=True)]

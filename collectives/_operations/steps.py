@@ -1,0 +1,226 @@
+"""The exchanges that a collective is made of, for the tensors of a call that are on one device.
+
+Participants are addressed by their position in the group. The names below follow one convention.
+If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::
+
+    leaves  = [a, b]                              one tensor for each leaf of the pytree
+    lengths = [[2, 1], [2, 2]]                    for each leaf, the rows of each participant
+    parts   = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
+
+``blocks`` and ``chunks`` are nested like ``parts``. ``expected`` holds the specs of what arrives.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from .._engine.autograd.communicate import communicate
+from .._protocol.plan import Native, Plan, Spec, Transfer, axis_ranks, spec_of
+from .._utils.torch_internals import transforms_active
+
+if TYPE_CHECKING:
+    from .._engine.base import ExchangeBase
+    from ..topology._group import Group
+    from .pytrees.metadata import Subject
+
+Leaves = Sequence[Tensor]
+Specs = Sequence[Spec]
+Lengths = Sequence[Sequence[int]]
+Parts = Sequence[Leaves]
+PartSpecs = Sequence[Specs]
+
+
+class Steps:
+    """The exchanges that an algorithm can use.
+
+    Args:
+        exchange: The Exchange to communicate over.
+        group: The participants.
+        subject: The call, which the ranks compare in every exchange.
+        leaf_indices: The index of each leaf among the tensors of the pytree.
+        device: The device of these leaves.
+        leaves: The leaves as the user passed them, which error messages describe.
+    """
+
+    def __init__(
+        self,
+        exchange: ExchangeBase,
+        group: Group,
+        subject: Subject,
+        leaf_indices: Sequence[int],
+        device: torch.device,
+        leaves: Leaves,
+    ) -> None:
+        self._exchange = exchange
+        self._group = group
+        self._subject = subject
+        self._leaf_indices = leaf_indices
+        self._device = device
+        self.size = len(group.ranks)
+        self.position = group.position
+
+        is_compiling = torch.compiler.is_compiling()
+        # The plans of a compiled graph are constants, which cannot hold dynamic shapes.
+        self._inputs: tuple[Spec, ...] = ()
+        if not is_compiling:
+            self._inputs = tuple(specs_of(leaves))
+
+        communicator = exchange._endpoint.communicator
+        self.on_device_backend = (
+            communicator.connection.has_device_backend and device == communicator.device
+        )
+        self.supports_native = (
+            self.on_device_backend
+            and len(leaf_indices) > 0
+            and self.size > 1
+            # vmap would prepend a dimension.
+            and (is_compiling or not transforms_active())
+        )
+
+    def native(
+        self,
+        collective: Native,
+        leaves: Leaves,
+        expected: Specs,
+        *,
+        root: int = 0,
+        send_lengths: Lengths = (),
+        receive_lengths: Lengths = (),
+    ) -> Leaves:
+        """Run a collective of the backend on each leaf.
+
+        The lengths are the ``splits`` of the inputs and of the results (see :class:`Transfer`).
+        """
+        peer = self._group.ranks[root]
+        tree = self._subject.tree
+        sends = []
+        receives = []
+        for index in range(len(leaves)):
+            leaf = self._leaf_indices[index]
+            send_splits = tuple(send_lengths[index]) if send_lengths else ()
+            receive_splits = tuple(receive_lengths[index]) if receive_lengths else ()
+            sends.append(Transfer(peer, 0, leaf, tree, send_splits))
+            receives.append(Transfer(peer, 0, leaf, tree, receive_splits))
+        return self._run(tuple(sends), tuple(receives), leaves, expected, collective)
+
+    def direct(self, parts: Parts, expected: PartSpecs) -> Parts:
+        """Send ``parts[i]`` to participant i, and return the leaves received from each."""
+        outgoing = list(enumerate(parts))
+        incoming = list(enumerate(expected))
+        return self.send(outgoing, incoming)
+
+    def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
+        """Send to the next participant, and receive from the previous one."""
+        outgoing = [(self.position + 1, leaves)]
+        incoming = [(self.position - 1, expected)]
+        (received,) = self.send(outgoing, incoming)
+        return received
+
+    def to_root(self, root: int, leaves: Leaves, expected: PartSpecs, elsewhere: Specs) -> Parts:
+        """Send to ``root``. Return the leaves of each participant there, and zeros elsewhere."""
+        outgoing = [(root, leaves)]
+        incoming: Sequence[tuple[int | None, Specs]] = [(None, elsewhere)] if elsewhere else []
+        if self.position == root:
+            incoming = list(enumerate(expected))
+        return self.send(outgoing, incoming)
+
+    def from_root(self, root: int, parts: Parts) -> Leaves:
+        """Send ``parts[i]`` from ``root`` to participant i, and return this rank's part."""
+        own = parts[self.position]
+        # The others send their placeholder to nobody, to keep it in the graph for DDP and FSDP.
+        outgoing: Sequence[tuple[int | None, Leaves]] = [(None, own)]
+        if self.position == root:
+            outgoing = list(enumerate(parts))
+        incoming = [(root, specs_of(own))]
+        (received,) = self.send(outgoing, incoming)
+        return received
+
+    def send(
+        self,
+        outgoing: Sequence[tuple[int | None, Leaves]],
+        incoming: Sequence[tuple[int | None, Specs]],
+    ) -> Parts:
+        """Run one exchange, and return the leaves from each source.
+
+        Args:
+            outgoing: The position of each destination, and the leaves to send to it.
+            incoming: The position of each source, and the specs of the leaves that it sends.
+        """
+        # The channel is the distance from sender to receiver, which both ends can compute.
+        sends: list[Transfer] = []
+        tensors: list[Tensor] = []
+        for destination, leaves in outgoing:
+            distance = 0
+            if destination is not None:
+                distance = (destination - self.position) % self.size
+            sends += self._transfers(destination, channel=distance)
+            tensors += leaves
+
+        receives: list[Transfer] = []
+        expected: list[Spec] = []
+        for source, specs in incoming:
+            distance = 0
+            if source is not None:
+                distance = (self.position - source) % self.size
+            receives += self._transfers(source, channel=distance)
+            expected += specs
+
+        received = self._run(tuple(sends), tuple(receives), tensors, expected)
+        blocks = []
+        start = 0
+        for _, specs in incoming:
+            stop = start + len(specs)
+            blocks.append(received[start:stop])
+            start = stop
+        return blocks
+
+    def _transfers(self, position: int | None, *, channel: int) -> list[Transfer]:
+        """Return one transfer per leaf, to or from the participant at ``position``."""
+        peer = None
+        if position is not None:
+            peer = self._group.ranks[position % self.size]
+        tree = self._subject.tree
+        return [Transfer(peer, channel, leaf, tree) for leaf in self._leaf_indices]
+
+    def _run(
+        self,
+        sends: tuple[Transfer, ...],
+        receives: tuple[Transfer, ...],
+        tensors: Leaves,
+        expected: Specs,
+        native: Native | None = None,
+    ) -> Leaves:
+        subject = self._subject
+        plan = Plan(
+            subject.name,
+            sends,
+            receives,
+            subject.arguments,
+            collective=True,
+            native=native,
+            ranks=axis_ranks(self._group) if self.on_device_backend else (),
+            inputs=self._inputs,
+        )
+        return communicate(self._exchange._endpoint, plan, tensors, expected, device=self._device)
+
+
+def specs_of(leaves: Leaves) -> Specs:
+    """Return the shape and dtype of each leaf."""
+    return [spec_of(x) for x in leaves]
+
+
+def resized(x: Tensor, dim: int, length: int) -> Spec:
+    """Return the spec of ``x`` with another size in one dimension."""
+    shape = list(x.shape)
+    shape[operator.index(dim)] = length  # In torch 2.8, Dynamo cannot assign at a symbolic index.
+    return Spec(tuple(shape), x.dtype)
+
+
+def all_equal(values: Sequence[object]) -> bool:
+    """Return whether all values are equal. Unlike a set, this works with symbolic sizes."""
+    return all(value == values[0] for value in values)
