@@ -19,13 +19,21 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.distributed_c10d import _coalescing_manager
 from torch.nn.parallel import DistributedDataParallel
 
 from tests.support import accelerator, cuda_emulator
+from tests.support.cuda_emulator import Communicator
 from tests.support.docs import ROOT
 
 pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
 reports = pytest.mark.reports
+
+MIB = 2**20
+# The memory of NCCL's connections.
+RING = 288 * MIB
+SEND_PEER = 64 * MIB
+RECEIVE_PEER = 320 * MIB
 
 
 def full(value: float, size: int = 2, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -174,6 +182,14 @@ def test_operators_without_a_cpu_kernel_have_a_reference_or_raise() -> None:
 
 
 @accelerator.ranks(1, group=False)
+def test_batched_outer_product() -> None:
+    """torch 2.14 would compute it with a Triton kernel, which the emulator cannot run."""
+    columns, rows = torch.randn(4, 8, 1), torch.randn(4, 1, 8)
+    product = torch.bmm(columns.cuda(), rows.cuda())
+    torch.testing.assert_close(product.cpu(), columns * rows)
+
+
+@accelerator.ranks(1, group=False)
 def test_profiler_records_only_the_host() -> None:
     """The CUPTI library of torch 2.16 crashes on the emulated driver, so it must not be called."""
     x = full(1)
@@ -315,10 +331,127 @@ def test_collectives(rank: int) -> None:
     assert result(dist.all_reduce, x.long(), dist.ReduceOp.MAX) == [6, 7, 8]
     assert result(dist.broadcast, x.clone(), 1) == [3, 4, 5]
     assert result(dist.reduce, x.clone(), 2) == ([9, 12, 15] if rank == 2 else x.tolist())
-    # The exact sum 258 is a bf16 number, but 256 + 1 rounds to 256 at each hop.
-    assert result(dist.all_reduce, full(1 if rank else 256, 1, torch.bfloat16)) == [256]
     with pytest.raises((TypeError, RuntimeError), match=r"(?i)short|supported"):
         dist.all_reduce(full(1).short())
+
+
+@accelerator.ranks(3)
+def test_sums_round_after_each_addition(rank: int) -> None:
+    # The dtype has the exact sum ``large + 2``, but ``large + 1`` rounds to ``large``.
+    for dtype, large in ((torch.bfloat16, 256), (torch.float16, 2048)):
+        x = full(1 if rank else large, 3, dtype)
+        part = full(0, 1, dtype)
+        dist.reduce_scatter_single(part, x)
+        dist.all_reduce(x)
+        assert part.tolist() == [large]
+        assert x.tolist() == [large] * 3
+
+
+@accelerator.ranks(3)
+def test_maximum_and_minimum(rank: int) -> None:
+    def extremes(values: Tensor) -> Tensor:
+        """Return the maximum and the minimum of the rows, of which each rank holds one."""
+        results = values[rank].repeat(2, 1).to(accelerator.device())
+        dist.all_reduce(results[0], dist.ReduceOp.MAX)
+        dist.all_reduce(results[1], dist.ReduceOp.MIN)
+        return results.cpu()
+
+    floats = [torch.float16, torch.bfloat16, torch.float32, torch.float64]
+    for dtype in [torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64, *floats]:
+        values = torch.tensor([[-3, 0, 5], [2, -1, 0], [0, 4, -7]]).to(dtype)
+        assert torch.equal(extremes(values), torch.stack([values.amax(0), values.amin(0)])), dtype
+
+    # Unlike torch.maximum, NCCL returns NaN only if all ranks have it.
+    nan = torch.nan
+    with_nans = torch.tensor([[nan, 1, 1, nan], [1, nan, 2, nan], [2, 2, nan, nan]])
+    expected = torch.tensor([[2, 2, 2, nan], [1, 1, 1, nan]])
+    for dtype in floats:
+        actual = extremes(with_nans.to(dtype))
+        torch.testing.assert_close(actual, expected.to(dtype), equal_nan=True)
+
+
+@pytest.mark.parametrize("sizes", [(1, 3, 2), (2, 0, 1)], ids=str)
+@accelerator.ranks(3)
+def test_uneven_lists_need_only_the_ring(rank: int, sizes: tuple[int, ...]) -> None:
+    """torch makes one broadcast or one reduce for each rank, in a single group of calls."""
+    whole = torch.arange(float(sum(sizes)), device=accelerator.device())
+    parts = list(whole.split(sizes))
+    gathered = full(0, sum(sizes))
+    summed = full(0, sizes[rank])
+    calls_before = cuda_emulator.count_nccl_calls()
+
+    dist.all_gather(list(gathered.split(sizes)), parts[rank])
+    dist.reduce_scatter(summed, parts)
+
+    assert torch.equal(gathered, whole)
+    assert torch.equal(summed, 3 * parts[rank])
+    assert cuda_emulator.count_nccl_calls() - calls_before == 2
+    assert cuda_emulator.communicators() == [Communicator(3, True, 0, 0, RING, 2 * whole.nbytes)]
+
+
+@accelerator.ranks(2)
+def test_coalesced_collectives(rank: int) -> None:
+    inputs = [full(rank + 1, 2), full(rank + 3, 4)]
+    gathered = [full(0, 4), full(0, 8)]
+    scattered = [full(0, 1), full(0, 2)]
+    calls_before = cuda_emulator.count_nccl_calls()
+
+    for collective, outputs in (
+        (dist.all_gather_single, gathered),
+        (dist.reduce_scatter_single, scattered),
+    ):
+        with _coalescing_manager():
+            collective(outputs[0], inputs[0])
+            collective(outputs[1], inputs[1])
+    with _coalescing_manager():
+        dist.all_reduce(inputs[0])
+        dist.all_reduce(inputs[1])
+
+    assert [x.tolist() for x in gathered] == [[1, 1, 2, 2], [3] * 4 + [4] * 4]
+    assert [x.tolist() for x in scattered] == [[3], [7, 7]]
+    assert [x.tolist() for x in inputs] == [[3, 3], [7] * 4]
+    # The NCCL backend of torch 2.16 no longer puts them into one group of calls.
+    expected_calls = 6 if torch.__version__ >= "2.15" else 3
+    assert cuda_emulator.count_nccl_calls() - calls_before == expected_calls
+
+
+@accelerator.ranks(3)
+def test_all_to_all_with_sizes_connects_even_for_empty_parts(rank: int) -> None:
+    """Each rank sends ``peer`` elements to each peer, so rank 0 receives nothing."""
+    received = full(-1, 3 * rank)
+    dist.all_to_all_single(received, full(rank, 3), [rank] * 3, [0, 1, 2])
+    assert received.tolist() == [0] * rank + [1] * rank + [2] * rank
+    memory = 2 * (SEND_PEER + RECEIVE_PEER)
+    assert cuda_emulator.communicators() == [Communicator(3, False, 2, 2, memory, 4 * (3 - rank))]
+
+
+@accelerator.ranks(3)
+def test_gather_and_scatter_connect_the_root_to_each_rank(rank: int) -> None:
+    is_root = rank == 1
+    parts = [full(-1) for _ in range(3)] if is_root else None
+    dist.gather(full(rank), parts, dst=1)
+    if is_root:
+        assert cuda_emulator.communicators() == [Communicator(3, False, 0, 2, 2 * RECEIVE_PEER, 0)]
+    else:
+        assert cuda_emulator.communicators() == [Communicator(3, False, 1, 0, SEND_PEER, 8)]
+
+    returned = full(-1)
+    dist.scatter(returned, parts, src=1)
+    assert returned.tolist() == [rank] * 2
+    peers = 2 if is_root else 1
+    memory = peers * (SEND_PEER + RECEIVE_PEER)
+    expected = Communicator(3, False, peers, peers, memory, 8 * peers)
+    assert cuda_emulator.communicators() == [expected]
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@accelerator.ranks(3)
+def test_gather_into_one_tensor(rank: int, in_place: bool) -> None:
+    whole = full(rank, 3)
+    part = whole[rank : rank + 1] if in_place else full(rank, 1)
+    output = whole if rank == 1 else None
+    dist.gather_single(part, output, dst=1)  # type: ignore[attr-defined]  # New in torch 2.14.
+    assert whole.tolist() == ([0, 1, 2] if rank == 1 else [rank] * 3)
 
 
 @reports(r"mismatch: (?=.*message\(8 bytes\) on rank 0)(?=.*message\(4 bytes\) on rank 1)")
@@ -387,6 +520,35 @@ def test_setup_needs_the_other_ranks(rank: int, eager: bool, call: Callable[[], 
         assert is_stuck(call)
 
 
+@accelerator.ranks(2)
+def test_only_the_first_collective_of_each_kind_blocks_the_host(rank: int, tmp_path: Path) -> None:
+    x = full(1)
+    collectives: dict[str, Callable[[], dist.Work]] = {
+        "all_reduce": lambda: dist.all_reduce(x, async_op=True),
+        "broadcast": lambda: dist.broadcast(x, 0, async_op=True),
+        "reduce": lambda: dist.reduce(x, 0, async_op=True),
+        "all_gather": lambda: dist.all_gather_single(x, x[rank : rank + 1], async_op=True),
+        "reduce_scatter": lambda: dist.reduce_scatter_single(x[rank : rank + 1], x, async_op=True),
+    }
+    for name, start in collectives.items():
+        arrived = tmp_path / f"{name} arrived"
+        returned = tmp_path / f"{name} returned"
+        if rank == 0:
+            first = start()
+            assert arrived.exists(), name
+            second = start()
+            returned.touch()
+        else:
+            time.sleep(0.3)
+            arrived.touch()
+            first = start()
+            wait_for(returned)  # This deadlocks if the second call blocks the host of rank 0.
+            second = start()
+        first.wait()
+        second.wait()
+        torch.cuda.synchronize()
+
+
 @accelerator.ranks(2, group=False)
 def test_two_ranks_cannot_share_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_RANK", "0")
@@ -408,6 +570,111 @@ def test_opposite_orders_deadlock_with_one_kernel_at_a_time(
     for work in works:
         work.wait()
     assert is_stuck(torch.cuda.synchronize) if serial else buffers[0].tolist() == [2, 2]
+
+
+# ---- Connections, traffic and the limit on memory ------------------------------------------------
+
+
+@accelerator.ranks(3)
+def test_connections_are_made_once_and_at_their_first_use(rank: int) -> None:
+    def shift(distance: int) -> None:
+        send = dist.P2POp(dist.isend, full(0), (rank + distance) % 3)
+        receive = dist.P2POp(dist.irecv, full(0), (rank - distance) % 3)
+        for work in dist.batch_isend_irecv([send, receive]):
+            work.wait()
+
+    shift(0)
+    assert cuda_emulator.communicators() == [Communicator(3, False, 0, 0, 0, 0)]
+    shift(1)
+    shift(1)
+    memory = SEND_PEER + RECEIVE_PEER
+    assert cuda_emulator.communicators() == [Communicator(3, False, 1, 1, memory, 16)]
+    dist.broadcast(full(0), 0)
+    dist.reduce(full(0), 0)
+    assert cuda_emulator.communicators() == [Communicator(3, True, 1, 1, memory + RING, 32)]
+
+
+@accelerator.ranks(1, 3)
+def test_bytes_moved_are_those_of_a_ring(world_size: int) -> None:
+    def moved(collective: Callable[..., object], *arguments: object) -> int:
+        (before,) = cuda_emulator.communicators()
+        collective(*arguments)
+        (after,) = cuda_emulator.communicators()
+        return after.bytes_moved - before.bytes_moved
+
+    part = full(0, 5, torch.bfloat16)
+    whole = part.repeat(world_size)
+    of_others = whole.nbytes - part.nbytes
+    assert moved(dist.all_gather_single, whole, part) == of_others
+    assert moved(dist.reduce_scatter_single, part, whole) == of_others
+    assert moved(dist.all_to_all_single, whole.clone(), whole) == of_others
+    assert moved(dist.all_reduce, whole) == 2 * of_others
+    for collective in (dist.broadcast, dist.reduce):
+        assert moved(collective, whole, 0) == (whole.nbytes if world_size > 1 else 0)
+
+
+@accelerator.ranks(2)
+def test_each_replay_moves_bytes_and_the_capture_does_not() -> None:
+    x = full(0)
+    dist.all_reduce(x)
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        dist.all_reduce(x)
+    for calls in (1, 2, 3):
+        assert cuda_emulator.communicators()[0].bytes_moved == calls * x.nbytes
+        graph.replay()
+
+
+@pytest.mark.parametrize("end", ["destroy", "abort"])
+@accelerator.ranks(3)
+def test_communicators_hold_memory_until_they_end(rank: int, end: str) -> None:
+    pair = dist.new_group([0, 1])
+    if rank == 2:
+        assert [communicator.size for communicator in cuda_emulator.communicators()] == [3]
+        return
+    x = full(0)
+    free_before, _ = torch.cuda.mem_get_info()
+    dist.all_reduce(x, group=pair)
+    torch.cuda.synchronize()
+    assert [communicator.size for communicator in cuda_emulator.communicators()] == [3, 2]
+    assert torch.cuda.mem_get_info()[0] == free_before - RING
+
+    if end == "abort":
+        pair.abort()
+    else:
+        dist.destroy_process_group(pair)
+    assert [communicator.size for communicator in cuda_emulator.communicators()] == [3]
+    assert torch.cuda.mem_get_info()[0] == free_before
+
+
+@accelerator.ranks(1, group=False)
+def test_limit_makes_torch_run_out_of_memory() -> None:
+    def allocate(device: int = 1) -> Tensor:
+        return torch.empty(20 * MIB, dtype=torch.uint8, device=torch.device("cuda", device))
+
+    torch.cuda.set_device(1)
+    tensors = [allocate()]
+    cuda_emulator.leave_free(30 * MIB)
+    tensors.append(allocate())
+    assert torch.cuda.mem_get_info()[0] == 10 * MIB
+    with pytest.raises(torch.OutOfMemoryError, match=r"10\.00 MiB is free"):
+        allocate()
+    allocate(device=0)
+
+    tensors.clear()
+    torch.cuda.empty_cache()
+    assert torch.cuda.mem_get_info()[0] == 50 * MIB
+
+
+@accelerator.ranks(2)
+def test_limit_makes_a_new_connection_fail() -> None:
+    x, y = full(1), full(0)
+    cuda_emulator.leave_free(RING)
+    dist.all_reduce(x)
+    dist.all_reduce(x)
+    assert x.tolist() == [4, 4]
+    with pytest.raises(RuntimeError, match="unhandled cuda error"):
+        dist.all_to_all_single(y, x)
 
 
 # ---- CUDA graphs ---------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ torch's own code. docs/maintaining.md lists what this can and cannot show.
 ``native/nccl``          NCCL's API, on top of ``native/communicator``
 ``native/operators``     runs ATen's CUDA operators with the values of its CPU kernels
 ``native/counters``      counts kernels and NCCL calls
+``native/ledger``        counts memory, NCCL's connections and the bytes that they move
 ``startup``              installs those operators when a process imports torch
 
 The emulator describes CUDA and NCCL, so it must never be relaxed to make a test pass. If a report
@@ -23,6 +24,7 @@ import ctypes
 import os
 from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 
 BUILD_VARIABLE = "EMULATOR_BUILD"  # The directory of the compiled libraries.
 DIRECTORY_VARIABLE = "EMULATOR_DIR"  # The processes of a job share their messages and reports here.
@@ -31,6 +33,30 @@ SERIAL_VARIABLE = "EMULATOR_SERIAL"  # With "1", a device runs only one NCCL ker
 MACHINE_VARIABLE = "EMULATOR_MACHINE"
 
 IS_ACTIVE = BUILD_VARIABLE in os.environ
+
+
+class Communicator(NamedTuple):
+    """What an NCCL communicator costs this rank. Its memory and its traffic are only modeled.
+
+    Args:
+        size: The number of ranks.
+        has_ring: Whether a collective has connected it.
+        send_peers: The number of other ranks that are connected for sending.
+        receive_peers: The number of other ranks that are connected for receiving.
+        memory: The bytes of its connections, which are outside of torch's allocator. The sizes are
+            those of NCCL 2.30 inside one node of eight H100s, whatever the number of ranks.
+        bytes_moved: The bytes that this rank has sent to others, if NCCL uses its ring algorithms.
+            With ``n`` ranks, an all-gather or a reduce-scatter counts ``(n - 1) / n`` of the whole
+            buffer, and an all-reduce twice that. A broadcast or a reduce counts the buffer on every
+            rank. An all-to-all, a gather and a scatter count as their messages.
+    """
+
+    size: int
+    has_ring: bool
+    send_peers: int
+    receive_peers: int
+    memory: int
+    bytes_moved: int
 
 
 def read_reports(directory: Path) -> list[str]:
@@ -54,3 +80,21 @@ def count_kernels() -> int:
 def count_nccl_calls() -> int:
     """Return how many collectives and batches of messages this process has launched."""
     return int(ctypes.CDLL(None).emulator_nccl_calls())
+
+
+def communicators() -> list[Communicator]:
+    """Return the live communicators of this process, in the order of their creation."""
+    fields = (ctypes.c_int64 * len(Communicator._fields))()
+    found: list[Communicator] = []
+    while ctypes.CDLL(None).emulator_communicator(len(found), fields):
+        size, has_ring, *counts = fields
+        found.append(Communicator(size, bool(has_ring), *counts))
+    return found
+
+
+def leave_free(nbytes: int) -> None:
+    """Let torch's allocator and NCCL take only ``nbytes`` more of the current device's memory.
+
+    The blocks that torch has cached count as taken. Memory that is freed later can be taken again.
+    """
+    ctypes.CDLL(None).emulator_leave_free(ctypes.c_int64(nbytes))

@@ -23,6 +23,8 @@ def environment(libraries: Path, directory: str) -> dict[str, str]:
         "PATH": Path(sys.executable).parent,  # The libraries fit only this environment's torch.
     }
     variables = {**os.environ, BUILD_VARIABLE: str(libraries), DIRECTORY_VARIABLE: directory}
+    # torch runs some operators, such as a batched outer product, with Triton or CuTe kernels.
+    variables["TORCH_DISABLE_NATIVE_JIT"] = "1"
     for name, first in search_paths.items():
         variables[name] = os.pathsep.join(filter(None, [str(first), os.environ.get(name)]))
     return variables

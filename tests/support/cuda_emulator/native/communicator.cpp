@@ -9,6 +9,7 @@
 
 #include "counters.h"
 #include "graphs.h"
+#include "ledger.h"
 #include "reports.h"
 
 namespace emulator {
@@ -85,6 +86,7 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
     record_node(stream, [this, calls](cudaStream_t replaying) { launch(replaying, calls); });
     return;
   }
+  ledger::count_traffic(*this, calls);
   std::vector<Transfer> transfers;
   std::vector<Access> accesses;
   for (const Call& call : calls) {
@@ -112,16 +114,19 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
 }
 
 // NCCL connects on first use, and blocks the host until the other ranks make the matching call.
-// This happens once for the collectives, and once per peer and direction for point-to-point
-// messages.
+// For point-to-point messages, this happens once per peer and direction. For collectives, it
+// happens once per algorithm, which NCCL chooses by the hardware and the size. Here, each kind of
+// collective stands for an algorithm.
 void Communicator::connect(const std::vector<Call>& calls) {
+  if (!ledger::connect(*this, calls)) throw OutOfMemory();
   std::vector<std::string> replies;
   for (const Call& call : calls) {
-    if (!connections_.emplace(call.kind, call.peer).second) continue;
     if (call.kind == Call::kCollective) {
-      all_gather_on_host("ConnectCollectives", 0);
+      bool is_first = connected_collectives_.insert(call.collective).second;
+      if (is_first) all_gather_on_host("ConnectCollectives", 0);
       continue;
     }
+    if (!connected_peers_.emplace(call.kind, call.peer).second) continue;
     std::string local = "ConnectSender", remote = "ConnectReceiver";
     if (call.kind == Call::kReceive) std::swap(local, remote);
     put(post_message(local, Call::kSend, call.peer, local), "");

@@ -17,6 +17,8 @@ namespace emulator {
 
 // Thrown from a wait on a communicator that has been aborted.
 struct Aborted {};
+// Thrown from a launch whose new connections do not fit into the memory of the device.
+struct OutOfMemory {};
 
 // One call of a collective, ncclSend or ncclRecv.
 struct Call {
@@ -32,6 +34,8 @@ struct Call {
   void* output = nullptr;
   size_t output_bytes = 0;
   Combine combine = nullptr;
+  std::string collective = "";  // The name of a collective, without its arguments.
+  size_t bytes_moved = 0;       // What this rank would send to others with NCCL's ring algorithms.
 };
 
 class Communicator {
@@ -68,7 +72,8 @@ class Communicator {
   void wait_for_file(const std::string& file, bool should_exist) const;
 
   Clock last_launch_;  // The kernels of a communicator run in order, even on different streams.
-  std::set<std::pair<Call::Kind, int>> connections_;
+  std::set<std::string> connected_collectives_;
+  std::set<std::pair<Call::Kind, int>> connected_peers_;
   std::map<std::pair<std::string, Call::Kind>, int64_t> sequence_numbers_;
 };
 

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "communicator.h"
+#include "ledger.h"
 #include "reports.h"
 
 using namespace emulator;
@@ -34,15 +35,18 @@ struct BFloat16 {
   operator float() const { return std::bit_cast<float>(uint32_t(bits) << 16); }
 };
 
+// NCCL compares with fmax, __hmax and their like (device/reduce_kernel.h). Unlike torch.maximum,
+// these return NaN only if both operands are NaN.
 template <class T>
 T apply(ncclRedOp_t op, T a, T b) {
+  bool is_nan = a != a;  // std::max and std::min already ignore a NaN in `b`.
   switch (op) {
     case ncclProd:
       return a * b;
     case ncclMax:
-      return std::max(a, b);
+      return is_nan ? b : std::max(a, b);
     case ncclMin:
-      return std::min(a, b);
+      return is_nan ? b : std::min(a, b);
     default:
       return a + b;
   }
@@ -137,6 +141,8 @@ Call collective(const char* name, const void* input, void* output, size_t count,
       .input_bytes = bytes,
       .output = output,
       .output_bytes = bytes,
+      .collective = name,
+      .bytes_moved = bytes,
   };
 }
 
@@ -165,7 +171,9 @@ ncclResult_t create(ncclComm_t* comm, const std::string& name, int rank, int siz
   *comm = new ncclComm(name, rank, size, device);
   auto devices = (*comm)->all_gather_on_host("ncclCommInitRank", identify(device));
   bool has_duplicate = std::set(devices.begin(), devices.end()).size() < devices.size();
-  return has_duplicate ? ncclInvalidUsage : ncclSuccess;
+  if (has_duplicate) return ncclInvalidUsage;
+  ledger::open(**comm);
+  return ncclSuccess;
 }
 
 }  // namespace
@@ -181,6 +189,8 @@ ncclResult_t ncclGroupEnd() try {
   return ncclSuccess;
 } catch (Aborted) {
   return ncclInternalError;
+} catch (OutOfMemory) {
+  return ncclUnhandledCudaError;
 }
 
 // ---- Communicators ------------------------------------------------------------------------------
@@ -224,10 +234,16 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommDestroy(ncclComm_t comm) { return ncclCommFinalize(comm); }
+ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  comm->finalize();
+  ledger::close(*comm);
+  return ncclSuccess;
+}
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
-  if (comm) comm->aborted = true;
+  if (!comm) return ncclSuccess;
+  comm->aborted = true;
+  ledger::close(*comm);
   return ncclSuccess;
 }
 
@@ -267,6 +283,7 @@ ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int 
   Call call{Call::kSend, concat("message(", bytes, " bytes)"), peer};
   call.input = input;
   call.input_bytes = bytes;
+  call.bytes_moved = peer == comm->rank ? 0 : bytes;
   return enqueue(comm, stream, call);
 }
 
@@ -292,11 +309,26 @@ ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDat
   return ncclGroupEnd();
 }
 
+ncclResult_t ncclGather(const void* input, void* output, size_t count, ncclDataType_t type,
+                        int root, ncclComm_t comm, cudaStream_t stream) {
+  if (comm->rank != root) return ncclSend(input, count, type, root, comm, stream);
+  if (comm->aborted) return ncclInvalidArgument;
+  ncclGroupStart();
+  for (int peer = 0; peer < comm->size; peer++) {
+    void* part = static_cast<char*>(output) + peer * count * data_type(type).bytes;
+    if (peer == root && part == input) continue;  // The call is in place.
+    if (peer == root) ncclSend(input, count, type, root, comm, stream);
+    ncclRecv(part, count, type, peer, comm, stream);
+  }
+  return ncclGroupEnd();
+}
+
 // ---- Collectives --------------------------------------------------------------------------------
 
 ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type,
                            ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   Call call = collective("ncclAllReduce", input, output, count, type, concat(", op=", op));
+  call.bytes_moved = 2 * call.input_bytes * (comm->size - 1) / comm->size;
   return enqueue_reduction(comm, stream, call, type, op);
 }
 
@@ -312,6 +344,7 @@ ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, nc
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   Call call = collective("ncclReduceScatter", input, output, count, type, concat(", op=", op));
   call.input_bytes *= comm->size;
+  call.bytes_moved *= comm->size - 1;
   return enqueue_reduction(comm, stream, call, type, op, comm->rank * call.output_bytes);
 }
 
@@ -319,6 +352,7 @@ ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDa
                            ncclComm_t comm, cudaStream_t stream) {
   Call call = collective("ncclAllGather", input, output, count, type);
   call.output_bytes *= comm->size;
+  call.bytes_moved *= comm->size - 1;
   call.combine = [](const Messages& inputs) {
     std::string all;
     for (const auto& part : inputs) all += part;

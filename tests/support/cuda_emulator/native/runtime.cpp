@@ -15,6 +15,7 @@
 
 #include "counters.h"
 #include "graphs.h"
+#include "ledger.h"
 #include "reports.h"
 #include "streams.h"
 
@@ -89,8 +90,12 @@ cudaError_t create_context() {
 cudaError_t allocate(void** data, size_t bytes, int device) {
   if (forbids_unsafe_calls()) return invalidate_capture(cudaErrorStreamCaptureUnsupported);
   bytes = std::max<size_t>(bytes, 1);
+  if (!ledger::charge(device, bytes)) return fail(cudaErrorMemoryAllocation);
   *data = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-  if (*data == MAP_FAILED) return fail(cudaErrorMemoryAllocation);
+  if (*data == MAP_FAILED) {
+    ledger::refund(device, bytes);
+    return fail(cudaErrorMemoryAllocation);
+  }
   std::lock_guard lock(blocks_mutex);
   blocks[static_cast<char*>(*data)] = {bytes, device};
   return create_context();
@@ -221,13 +226,15 @@ cudaError_t cudaFree(void* data) {
   auto block = blocks.extract(static_cast<char*>(data));
   if (!block) return fail(cudaErrorInvalidValue);
   munmap(data, block.mapped().bytes);
+  ledger::refund(block.mapped().device, block.mapped().bytes);
   return cudaSuccess;
 }
 
 cudaError_t cudaFreeHost(void* data) { return cudaFree(data); }
 
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
-  *free = *total = kMemoryBytes;
+  *free = ledger::free_bytes(current_device, kMemoryBytes);
+  *total = kMemoryBytes;
   return cudaSuccess;
 }
 

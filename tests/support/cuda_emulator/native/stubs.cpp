@@ -40,6 +40,18 @@ SUCCEEDS(cuOccupancyMaxActiveBlocksPerMultiprocessor)
 SUCCEEDS(cuPointerGetAttribute)
 SUCCEEDS(cuTensorMapEncodeTiled)
 
+// ---- NVML functions that must exist for torch to describe an out-of-memory error ----------------
+
+SUCCEEDS(nvmlDeviceGetHandleByPciBusId_v2)
+SUCCEEDS(nvmlDeviceGetNvLinkRemoteDeviceType)
+SUCCEEDS(nvmlDeviceGetNvLinkRemotePciInfo_v2)
+SUCCEEDS(nvmlSystemGetCudaDriverVersion_v2)
+
+extern "C" int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void*) {
+  *count = 0;
+  return 0;
+}
+
 // ---- cuBLAS, whose results come from the CPU kernels --------------------------------------------
 
 extern "C" int cublasCreate_v2(void** handle) {
@@ -129,6 +141,10 @@ NOT_INITIALIZED(cuptiUnsubscribe)
     return 5; /* ncclInvalidUsage */                            \
   }
 
+UNSUPPORTED(ncclAllGatherConfig)
+UNSUPPORTED(ncclAllReduceConfig)
+UNSUPPORTED(ncclAlltoAllConfig)
+UNSUPPORTED(ncclBroadcastConfig)
 UNSUPPORTED(ncclCommGetUniqueId)
 UNSUPPORTED(ncclCommGrow)
 UNSUPPORTED(ncclCommInitAll)
@@ -137,5 +153,7 @@ UNSUPPORTED(ncclCommRevoke)
 UNSUPPORTED(ncclCommShrink)
 UNSUPPORTED(ncclCommSuspend)
 UNSUPPORTED(ncclCommWindowRegister)
-UNSUPPORTED(ncclGather)
+UNSUPPORTED(ncclGatherConfig)
 UNSUPPORTED(ncclRedOpCreatePreMulSum)
+UNSUPPORTED(ncclReduceConfig)
+UNSUPPORTED(ncclReduceScatterConfig)
