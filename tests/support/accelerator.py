@@ -53,7 +53,8 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
     Each rank also gets the environment variables that torchrun would set.
 
     Args:
-        sizes: The world sizes to test. Sizes above the number of real GPUs are skipped.
+        sizes: The world sizes to test. Sizes above the number of real GPUs are skipped. Above that
+            of an emulated machine, each rank gets a machine of its own.
         timeout: The time limit of the test, in seconds.
         group: Whether to call ``init_process_group`` before the test. If False, the test selects
             its device and creates its group, for example through a Trainer.
@@ -66,6 +67,9 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
         def run_rank(**arguments: Any) -> None:
             rank, size = str(arguments["rank"]), str(arguments["world_size"])
             os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
+            if int(size) > torch.cuda.device_count():
+                os.environ[cuda_emulator.MACHINE_VARIABLE] = rank
+                os.environ.update(NODE_RANK=rank, LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
             if group:
                 init_process_group(timeout=timeout / 2)
             test(**{name: arguments[name] for name in names})
@@ -169,7 +173,7 @@ def accelerator_job(
     world_size: int, job_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[None]:
     """Set the environment variables that all processes of an accelerator test share."""
-    require(world_size)
+    require(1 if IS_EMULATED else world_size)
     monkeypatch.setenv(_STORE_VARIABLE, (job_directory / "store").as_uri())
     # While this socket is bound, the kernel gives its port to no other test. The store can still
     # listen on it, because both sockets set SO_REUSEADDR.
