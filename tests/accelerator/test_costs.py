@@ -228,7 +228,7 @@ def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls(rank: int) -
 
 @accelerator.ranks(8, timeout=240)
 def test_messages_along_an_axis_travel_on_its_communicator() -> None:
-    mesh = Exchange(Mesh((2, 4), axes=("data", "context")), RawDDPAdapter())
+    mesh = Exchange(Mesh((2, 4), axes=("data", "context"), periodic=True), RawDDPAdapter())
     x = torch.randn(1, 2, 8, 8, device=mesh.device, requires_grad=True)
     mesh.shift(x.detach(), axis="context")
     _, of_group, of_axis = cuda_emulator.communicators()
@@ -284,9 +284,9 @@ class Contrastive(lightning.LightningModule):
         self.samples = gather_samples(self.outputs, loader, self.exchange)["x"]
         self.memory_of_nccl.append(sum(c.memory for c in cuda_emulator.communicators()))
 
-    def train_dataloader(self) -> list[Tensor]:
+    def train_dataloader(self) -> Iterator[Tensor]:
         last_rows = 3 if self.global_rank == 7 else 4
-        return [torch.randn(rows, 4) for rows in (4, 4, last_rows)]
+        return (torch.randn(rows, 4) for rows in (4, 4, last_rows))
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.SGD(self.parameters(), lr=0.1)
