@@ -238,7 +238,7 @@ def test_messages_along_an_axis_travel_on_its_communicator() -> None:
     results = [
         *mesh.exchange(to_left=x, to_right=x, axis="context"),
         *[block for _, block in mesh.ring_pass(x, axis="context")],
-        mesh.halo_exchange(x, 2, 1, axis="context"),
+        mesh.halo_exchange(x, {2: "context"}),
         mesh.scatter(mesh.gather(x, 1, axis="context"), 1, axis="context"),
         mesh.all_gather(x, axis="context"),
         ring_attention(x, x, x, mesh, axis="context"),
