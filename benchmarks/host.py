@@ -1,9 +1,10 @@
 """Counts what the host does in one step of each operation, beside the same operation by hand.
 
 This runs under the CUDA emulator, with one process for each rank and with real values. Nothing in
-the library is replaced. The following command prints the counts of some jobs as JSON::
+the library is replaced. For the plain collectives, it also counts memory, traffic and connections.
+The following command prints the counts of some jobs as JSON::
 
-    python -m tests.support.cuda_emulator python -m benchmarks.host ring clip
+    python -m tests.support.cuda_emulator python -m benchmarks.host ring clip all_gather
 """
 
 from __future__ import annotations
@@ -13,20 +14,24 @@ import gc
 import json
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import FrameType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import torch
+import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.parallel import to_local
 from tests.support import cuda_emulator
 
-from .harness import GPU_VARIABLE, NotMeasuredError, check_agreement, format_table, launch
+from .harness import GPU_VARIABLE, MIB, NotMeasuredError, check_agreement, format_table, launch
+from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS
 from .host_jobs import JOBS, Step
+
+T = TypeVar("T")
 
 
 class Counts(NamedTuple):
@@ -43,6 +48,36 @@ class Row(NamedTuple):
 
     ours: Counts
     by_hand: Counts
+
+
+class Footprint(NamedTuple):
+    """What a collective costs one rank.
+
+    Args:
+        python_calls: The calls of Python functions in a steady-state step.
+        kernels: The kernels of that step, other than NCCL's.
+        peak_memory: The most bytes that the step adds in torch's allocator, including its results.
+        bytes_moved: The bytes that the step sends, as the emulator models them.
+        peers: The ranks that are connected for messages, counted once for each communicator.
+        nccl_memory: The bytes of all connections, as the emulator models them.
+    """
+
+    python_calls: int
+    kernels: int
+    peak_memory: int
+    bytes_moved: int
+    peers: int
+    nccl_memory: int
+
+
+class Footprints(NamedTuple):
+    """The footprints of our collective and of torch's own call."""
+
+    ours: Footprint
+    by_hand: Footprint
+
+
+Costs = TypeVar("Costs", Counts, Footprint)
 
 
 class CallCounter:
@@ -122,10 +157,10 @@ def select_own_machine(rank: int) -> None:
     os.environ[cuda_emulator.MACHINE_VARIABLE] = str(rank)
 
 
-def highest(ranks: Sequence[Counts]) -> Counts:
+def highest(ranks: Sequence[Costs]) -> Costs:
     """Return the highest value of each count."""
     by_count = zip(*ranks, strict=True)
-    return Counts(*map(max, by_count))
+    return type(ranks[0])(*map(max, by_count))
 
 
 def busiest(ranks: Sequence[Row]) -> Row:
@@ -135,8 +170,8 @@ def busiest(ranks: Sequence[Row]) -> Row:
     return Row(ours, by_hand)
 
 
-def count_jobs(names: Sequence[str]) -> dict[str, Row]:
-    """Run the jobs, with one launch for each world size.
+def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
+    """Run ``function(*args)`` in a new process for each rank, and return the results by rank.
 
     Raises:
         NotMeasuredError: The emulator is not active.
@@ -144,6 +179,12 @@ def count_jobs(names: Sequence[str]) -> dict[str, Row]:
     if not cuda_emulator.IS_ACTIVE:
         raise NotMeasuredError("it needs the CUDA emulator, which `make bench ARGS=host` provides")
     os.environ[GPU_VARIABLE] = "1"
+    # Unless the ranks are forked, 64 processes would each import torch.
+    return launch(world_size, function, args, select_gpu=select_own_machine, start_method="fork")
+
+
+def count_jobs(names: Sequence[str]) -> dict[str, Row]:
+    """Run the jobs, with one launch for each world size."""
     # The ranks are forked, so an import that asks whether there is a GPU must not initialize CUDA.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     for name in names:
@@ -153,13 +194,7 @@ def count_jobs(names: Sequence[str]) -> dict[str, Row]:
     rows = {}
     for world_size in sorted({JOBS[name].ranks for name in names}):
         selected = [name for name in names if JOBS[name].ranks == world_size]
-        by_rank = launch(
-            world_size,
-            count_on_rank,
-            args=[selected],
-            select_gpu=select_own_machine,
-            start_method="fork",  # Otherwise 64 processes would each import torch.
-        )
+        by_rank = run_emulated(world_size, count_on_rank, selected)
         for name in selected:
             rows[name] = busiest([rank[name] for rank in by_rank])
     return rows
@@ -177,19 +212,114 @@ def format_counts(rows: Mapping[str, Row]) -> str:
     return format_table(header, lines)
 
 
+# ---- Memory, traffic and connections -------------------------------------------------------------
+
+
+def nccl_totals() -> tuple[int, int, int]:
+    """Return the bytes moved, the peers and the memory of all communicators of this rank."""
+    communicators = cuda_emulator.communicators()
+    return (
+        sum(c.bytes_moved for c in communicators),
+        sum(max(c.send_peers, c.receive_peers) for c in communicators),
+        sum(c.memory for c in communicators),
+    )
+
+
+def measure(steps: Sequence[Step]) -> Footprint:
+    """Return what the last step costs this rank, with the connections that any step has made."""
+    _, peers_before, nccl_memory_before = nccl_totals()
+    *earlier_steps, last_step = steps
+    for step in earlier_steps:
+        step()
+    torch.cuda.synchronize()
+    gc.collect()  # Garbage that is freed during the step would hide a part of its peak.
+    torch.cuda.reset_peak_memory_stats()
+    memory_before = torch.cuda.memory_allocated()
+    moved_before, _, _ = nccl_totals()
+
+    counts = count(last_step)
+
+    moved, peers, nccl_memory = nccl_totals()
+    return Footprint(
+        python_calls=counts.python_calls,
+        kernels=counts.kernels,
+        peak_memory=torch.cuda.max_memory_allocated() - memory_before,
+        bytes_moved=moved - moved_before,
+        peers=peers - peers_before,
+        nccl_memory=nccl_memory - nccl_memory_before,
+    )
+
+
+def measure_on_rank(name: str) -> Footprints:
+    """Measure our collective and torch's on this rank, and check that they agree."""
+    torch.autograd.set_multithreading_enabled(False)
+    gc.freeze()  # Otherwise a collection would copy much of the forked process.
+    torch.manual_seed(dist.get_rank())
+    group = dist.new_group()  # torch's calls must not find connections that ours have made.
+    steps = [COLLECTIVES[name].prepare(group, number) for number in range(3)]
+    ours = measure([step.ours for step in steps])
+    by_hand = measure([step.by_hand for step in steps])
+    check_agreement(name, steps[-1].ours(), steps[-1].by_hand())
+    return Footprints(ours, by_hand)
+
+
+def measure_collective(name: str) -> Footprints:
+    """Return the highest costs of any rank. The ranks are new, since NCCL connects only once."""
+    ours, by_hand = zip(*run_emulated(RANKS, measure_on_rank, name), strict=True)
+    return Footprints(highest(ours), highest(by_hand))
+
+
+def format_footprints(rows: Mapping[str, Footprints]) -> str:
+    """Return a table whose cells have our cost, and then that of torch's own call."""
+
+    def cells(footprint: Footprint) -> list[str]:
+        return [
+            f"{footprint.python_calls:,}",
+            f"{footprint.kernels:,}",
+            f"{footprint.peak_memory / INPUT_BYTES:.2f}",
+            f"{footprint.bytes_moved / INPUT_BYTES:.2f}",
+            f"{footprint.peers:,}",
+            f"{footprint.nccl_memory // MIB:,}",
+        ]
+
+    lines = []
+    for name, row in rows.items():
+        pairs = zip(cells(row.ours), cells(row.by_hand), strict=True)
+        lines.append([COLLECTIVES[name].title, *map(" / ".join, pairs)])
+    header = ["Python calls", "kernels", "peak memory", "bytes moved", "peers", "NCCL's MiB"]
+    return format_table(["ours / torch", *header], lines)
+
+
+# ---- The report ----------------------------------------------------------------------------------
+
+FOOTPRINT_LEGEND = f"""\
+The next table compares `collectives.functional` with torch's own calls, on {RANKS} ranks that each
+have {INPUT_BYTES // 1024} KiB of bf16. The peak memory and the bytes that a rank sends cover both
+passes, in multiples of that input. The last two columns show the peers that NCCL has connected for
+messages, and the memory of all its connections, which is outside of torch's allocator. **The bytes
+moved and NCCL's memory are modeled,** with ring algorithms and the buffers of one node of H100s."""
+
+
 def report() -> str:
-    """Run all jobs and return the table."""
-    table = format_counts(count_jobs(list(JOBS)))
-    return f"{table}\n\nCounted on emulated A100s with torch {torch.__version__}."
+    """Run all jobs and collectives, and return their tables."""
+    counts = format_counts(count_jobs(list(JOBS)))
+    footprints = format_footprints({name: measure_collective(name) for name in COLLECTIVES})
+    source = f"Counted on emulated A100s with torch {torch.__version__}."
+    return f"{counts}\n\n{FOOTPRINT_LEGEND}\n\n{footprints}\n\n{source}"
 
 
 def main() -> None:
     """Print our counts for the jobs that are named on the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.host", description=__doc__)
-    parser.add_argument("jobs", nargs="+", choices=list(JOBS))
-    rows = count_jobs(parser.parse_args().jobs)
-    ours = {name: row.ours._asdict() for name, row in rows.items()}
-    print(json.dumps(ours, indent=2))
+    parser.add_argument("jobs", nargs="+", choices=[*JOBS, *COLLECTIVES])
+    parser.add_argument("--by-hand", action="store_true", help="print those of plain torch instead")
+    options = parser.parse_args()
+    rows: dict[str, Row | Footprints] = {
+        **count_jobs([name for name in options.jobs if name in JOBS]),
+        **{name: measure_collective(name) for name in options.jobs if name in COLLECTIVES},
+    }
+    counts = {name: row.by_hand if options.by_hand else row.ours for name, row in rows.items()}
+    print(json.dumps({name: values._asdict() for name, values in counts.items()}, indent=2))
 
 
 if __name__ == "__main__":

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
+from benchmarks.harness import MIB
+from benchmarks.host_collectives import INPUT_BYTES, RANKS
 from tests.support.docs import ROOT, run_command
 
 pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
@@ -67,6 +69,19 @@ def test_operations_stay_within_their_limits() -> None:
 @pytest.mark.parametrize("job", SLOW_JOBS)
 def test_large_jobs_stay_within_their_limits(job: str) -> None:
     assert find_excesses([job]) == []
+
+
+@pytest.mark.usefixtures("job_directory")
+def test_footprints_of_torchs_own_calls() -> None:
+    """These follow from the sizes of the tensors, so they check how the table is measured."""
+    output = run_command("python -m benchmarks.host --by-hand reduce_scatter shift")
+    fields = ("peak_memory", "bytes_moved", "peers", "nccl_memory")
+    found = {job: [row[field] for field in fields] for job, row in json.loads(output).items()}
+    part = INPUT_BYTES // RANKS
+    assert found == {
+        "reduce_scatter": [INPUT_BYTES + part, 2 * (INPUT_BYTES - part), 0, 288 * MIB],
+        "shift": [2 * INPUT_BYTES, 2 * INPUT_BYTES, 2, 2 * 384 * MIB],
+    }
 
 
 # A row that each part writes only after its largest world size has run.

@@ -108,25 +108,36 @@ def test_private_group_ends_with_a_retry_or_with_its_parent(
 
 @accelerator.ranks(3)
 def test_gradients_never_meet_those_of_ddp_on_a_subgroup(rank: int) -> None:
-    """DDP reduces its bucket before the backward exchange on rank 1, and after it on rank 0."""
+    """DDP reduces its bucket before the backward exchange on rank 1, and after it on rank 0.
+
+    This works only once both communicators are connected, and if a GPU runs both kernels at once.
+    """
     group = dist.new_group([0, 1])
     if rank == 2:
         return
     ring = Exchange(Ring, RawDDPAdapter(group))
     layer = torch.nn.Linear(1, 1, bias=False, device=ring.device)
     model = DistributedDataParallel(layer, process_group=group)
-    x = torch.ones(1, device=ring.device, requires_grad=True)
-    # Autograd runs the later of two independent nodes first.
-    if rank == 0:
-        output = model(torch.ones_like(x))
-        total = ring.all_reduce(x)
-    else:
-        total = ring.all_reduce(x)
-        output = model(torch.ones_like(x))
-    ring.join((10 * total + output).sum()).backward()
-    assert x.grad is not None
-    assert layer.weight.grad is not None
-    assert (x.grad.item(), layer.weight.grad.item()) == (20, 1)
+
+    def gradients(*, model_first: bool) -> tuple[float, float]:
+        model.zero_grad()
+        x = torch.ones(1, device=ring.device, requires_grad=True)
+        # Autograd runs the later of two independent nodes first.
+        if model_first:
+            output = model(torch.ones_like(x))
+            total = ring.all_reduce(x)
+        else:
+            total = ring.all_reduce(x)
+            output = model(torch.ones_like(x))
+        ring.join((10 * total + output).sum()).backward()
+        assert x.grad is not None
+        assert layer.weight.grad is not None
+        return x.grad.item(), layer.weight.grad.item()
+
+    # The host blocks while NCCL connects in step 1, and while DDP rebuilds its buckets in step 2.
+    for _ in range(2):
+        gradients(model_first=True)
+    assert gradients(model_first=rank == 0) == (20, 1)
 
 
 @pytest.mark.parametrize("eager", [True, False])
