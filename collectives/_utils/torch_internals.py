@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 import torch
 import torch.distributed as dist
 from torch.autograd import forward_ad
-from torch.distributed._composable_state import _module_state_mapping
 from torch.nn.attention import SDPBackend
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
@@ -59,8 +58,11 @@ def is_plain_backward() -> bool:
 
 
 def after_backward(callback: Callable[[], None]) -> None:
-    """Call a function when the running backward pass ends. DDP uses the same private queue."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
+    """Call a function when the running backward pass ends. That is private in torch 2.14."""
+    if hasattr(torch.autograd.graph, "queue_callback"):
+        torch.autograd.graph.queue_callback(callback)
+    else:
+        torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 def running_node() -> Node | None:
@@ -208,8 +210,20 @@ disable_transforms: Callable[[], AbstractContextManager[object]] = torch._C._Dis
 
 # ---- torch.compile -------------------------------------------------------------------------------
 
-# Dynamo compiles the functions that a thread calls while that thread has a callback.
-_eval_frame = torch._C._dynamo.eval_frame
+# The decorators below run at import, which must also succeed on a torch that lacks these names.
+_missing_for_compile = ""
+try:
+    from torch._C._dynamo.eval_frame import (
+        _FrameAction,
+        _FrameExecStrategy,
+        set_code_exec_strategy,
+        set_eval_frame,
+    )
+
+    # The first action is for a function itself, and the second for those that it calls.
+    _SKIP_FRAME = _FrameExecStrategy(_FrameAction.SKIP, _FrameAction.DEFAULT)
+except (ImportError, AttributeError) as error:
+    _missing_for_compile = str(error)
 
 
 def inline_or_skip(function: F) -> F:
@@ -218,11 +232,9 @@ def inline_or_skip(function: F) -> F:
     A wrapper that many modules share would otherwise use up its recompile limit, after which
     nothing that it calls is compiled. ``torch.compiler.disable`` would break the caller's graph.
     """
-    skip_frame = _eval_frame._FrameExecStrategy(
-        _eval_frame._FrameAction.SKIP,  # For the function itself.
-        _eval_frame._FrameAction.DEFAULT,  # For those that it calls.
-    )
-    _eval_frame.set_code_exec_strategy(function.__code__, skip_frame)
+    if _missing_for_compile:
+        return _eager_only(function)
+    set_code_exec_strategy(function.__code__, _SKIP_FRAME)
     return function
 
 
@@ -231,15 +243,18 @@ def hide_from_dynamo(function: F, reason: str | None) -> F:
 
     Unlike there, passing the result itself to ``torch.compile`` does not compile the function.
     """
+    if _missing_for_compile:
+        return _eager_only(function)
 
     @wraps(function)
     @inline_or_skip
     def wrapper(*args: object, **kwargs: object) -> object:
-        previous = _eval_frame.set_eval_frame(None)
+        # Dynamo compiles the functions that a thread calls while that thread has a callback.
+        previous = set_eval_frame(None)
         try:
             return function(*args, **kwargs)
         finally:
-            _eval_frame.set_eval_frame(previous)
+            set_eval_frame(previous)
 
     # With these marks, Dynamo breaks the caller's graph instead of tracing the wrapper.
     vars(wrapper).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=reason)
@@ -250,6 +265,25 @@ def assume_constant_result(function: F) -> F:
     """Do what ``torch.compiler.assume_constant_result`` does, without importing Dynamo."""
     vars(function)["_dynamo_marked_constant"] = True
     return function
+
+
+def _eager_only(function: F) -> F:
+    """Return a version of a function that raises if Dynamo traces it."""
+
+    @wraps(function)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        if torch.compiler.is_dynamo_compiling():
+            _refuse_to_compile()
+        return function(*args, **kwargs)
+
+    return cast("F", wrapper)
+
+
+@assume_constant_result  # If Dynamo traced the exception, it would just fall back to eager mode.
+def _refuse_to_compile() -> None:
+    raise RuntimeError(
+        f"torch-collectives cannot be compiled by this torch: {_missing_for_compile}"
+    )
 
 
 @assume_constant_result
@@ -343,7 +377,25 @@ def process_groups() -> Collection[dist.ProcessGroup]:
 
 def default_store() -> Store:
     """Return the store of the default group. torch 2.8 lacks ``ProcessGroup.get_group_store``."""
+    group = dist.group.WORLD
+    if group and hasattr(group, "get_group_store"):
+        return group.get_group_store()
     return dist.distributed_c10d._get_default_store()
+
+
+def group_backend(group: Any, device: torch.device) -> Any:
+    """Return a group's backend for a device. torch 2.13 lacks ``ProcessGroup.get_backend``."""
+    return (getattr(group, "get_backend", None) or group._get_backend)(device)
+
+
+def _options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
+    """Return the options of the backend for a device, or else of the first one, if it has any."""
+    devices = group._device_types
+    if device.type not in [known.type for known in devices]:
+        device = devices[0]
+    backend = group_backend(group, device)
+    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it.
+    return getattr(backend, "options", None)
 
 
 def group_timeout(group: dist.ProcessGroup, device: torch.device) -> float:
@@ -351,14 +403,17 @@ def group_timeout(group: dist.ProcessGroup, device: torch.device) -> float:
 
     A backend that does not tell, such as MPI, is taken to have torch's default.
     """
-    devices = group._device_types
-    if device.type not in [known.type for known in devices]:
-        device = devices[0]
-    backend = group._get_backend(device)
-    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it.
-    options = getattr(backend, "options", None)
-    timeout: timedelta = getattr(options, "_timeout", dist.default_pg_timeout)
+    timeout: timedelta = getattr(_options_of(group, device), "_timeout", dist.default_pg_timeout)
     return timeout.total_seconds()
+
+
+def set_group_timeout(group: dist.ProcessGroup, timeout: timedelta) -> None:
+    """Set the timeout of a group's later operations. torch 2.8 lacks ``set_timeout``."""
+    if hasattr(group, "set_timeout"):
+        with suppress(RuntimeError):  # Not every backend can change it.
+            group.set_timeout(timeout)
+    else:
+        dist.distributed_c10d._set_pg_timeout(timeout, group)
 
 
 def user_and_private_groups() -> Collection[dist.ProcessGroup]:
@@ -381,7 +436,8 @@ def new_private_group(
     from which torch derives the names of later groups, so these would differ between ranks.
 
     The group is shut down when ``parent`` is destroyed, or when it gets its next private group of
-    all ranks. Those are points that all of its ranks reach, which NCCL requires.
+    all ranks. Those are points that all of its ranks reach, which NCCL requires. It is aborted
+    instead if ``_abort_process_group`` removes ``parent``.
 
     Args:
         parent: The user's group.
@@ -409,6 +465,7 @@ def new_private_group(
             backend,
             store,
             name,
+            backend_options=device and _inherit_options(parent, device, name, timeout),
             timeout=timeout,
             device_id=device,
             group_desc="torch-collectives",
@@ -419,6 +476,23 @@ def new_private_group(
     tables.pg_group_ranks[group] = {member: position for position, member in enumerate(members)}
     tables.pg_group_ranks[parent].groups.append(group)
     return group
+
+
+def _inherit_options(
+    parent: dist.ProcessGroup, device: torch.device, name: str, timeout: timedelta
+) -> object:
+    """Return options with the stream priority and the NCCL config of ``parent``, if it has them."""
+    inherited = _options_of(parent, device)
+    if not hasattr(inherited, "config"):
+        return None
+    # A copy would include what identifies the parent, and the group from which it was split.
+    options = type(inherited)()
+    options.is_high_priority_stream = inherited.is_high_priority_stream
+    options.config = inherited.config
+    if getattr(options.config, "comm_name", None):
+        options.config.comm_name = name
+    options._timeout = timeout  # torch warns if this differs from its argument.
+    return options
 
 
 @contextmanager
@@ -435,7 +509,7 @@ def errors_of_private_group() -> Iterator[None]:
 @contextmanager
 def _default_group_unbound() -> Iterator[None]:
     """Hide the default group's device, or a new group would be split from it by all ranks."""
-    group = dist.distributed_c10d._get_default_group()
+    group: Any = dist.group.WORLD
     device = group.bound_device_id
     group.bound_device_id = None
     try:
@@ -459,7 +533,7 @@ def _unregister_group(group: dist.ProcessGroup) -> None:
 class _GroupOwner(dict[int, int]):
     """An equal copy of a group's entry in torch's table of ranks, which owns private groups.
 
-    ``destroy_process_group`` has no hook, but it drops that entry.
+    ``destroy_process_group`` and ``_abort_process_group`` have no hook, but they drop that entry.
     """
 
     def __init__(self, positions: Mapping[int, int]) -> None:
@@ -472,10 +546,15 @@ class _GroupOwner(dict[int, int]):
         if is_exiting():
             return
         c10d: Any = dist.distributed_c10d
+        # A group does not tell whether it has been aborted or shut down, but the caller does.
+        is_aborted = sys._getframe(1).f_code.co_name == "_abort_process_group"
         # The ranks have created their groups together, so this order cannot deadlock.
         for group in self.groups:
             c10d._world.pg_group_ranks.pop(group, None)
-            group.shutdown()
+            if is_aborted:
+                group.abort()
+            else:
+                group.shutdown()
             if hasattr(c10d, "_remove_flight_recorder_hook"):  # As in torch 2.16.
                 c10d._remove_flight_recorder_hook(group)
 
@@ -621,15 +700,28 @@ class FSDP2Unit:
         return [group for group in groups if group is not None and group.size() > 1]
 
 
+def _module_states() -> Mapping[torch.nn.Module, Callable[[], object]]:
+    """Return the table in which FSDP2 finds its modules. Only a job with FSDP2 depends on it."""
+    try:
+        from torch.distributed._composable_state import _module_state_mapping
+    except ImportError:
+        # fully_shard gives each module a new class, which derives from FSDPModule.
+        fsdp = sys.modules.get("torch.distributed.fsdp")
+        if fsdp and fsdp.FSDPModule.__subclasses__():
+            raise
+        return {}
+    return _module_state_mapping
+
+
 def uses_fsdp2() -> bool:
     """Return whether ``fully_shard`` has been applied to a module that is still alive."""
-    return any(hasattr(module, "_get_fsdp_state") for module in _module_state_mapping)
+    return any(hasattr(module, "_get_fsdp_state") for module in _module_states())
 
 
 def fsdp2_units() -> list[FSDP2Unit]:
     """Return the units of all live FSDP2 modules, in the order of the calls of ``fully_shard``."""
     groups = []
-    for reference in list(_module_state_mapping.values()):
+    for reference in list(_module_states().values()):
         state: Any = reference()
         if hasattr(state, "_fsdp_param_groups"):
             groups += state._fsdp_param_groups

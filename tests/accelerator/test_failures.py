@@ -207,7 +207,7 @@ def test_failed_rank_delivers_its_last_payload_before_it_exits(
 
 # The first use of each of these functions blocks the host until NCCL has connected to the peers.
 CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
-    "all_reduce": Exchange.shift,  # This is the first operation on the private group.
+    "new_private_group": Exchange.shift,
     "batch_isend_irecv": Exchange.shift,
     "all_to_all_single": partial(Exchange.all_to_all, shapes="same"),
 }
@@ -221,12 +221,13 @@ def test_peer_stops_before_nccl_has_connected(
     rank: int, world_size: int, function: str, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring, x = Exchange(Ring, RawDDPAdapter()), data(world_size)
-    if function != "all_reduce":
+    module = device if function == "new_private_group" else dist
+    if module is dist:
         ring.all_reduce(x).tolist()
     dist.barrier()
     if rank == 1:
         stop = partial(os._exit, 0) if fate == "dies" else threading.Event().wait
-        monkeypatch.setattr(dist, function, lambda *_, **__: stop())
+        monkeypatch.setattr(module, function, lambda *_, **__: stop())
 
     def train(timeout: float) -> None:
         timed = Exchange(Ring, RawDDPAdapter(), timeout=timeout)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import time
 import weakref
+from datetime import timedelta
+from typing import Any
 
 import pytest
 import torch
@@ -11,9 +15,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
-from collectives._utils.torch_internals import process_groups
-from tests.support import accelerator
+from collectives import Exchange, Mesh, Ring
+from collectives._utils.torch_internals import (
+    default_store,
+    process_groups,
+    user_and_private_groups,
+)
+from tests.support import accelerator, cuda_emulator
 
 
 def check_ring(adapter: RawDDPAdapter, members: list[int]) -> None:
@@ -147,3 +155,143 @@ def test_later_groups_work_if_only_one_row_has_exchanged(rank: int, eager: bool)
         count = torch.ones(1, device=accelerator.device())
         dist.all_reduce(count, group=group)
         assert count.item() == group.size()
+
+
+# ---- private groups follow their parent ----------------------------------------------------------
+
+
+def backend_of(group: Any) -> Any:
+    return group._get_backend(accelerator.device())
+
+
+def private_options() -> list[Any]:
+    """Return the options of the private groups, in order of creation."""
+    return [backend_of(x).options for x in user_and_private_groups() if x not in process_groups()]
+
+
+def set_timeout(seconds: float) -> None:
+    group: Any = dist.group.WORLD
+    group.set_timeout(timedelta(seconds=seconds))
+
+
+@pytest.mark.parametrize("longer", ["group", "exchange", "plain torch"])
+@accelerator.ranks(3)
+def test_pause_within_a_longer_timeout_fails_no_rank(rank: int, longer: str) -> None:
+    """Rank 1 posts nothing until rank 2 arrives, so the message of rank 0 waits in NCCL."""
+    x = torch.full((1,), float(rank), device=accelerator.device())
+
+    def pass_on(timeout: float | None) -> float:
+        if longer != "plain torch":
+            ring = Exchange(Ring, RawDDPAdapter(), timeout=timeout)
+            return ring.permute(x, [(0, 1), (1, 2)], shapes="same").item()
+        y = torch.zeros_like(x)
+        operations = [dist.P2POp(dist.isend, x, rank + 1)] if rank < 2 else []
+        operations += [dist.P2POp(dist.irecv, y, rank - 1)] if rank > 0 else []
+        for work in dist.batch_isend_irecv(operations):
+            work.wait()
+        return y.item()
+
+    dist.barrier()
+    set_timeout(5)
+    pass_on(None)
+    if longer != "exchange":
+        set_timeout(60)
+    if rank == 2:
+        time.sleep(8)
+    assert pass_on(60 if longer == "exchange" else None) == max(rank - 1, 0)
+    # The watchdog notes a timeout at once, but may take a minute to end the process.
+    for group in user_and_private_groups():
+        assert backend_of(group).get_error().name == "SUCCESS"
+
+
+@accelerator.ranks(4)
+def test_private_groups_have_the_timeout_of_the_latest_exchange() -> None:
+    def timeouts_after(axis: int, **settings: Any) -> list[float]:
+        mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(), **settings)
+        mesh.all_reduce(torch.ones(1, device=mesh.device), axis=axis)
+        return [options._timeout.total_seconds() for options in private_options()]
+
+    assert timeouts_after(0) == [60, 60]
+    set_timeout(90)
+    assert timeouts_after(1) == [90, 90, 90]
+    # Without envelopes, only NCCL can enforce a timeout that is shorter than the group's.
+    assert timeouts_after(0, timeout=30, verify=False) == [30, 30, 30]
+    assert timeouts_after(0, timeout=30) == [90, 90, 90]
+    assert timeouts_after(0, timeout=120) == [120, 120, 120]
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+@accelerator.ranks(4)
+def test_private_groups_inherit_the_options_of_their_parent(is_split: bool) -> None:
+    given: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
+    given.config.max_ctas = 4
+    given.config.net_name = "Socket"
+    given.config.comm_name = "parent"
+    given._timeout = timeout = timedelta(seconds=60)
+    if is_split:
+        group = dist.split_group(split_ranks=[[0, 1, 2, 3]], timeout=timeout, pg_options=given)
+    else:
+        group = dist.new_group(timeout=timeout, pg_options=given)
+    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group))
+    assert mesh.all_reduce(torch.ones(1, device=mesh.device), axis=0).item() == 2
+
+    parent = backend_of(group).options
+    of_all_ranks, of_axis = private_options()
+    for options in (parent, of_all_ranks, of_axis):
+        assert options.is_high_priority_stream
+        assert (options.config.max_ctas, options.config.net_name) == (4, "Socket")
+    for options in (of_all_ranks, of_axis):
+        assert options.split_from is None
+        assert options.group_name != parent.group_name
+        assert options.config.comm_name != parent.config.comm_name
+    assert parent.global_ranks_in_group == [0, 1, 2, 3]
+    dist.destroy_process_group(group)
+
+
+@pytest.mark.reports("unmatched")
+@pytest.mark.parametrize("is_plain_torch", [False, True])
+@pytest.mark.parametrize("subgroup", [False, True])
+@accelerator.ranks(4, timeout=60)
+def test_abort_returns_although_a_peer_has_died(
+    rank: int, subgroup: bool, is_plain_torch: bool
+) -> None:
+    """A collective of rank 1 and a message of rank 2 wait for rank 3."""
+    group = dist.new_group() if subgroup else None
+    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group), verify=False)
+    x = torch.ones(1, device=mesh.device)
+    pairs = [(0, 1), (1, 0), (2, 3), (3, 2)]
+    mesh.permute(x, pairs)
+    mesh.all_reduce(x, axis=0)
+    dist.all_reduce(x, group=group)
+    torch.cuda.synchronize()
+    store = default_store()
+    if rank == 3:
+        store.wait([f"posted by {other}" for other in range(3)])
+        os._exit(0)
+
+    if is_plain_torch:
+        dist.all_reduce(x, group=group)
+    elif rank == 1:
+        mesh.all_reduce(x, axis=0)
+    elif rank == 2:
+        mesh.permute(x, pairs)
+    store.set(f"posted by {rank}", "")
+    time.sleep(1)
+    started = time.monotonic()
+    dist.distributed_c10d._abort_process_group(group)
+    torch.cuda.synchronize()
+    assert time.monotonic() - started < 10
+
+
+@pytest.mark.parametrize(("backend", "warm_ups"), [("nccl", 0), ("nccl2", 1)])
+@accelerator.ranks(3, group=False)
+def test_only_other_backends_need_a_collective_before_the_first_message(
+    rank: int, backend: str, warm_ups: int
+) -> None:
+    accelerator.init_process_group(backend, eager=False)
+    ring = Exchange(Ring, RawDDPAdapter())
+    y = ring.permute(torch.full((1,), 1.0 + rank, device=ring.device), [(0, 1), (1, 0)])
+    assert y.item() == [2, 1, 0][rank]
+    if accelerator.IS_EMULATED:
+        assert cuda_emulator.count_nccl_calls() == warm_ups + (rank < 2)
+    dist.barrier(device_ids=[rank])

@@ -43,6 +43,59 @@ def test_an_old_torch_is_refused_before_anything_is_imported_from_it(tmp_path: P
     assert "torch 2.8 or newer, but found 2.7.1+cu126" in error
 
 
+# torch itself would use the new names, so it gets the old ones back where it needs them.
+WITHOUT_PRIVATE_NAMES = """
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed import _composable_state
+
+frames = torch._C._dynamo.eval_frame
+hidden = {{name: vars(frames).pop(name) for name in {names}}}
+states = vars(_composable_state).pop("_module_state_mapping")
+
+from collectives import Exchange, Ring
+from collectives.adapters import RawDDPAdapter
+from collectives.testing import Simulation
+
+def step(adapter):
+    ring = Exchange(Ring, adapter)
+    x = torch.ones(1 + ring.rank, requires_grad=True)
+    ring.join(ring.all_gather(x).sum()).backward()
+    assert x.grad.tolist() == [ring.size] * len(x)
+
+Simulation(2).run(step)
+
+vars(frames).update(hidden)
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+step(RawDDPAdapter())
+
+ring = Exchange(Ring, RawDDPAdapter())
+compiled = torch.compile(lambda x: ring.start_shift(x + 1).wait(), backend="eager")
+with pytest.raises(RuntimeError, match="cannot be compiled by this torch.*{names[0]}"):
+    compiled(torch.ones(1))
+
+_composable_state._module_state_mapping = states
+model = fully_shard(torch.nn.Linear(1, 1))
+del _composable_state._module_state_mapping
+with pytest.raises(ImportError, match="_module_state_mapping"):
+    step(RawDDPAdapter())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "names", [["_FrameAction", "_FrameExecStrategy", "set_code_exec_strategy"], ["set_eval_frame"]]
+)
+def test_a_missing_private_name_stops_only_compile_and_fsdp2(
+    names: list[str], tmp_path: Path
+) -> None:
+    result = run_project(tmp_path, {"main.py": WITHOUT_PRIVATE_NAMES.format(names=names)})
+    assert result.returncode == 0, result.stderr
+
+
 @pytest.mark.parametrize(
     ("module", "name", "options", "adapter"),
     [
