@@ -168,6 +168,16 @@ def test_tied_ranks_share_the_gradient_of_an_exact_maximum(rank: int, verify: bo
 
 
 @accelerator.ranks(2)
+def test_maximum_treats_nan_as_torch_does(rank: int) -> None:
+    x = torch.tensor([math.nan, math.nan if rank else 1.0], device=accelerator.device())
+    expected = x.clone()
+    dist.all_reduce(expected, dist.ReduceOp.MAX)
+    for requires_grad in (False, True):
+        found = functional.all_reduce(x.requires_grad_(requires_grad), "max")
+        assert_close(found, expected, equal_nan=True)
+
+
+@accelerator.ranks(2)
 def test_maximum_has_a_gradient_if_one_rank_wants_it(rank: int) -> None:
     x = torch.tensor([1.0, rank], device=accelerator.device(), requires_grad=rank == 0)
     functional.all_reduce(x, "max").sum().backward()
