@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 import pytest
 
-from benchmarks.harness import MIB
-from benchmarks.host_collectives import INPUT_BYTES, RANKS
 from tests.support.docs import ROOT, run_command
 
 pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
@@ -77,11 +75,18 @@ def test_footprints_of_torchs_own_calls() -> None:
     output = run_command("python -m benchmarks.host --by-hand reduce_scatter shift")
     fields = ("peak_memory", "bytes_moved", "peers", "nccl_memory")
     found = {job: [row[field] for field in fields] for job, row in json.loads(output).items()}
-    part = INPUT_BYTES // RANKS
+    whole = 256 * 2**10  # The input of each of the eight ranks.
+    part = whole // 8
     assert found == {
-        "reduce_scatter": [INPUT_BYTES + part, 2 * (INPUT_BYTES - part), 0, 288 * MIB],
-        "shift": [2 * INPUT_BYTES, 2 * INPUT_BYTES, 2, 2 * 384 * MIB],
+        "reduce_scatter": [whole + part, 2 * (whole - part), 0, 288 * 2**20],
+        "shift": [2 * whole, 2 * whole, 2, 2 * 384 * 2**20],
     }
+
+
+@pytest.mark.usefixtures("job_directory")
+def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls() -> None:
+    rows = json.loads(run_command("python -m benchmarks.host all_to_all all_to_all_uneven"))
+    assert rows["all_to_all_uneven"]["python_calls"] <= 2 * rows["all_to_all"]["python_calls"]
 
 
 # A row that each part writes only after its largest world size has run.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from typing import Any, Literal
 
 import pytest
 import torch
@@ -19,8 +20,8 @@ from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, SigLipLoss
 from tests.support import accelerator
 
-Forward = Callable[[Tensor], Tensor]
-Case = tuple[Tensor, Forward]
+Case = tuple[Tensor, Callable[..., Any]]
+OPS: list[Literal["sum", "mean", "max", "min"]] = ["sum", "mean", "max", "min"]
 
 
 def make_cases(exchange: Exchange, axis: str | None = None) -> dict[str, Case]:
@@ -47,10 +48,10 @@ def make_cases(exchange: Exchange, axis: str | None = None) -> dict[str, Case]:
         arriving = [sizes[(source + position) % size] for source in range(size)]
         for dim in (0, 1, -1):
             name = f"{layout}, dim={dim}"
-            options = {"dim": dim, "axis": axis}
+            options: dict[str, Any] = {"dim": dim, "axis": axis}
             whole = random(dim, sum(sizes))
             cases[f"all_gather, {name}"] = random(dim, own), partial(exchange.all_gather, **options)
-            for op in ("sum", "mean", "max", "min"):
+            for op in OPS:
                 scatter = partial(exchange.reduce_scatter, op=op, sizes=sizes, **options)
                 cases[f"reduce_scatter, {op}, {name}"] = whole.round(), scatter  # These have ties.
             dispatch = partial(exchange.all_to_all, sizes=rotated, **options)
@@ -58,7 +59,7 @@ def make_cases(exchange: Exchange, axis: str | None = None) -> dict[str, Case]:
             cases[f"all_to_all, known, {name}"] = whole, partial(dispatch, cat_sizes=arriving)
             transpose = partial(exchange.all_to_all, cat_dim=(dim + 1) % 3, sizes=sizes, **options)
             cases[f"all_to_all, transposed, {name}"] = whole, transpose
-    for op in ("sum", "mean", "max", "min"):
+    for op in OPS:
         reduce = partial(exchange.all_reduce, op=op, axis=axis)
         cases[f"all_reduce, {op}"] = random(0, 4).round(), reduce
     return cases
@@ -72,7 +73,9 @@ def derivatives(exchange: Exchange, case: Case, device: torch.device) -> list[Te
     assert y.is_contiguous()
     weights = torch.arange(y.numel(), device=device).view(y.shape) + exchange.rank
     (first,) = exchange.grad((weights * y**3).sum(), [x], create_graph=True)
+    assert first is not None
     (second,) = exchange.grad(first.square().sum(), [x])
+    assert second is not None
     return [y.detach().cpu(), first.detach().cpu(), second.cpu()]
 
 

@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from benchmarks.host import count
 from collectives import Exchange, Mesh, Ring, functional, gather_samples
 from collectives.nn import ClipLoss, ring_attention, scan_states
 from tests.support import accelerator, cuda_emulator
@@ -204,23 +203,6 @@ def test_gradient_of_a_maximum_connects_no_peer() -> None:
 
     cost, _ = measure(step)
     assert (cost.rings, cost.peers) == (1, 0)
-
-
-@accelerator.ranks(RANKS)
-def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls(rank: int) -> None:
-    torch.autograd.set_multithreading_enabled(False)  # The counter sees only its own thread.
-    x = torch.ones(RANKS * ROWS, WIDTH, device=accelerator.device(), requires_grad=True)
-
-    def step(moved: int) -> list[Tensor]:
-        sizes = [ROWS + moved, ROWS - moved, ROWS, ROWS]
-        y = functional.all_to_all(x, sizes=sizes[rank:] + sizes[:rank])
-        return list(torch.autograd.grad(y, x, y))
-
-    for moved in (0, 1, 0):
-        step(moved)
-    even = count(partial(step, 0)).python_calls
-    uneven = count(partial(step, 2)).python_calls
-    assert uneven <= 2 * even, (uneven, even)
 
 
 # ---- the axes of a mesh --------------------------------------------------------------------------
