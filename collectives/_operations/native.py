@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from .._protocol.plan import Native, Spec
-from .._utils.precision import upcast
+from .._protocol.plan import EXTREMES, Native, Spec
 from .._utils.torch_internals import forward_ad_active
 from .steps import all_equal, resized, specs_of
 
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 def can_reduce(steps: Steps, op: Op) -> bool:
     """Return whether the backend can reduce. Tangents travel like values, which suits only sums."""
-    return steps.supports_native and (op in ("sum", "mean") or not forward_ad_active())
+    return steps.supports_native and not (op in EXTREMES and forward_ad_active())
 
 
 def all_gather(
@@ -51,33 +50,28 @@ def all_gather(
 
 def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, op: Op) -> Leaves:
     """Return this participant's part of the reduction."""
+    if op in EXTREMES:  # Its gradient needs to know which inputs equal the extremes of all parts.
+        results = []
+        for whole, sizes in zip(all_reduce(steps, leaves, op=op), lengths, strict=True):
+            own_part = whole.split(list(sizes), dim)[steps.position]
+            results.append(own_part.clone())  # A view would keep the whole tensor alive.
+        return results
+
     collective = Native("reduce_scatter", op)
     if all(map(all_equal, lengths)):
         stacked = [_unmerge(x, dim, steps.size) for x in leaves]
         expected = [Spec(tuple(x.shape[1:]), x.dtype) for x in stacked]
-        parts = steps.native(collective, stacked, expected)
-    else:
-        rows = [x.movedim(dim, 0) for x in leaves]
-        expected = _with_rows(rows, [sizes[steps.position] for sizes in lengths])
-        reduced = steps.native(collective, rows, expected, send_lengths=lengths)
-        parts = [_as_result(x.movedim(0, dim)) for x in reduced]
-    if not _needs_ties(parts, op):
-        return parts
+        return steps.native(collective, stacked, expected)
 
-    # To find its ties, a participant needs the extremes of all parts.
-    results = []
-    for whole, sizes in zip(all_reduce(steps, leaves, op=op), lengths, strict=True):
-        own_part = whole.split(list(sizes), dim)[steps.position]
-        results.append(own_part.clone())  # A view would keep the whole tensor alive.
-    return results
+    rows = [x.movedim(dim, 0) for x in leaves]
+    expected = _with_rows(rows, [sizes[steps.position] for sizes in lengths])
+    reduced = steps.native(collective, rows, expected, send_lengths=lengths)
+    return [_as_result(x.movedim(0, dim)) for x in reduced]
 
 
 def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
     """Return the reduction over all participants."""
-    reduced = steps.native(Native("all_reduce", op), leaves, specs_of(leaves))
-    if _needs_ties(reduced, op):
-        return _share_among_ties(steps, leaves, extremes=reduced)
-    return reduced
+    return steps.native(Native("all_reduce", op), leaves, specs_of(leaves))
 
 
 def all_to_all_even(steps: Steps, leaves: Leaves, *, dim: int, cat_dim: int) -> Leaves:
@@ -112,43 +106,6 @@ def all_to_all_uneven(
 def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Leaves:
     """Return the leaves of ``root``."""
     return steps.native(Native("broadcast"), leaves, specs_of(leaves), root=root)
-
-
-# ---- the gradient of a maximum or a minimum ------------------------------------------------------
-
-
-def _needs_ties(results: Leaves, op: Op) -> bool:
-    """Return whether extremes need a gradient. All participants learn that from the envelopes."""
-    return op in ("max", "min") and any(x.requires_grad for x in results)
-
-
-def _share_among_ties(steps: Steps, leaves: Leaves, extremes: Leaves) -> Leaves:
-    """Return ``extremes``, with gradients that the participants who hold them share equally.
-
-    The backward of an exchange is linear, so that of the backend's maximum is of no use. A maximum
-    is the mean of the inputs that equal it, however. Averaging their distances from it, which are
-    zero, gives the same gradient without rounding the value.
-    """
-    indices = [index for index, x in enumerate(extremes) if x.requires_grad]
-    origins = []
-    matches = []
-    distances = []
-    for index in indices:
-        x = upcast(leaves[index])
-        extreme = upcast(extremes[index].detach())
-        origin = extreme.nan_to_num(0, 0, 0)  # An infinity has no distance from itself.
-        is_match = x == extreme
-        origins.append(origin)
-        matches.append(is_match.float())
-        distances.append(torch.where(is_match, x - origin, 0))
-    with torch.no_grad():
-        counts = all_reduce(steps, matches, op="sum")
-    totals = all_reduce(steps, distances, op="sum")
-
-    results = list(extremes)
-    for index, origin, total, count in zip(indices, origins, totals, counts, strict=True):
-        results[index] = origin + total / count
-    return results
 
 
 # ---- views ---------------------------------------------------------------------------------------

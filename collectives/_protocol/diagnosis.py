@@ -337,7 +337,7 @@ def _sends_values(description: Description) -> bool:
 def _options_except_dtype(description: Description) -> dict[str, str]:
     """Return the options without ``dtype=``.
 
-    A reduction sends half-precision tensors as float32, so it names their dtype in that option.
+    A reduction may send half-precision tensors as float32, so it names their dtype in that option.
     """
     options = dict(description.arguments)
     options.pop("dtype", None)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 Axis = str | int | None
 Op = Literal["sum", "mean", "max", "min"]
+EXTREMES = ("max", "min")
 
 # The backward of each native collective. The others are their own adjoints.
 _ADJOINTS = {
@@ -135,6 +136,15 @@ class Plan(NamedTuple):
         """The call as it appears in messages, such as ``shift(offset=1, axis='ring')``."""
         return format_call(self.name, self.arguments)
 
+    @property
+    def has_ties(self) -> bool:
+        """Whether this is a native maximum or minimum, whose backward is not just its reverse.
+
+        The reverse sums the gradients. It runs twice, to count the ranks whose input equals the
+        result as well. These ranks share the gradient.
+        """
+        return self.native is not None and self.native.op in EXTREMES
+
     def select(self, sends: Sequence[int], receives: Sequence[int]) -> Plan:
         """Return the plan that has only the sends and the receives with these indices."""
         return Plan(
@@ -151,7 +161,9 @@ class Plan(NamedTuple):
     def reverse(self) -> Plan:
         """Return the adjoint plan, which sends each gradient back to its source."""
         native = self.native
-        if native is not None:
+        if native is not None and native.op in EXTREMES:
+            native = Native("all_reduce", upcasts=True)  # bf16 could not count beyond 256.
+        elif native is not None:
             native = native._replace(name=_ADJOINTS.get(native.name, native.name))
         return Plan(
             name=self.name,

@@ -171,6 +171,29 @@ def test_tied_ranks_share_the_gradient_of_an_exact_maximum(rank: int, verify: bo
 
 
 @accelerator.ranks(2)
+def test_unverified_maximum_is_one_call_in_either_grad_mode(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter(), verify=False)
+    x = torch.full((2,), rank + 1.0, device=ring.device)
+    with torch.set_grad_enabled(rank == 0):
+        assert ring.all_reduce(x, "max").tolist() == [2, 2]
+    assert ring.all_reduce(x).tolist() == [3, 3]
+
+
+@accelerator.ranks(2, timeout=240)
+def test_one_rank_may_compile_a_maximum_or_ignore_it(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+
+    def largest(x: Tensor) -> Tensor:
+        return ring.all_reduce(x, "max")
+
+    forward = largest if rank else torch.compile(largest, backend="aot_eager", fullgraph=True)
+    x = torch.tensor([1.0, rank], device=ring.device, requires_grad=True)
+    y = forward(x)
+    ring.join(x.new_zeros(()) if rank else y.sum()).backward()
+    assert_close(x.grad, x.new_tensor([0.5, rank]))
+
+
+@accelerator.ranks(2)
 def test_maximum_treats_nan_as_torch_does(rank: int) -> None:
     x = torch.tensor([math.nan, math.nan if rank else 1.0], device=accelerator.device())
     expected = x.clone()

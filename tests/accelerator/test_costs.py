@@ -51,14 +51,12 @@ def torch_all_gather(x: Tensor, group: Group, sizes: list[int]) -> Tensor:
     return result
 
 
-def torch_reduce_scatter(
-    x: Tensor, group: Group, sizes: list[int], op: Any = dist.ReduceOp.SUM
-) -> Tensor:
+def torch_reduce_scatter(x: Tensor, group: Group, sizes: list[int]) -> Tensor:
     result = x.new_empty(sizes[group.rank()], WIDTH)
     if len(set(sizes)) == 1:
-        reduce_scatter_single(result, x, op, group=group)
+        reduce_scatter_single(result, x, group=group)
     else:
-        dist.reduce_scatter(result, list(x.split(sizes)), op, group=group)
+        dist.reduce_scatter(result, list(x.split(sizes)), group=group)
     return result
 
 
@@ -92,8 +90,6 @@ def make_cases(rank: int) -> Iterator[tuple[str, Case]]:
         yield f"all_gather, {layout}", Case(part, ours("all_gather"), gather, scatter)
         reduce_scatter = ours("reduce_scatter", sizes=sizes)
         yield f"reduce_scatter, {layout}", Case(whole, reduce_scatter, scatter, gather)
-        smallest = partial(scatter, op=dist.ReduceOp.MIN)
-        yield f"minimum, {layout}", Case(whole, partial(reduce_scatter, op="min"), smallest)
 
         arriving = [sizes[rank]] * RANKS
         there = partial(torch_all_to_all, leaving=sizes, arriving=arriving)
@@ -194,12 +190,13 @@ def test_another_dim_costs_one_copy_of_the_result(rank: int, layout: str) -> Non
 
 
 @accelerator.ranks(RANKS)
-def test_gradient_of_a_maximum_connects_no_peer() -> None:
+def test_gradients_of_extremes_connect_no_peer() -> None:
     x = torch.ones(2048, WIDTH, device=accelerator.device(), requires_grad=True)
 
     def step(group: Group) -> list[Tensor]:
         largest = functional.all_reduce(x, "max", group=group)
-        return list(torch.autograd.grad(largest.sum(), x))
+        smallest = functional.reduce_scatter(x, op="min", group=group)
+        return list(torch.autograd.grad(largest.sum() + smallest.sum(), x))
 
     cost, _ = measure(step)
     assert (cost.rings, cost.peers) == (1, 0)

@@ -74,6 +74,11 @@ def common_device(
     return device
 
 
+def share_among_ties(gradient: Tensor | None, matches: Tensor, counts: Tensor) -> Tensor | None:
+    """Return this rank's share of the gradient of a maximum or minimum; see ``Plan.has_ties``."""
+    return None if gradient is None else gradient / counts * matches
+
+
 def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
     """Select the gradients or tangents of floating-point and complex tensors, for sending.
 
