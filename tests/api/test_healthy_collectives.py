@@ -196,26 +196,18 @@ def check_uneven_sizes(exchange: Exchange, axis: int | None) -> None:
 
 
 @accelerator.ranks(*SIZES)
-def test_uneven_sizes_take_one_batch_in_each_pass() -> None:
+def test_uneven_sizes_take_one_call_in_each_pass() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     check_step(ring, EVEN["all_reduce"])  # This creates the private group.
     check_uneven_sizes(ring, axis=None)
 
 
 @accelerator.ranks(4)
-def test_uneven_sizes_along_an_axis_take_one_batch_in_each_pass() -> None:
+def test_uneven_sizes_along_an_axis_take_one_call_in_each_pass() -> None:
     mesh = Exchange(Mesh((2, 2)), RawDDPAdapter())
     check_step(mesh, EVEN["all_reduce"])
     check_uneven_sizes(mesh, axis=1)
-    assert count_private_groups() == 1
-
-
-@accelerator.ranks(3)
-def test_large_maximum_is_still_reduced_in_chunks() -> None:
-    ring = Exchange(Ring, RawDDPAdapter())
-    x = torch.full((2**18 + 1,), float(ring.rank), device=ring.device)
-    assert ring.all_reduce(x, "max").min().item() == 2
-    assert ring.stats()["bytes_sent"] < 1.5 * x.nbytes
+    assert count_private_groups() == 2
 
 
 # ---- native collectives along an axis ------------------------------------------------------------

@@ -86,14 +86,17 @@ def one_process(
     return list(zip(xs, upstream, ys, grads, strict=True))
 
 
-def check(adapter: Adapter, name: str, numel: int = 4096) -> None:
+def check(adapter: Adapter, name: str, numel: int = 4096, *, upcasts: bool = False) -> None:
     exchange = Exchange(Graph.complete if name in COMPLETE_GRAPH else Ring, adapter)
     runs = [(positive, torch.bfloat16), (positive, torch.float16)]
     for sample, dtype in [*runs, (near_overflow, torch.float16)] if name in LINEAR else runs:
         case = (name, exchange.size, numel, sample, dtype)
         x, upstream, *exact = one_process(*case, torch.float64)[exchange.rank]
         x = x.detach().to(exchange.device, dtype).requires_grad_()
-        y = CASES[name].call(exchange, x)
+        if upcasts:
+            y = CASES[name].call(exchange, x.float()).to(dtype)
+        else:
+            y = CASES[name].call(exchange, x)
         assert y.dtype == dtype
         y.backward(upstream.to(exchange.device))
         actual = [y.cpu(), (torch.zeros_like(x) if x.grad is None else x.grad).cpu()]
@@ -132,8 +135,10 @@ def test_real_ranks() -> None:
 
 @accelerator.ranks(2, 3)
 def test_accelerator() -> None:
+    """NCCL's collectives sum in the dtype of their input, so the caller has to convert it."""
     for name in CASES:
-        check(RawDDPAdapter(), name)
+        is_native = name.startswith(("all_gather", "all_reduce", "reduce_scatter", "broadcast"))
+        check(RawDDPAdapter(), name, upcasts=is_native)
 
 
 @pytest.mark.parametrize("mode", ["zeros", "replicate", "reflect"])

@@ -278,6 +278,16 @@ def test_from_local_on_an_accelerator_does_not_synchronize() -> None:
         torch.testing.assert_close(differences.cpu(), FIELD.diff(dim=2).abs().mean())
 
 
+@accelerator.ranks(5)
+def test_half_precision_sums_on_an_accelerator_are_rounded_once(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    # In bf16, adding 1 to 256 has no effect, but adding 4 is exact.
+    rows = torch.full((1, 1), 1 if rank else 256, dtype=torch.bfloat16, device=exchange.device)
+    x = from_local(rows, exchange, {0: "ring"})
+    assert x.sum().item() == 260
+    assert (x.T @ torch.ones_like(x)).item() == 260
+
+
 @pytest.mark.parametrize("cuts", CUTS, ids=str)
 def test_rows_stay_where_they_are(cuts: Cuts) -> None:
     def program(adapter: Adapter) -> None:
