@@ -29,16 +29,16 @@ LIMITS = {
     "exchange_backward": Limit(kernels=1, nccl_calls=2),
     "ring": Limit(kernels=128, nccl_calls=16),
     "ring_packed": Limit(kernels=68, nccl_calls=16),
-    "ulysses": Limit(kernels=29, nccl_calls=8),
+    "ulysses": Limit(kernels=20, nccl_calls=8),
     "convolution": Limit(kernels=18, nccl_calls=3),
-    "batch_norm": Limit(kernels=13, nccl_calls=2),
+    "batch_norm": Limit(kernels=12, nccl_calls=2),
     "addition": Limit(kernels=1, nccl_calls=0),
-    "siglip": Limit(kernels=35, nccl_calls=2),
-    "clip": Limit(kernels=92, nccl_calls=4),
-    "clip_64": Limit(kernels=92, nccl_calls=4),
+    "siglip": Limit(kernels=33, nccl_calls=2),
+    "clip": Limit(kernels=88, nccl_calls=4),
+    "clip_64": Limit(kernels=88, nccl_calls=4),
     # context_parallel has host syncs, which docs/limits.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
-    "resnet": Limit(kernels=628, nccl_calls=95),
+    "resnet": Limit(kernels=608, nccl_calls=95),
 }
 SLOW_JOBS = ["clip_64", "llama", "resnet"]
 FAST_JOBS = [job for job in LIMITS if job not in SLOW_JOBS]
