@@ -172,7 +172,7 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
 
 def start_shift(exchange: Exchange, x: Tensor) -> Callable[[], object]:
     """Start a shift, and return a function that waits for it."""
-    return exchange.start_shift(x).wait
+    return exchange.shift(x, async_op=True).wait
 
 
 def measure(function: Callable[[], object]) -> float:

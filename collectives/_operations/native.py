@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from .._protocol.plan import Op
-    from .steps import Leaves, Lengths, Specs, Steps
+    from .steps import Later, Leaves, Lengths, Specs, Steps
 
 
 def can_reduce(steps: Steps, op: Op) -> bool:
@@ -34,28 +34,27 @@ def can_reduce(steps: Steps, op: Op) -> bool:
 
 def all_gather(
     steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, upcasts: bool
-) -> Leaves:
+) -> Later[Leaves]:
     """Concatenate the leaves of all participants."""
     collective = Native("all_gather", upcasts=upcasts)
     if all(map(all_equal, lengths)):
         expected = [Spec((steps.size, *x.shape), x.dtype) for x in leaves]
         stacked = steps.native(collective, leaves, expected)
-        return [_merge(x, dim) for x in stacked]
+        return lambda: [_merge(x, dim) for x in stacked()]
 
     rows = [x.movedim(dim, 0) for x in leaves]
     expected = _with_rows(rows, [sum(sizes) for sizes in lengths])
     gathered = steps.native(collective, rows, expected, receive_lengths=lengths)
-    return [_as_result(x.movedim(0, dim)) for x in gathered]
+    return lambda: [_as_result(x.movedim(0, dim)) for x in gathered()]
 
 
-def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, op: Op) -> Leaves:
+def reduce_scatter(
+    steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, op: Op
+) -> Later[Leaves]:
     """Return this participant's part of the reduction."""
     if op in EXTREMES:  # Its gradient needs to know which inputs equal the extremes of all parts.
-        results = []
-        for whole, sizes in zip(all_reduce(steps, leaves, op=op), lengths, strict=True):
-            own_part = whole.split(list(sizes), dim)[steps.position]
-            results.append(own_part.clone())  # A view would keep the whole tensor alive.
-        return results
+        wholes = all_reduce(steps, leaves, op=op)
+        return lambda: _own_parts(wholes(), lengths, dim, steps.position)
 
     collective = Native("reduce_scatter", op)
     if all(map(all_equal, lengths)):
@@ -66,19 +65,19 @@ def reduce_scatter(steps: Steps, leaves: Leaves, lengths: Lengths, *, dim: int, 
     rows = [x.movedim(dim, 0) for x in leaves]
     expected = _with_rows(rows, [sizes[steps.position] for sizes in lengths])
     reduced = steps.native(collective, rows, expected, send_lengths=lengths)
-    return [_as_result(x.movedim(0, dim)) for x in reduced]
+    return lambda: [_as_result(x.movedim(0, dim)) for x in reduced()]
 
 
-def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Leaves:
+def all_reduce(steps: Steps, leaves: Leaves, *, op: Op) -> Later[Leaves]:
     """Return the reduction over all participants."""
     return steps.native(Native("all_reduce", op), leaves, specs_of(leaves))
 
 
-def all_to_all_even(steps: Steps, leaves: Leaves, *, dim: int, cat_dim: int) -> Leaves:
+def all_to_all_even(steps: Steps, leaves: Leaves, *, dim: int, cat_dim: int) -> Later[Leaves]:
     """Send each participant its part, if the parts of all participants have the same shape."""
     stacked = [_unmerge(x, dim, steps.size) for x in leaves]
     received = steps.native(Native("all_to_all"), stacked, specs_of(stacked))
-    return [_merge(x, cat_dim) for x in received]
+    return lambda: [_merge(x, cat_dim) for x in received()]
 
 
 def all_to_all_uneven(
@@ -89,7 +88,7 @@ def all_to_all_uneven(
     *,
     dim: int,
     is_discovered: bool,
-) -> Leaves:
+) -> Later[Leaves]:
     """Send each participant its part, and concatenate what arrives along the same dimension."""
     incoming_lengths = [[spec.shape[dim] for spec in specs] for specs in incoming]
     rows = [x.movedim(dim, 0) for x in leaves]
@@ -100,10 +99,10 @@ def all_to_all_uneven(
         send_lengths=lengths,
         receive_lengths=incoming_lengths,
     )
-    return [_as_result(x.movedim(0, dim)) for x in received]
+    return lambda: [_as_result(x.movedim(0, dim)) for x in received()]
 
 
-def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Leaves:
+def broadcast(steps: Steps, leaves: Leaves, *, root: int) -> Later[Leaves]:
     """Return the leaves of ``root``."""
     return steps.native(Native("broadcast"), leaves, specs_of(leaves), root=root)
 
@@ -129,6 +128,14 @@ def _as_result(view: Tensor) -> Tensor:
     if result.requires_grad or forward_ad_active():
         return result
     return result.detach()  # A view from under no_grad could not be modified in grad mode.
+
+
+def _own_parts(wholes: Leaves, lengths: Lengths, dim: int, position: int) -> Leaves:
+    results = []
+    for whole, sizes in zip(wholes, lengths, strict=True):
+        own_part = whole.split(list(sizes), dim)[position]
+        results.append(own_part.clone())  # A view would keep the whole tensor alive.
+    return results
 
 
 def _with_rows(leaves: Leaves, counts: Sequence[int]) -> list[Spec]:

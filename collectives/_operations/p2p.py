@@ -1,4 +1,4 @@
-"""Point-to-point operations on pytrees: shift, exchange, permute and their asynchronous forms.
+"""Point-to-point operations on pytrees: shift, exchange and permute.
 
 Like all operations, these functions are methods of ``Exchange``, so ``self`` is one. Each builds a
 plan, which says whom this rank sends to and receives from, and passes it on with the data.
@@ -9,9 +9,9 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Sequence
 from functools import wraps
-from typing import TYPE_CHECKING, Generic, SupportsIndex, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, SupportsIndex, TypeVar, cast, overload
 
-from .._protocol.plan import Axis, plan_exchange, plan_permute, plan_shift
+from .._protocol.plan import Axis, Plan, plan_exchange, plan_permute, plan_shift
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import pytree
 from .pytrees.send import send_trees, start_trees
@@ -87,6 +87,23 @@ def _explain_directions(method: F) -> F:
     return cast("F", wrapper)
 
 
+# fmt: off
+@overload
+def shift(
+    self: ExchangeBase, tree: T, offset: int = ..., *, axis: Axis = ..., fill: float = ...,
+    like: T | None = ..., shapes: Shapes = ..., async_op: Literal[False] = ...,
+) -> T: ...
+@overload
+def shift(
+    self: ExchangeBase, tree: T, offset: int = ..., *, axis: Axis = ..., fill: float = ...,
+    like: T | None = ..., shapes: Shapes = ..., async_op: Literal[True],
+) -> Pending[T]: ...
+@overload
+def shift(
+    self: ExchangeBase, tree: T, offset: int = ..., *, axis: Axis = ..., fill: float = ...,
+    like: T | None = ..., shapes: Shapes = ..., async_op: bool,
+) -> T | Pending[T]: ...
+# fmt: on
 def shift(
     self: ExchangeBase,
     tree: T,
@@ -96,7 +113,8 @@ def shift(
     fill: float = 0,
     like: T | None = None,
     shapes: Shapes = "same",
-) -> T:
+    async_op: bool = False,
+) -> T | Pending[T]:
     """Shift a pytree along an axis, so that rank ``r`` receives from rank ``r - offset``.
 
     Every rank must call this with the same offset and axis. Gradients flow back to the sender.
@@ -118,6 +136,8 @@ def shift(
             ``"discover"``, the sender first describes it in a small message on the CPU, which
             breaks a compiled graph. The receiver then needs a pytree of the same structure only
             for containers other than tuples, lists and dicts. All ranks must pass the same value.
+        async_op: Whether to return a :class:`~collectives.Pending`, whose ``wait()`` gives the
+            result.
 
     Returns:
         The pytree of the source rank. Its tensors are new. They are contiguous, or channels-last
@@ -138,11 +158,26 @@ def shift(
     Source: MPI_Cart_shift with MPI_Sendrecv; JAX ppermute.
     """
     plan = plan_shift(self.topology, self.rank, axis, offset)
-    expected = None if like is None else [like]
-    (received,) = send_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
-    return cast("T", received)
+    return _send_one(self, plan, tree, like, async_op=async_op, fill=fill, shapes=shapes)
 
 
+# fmt: off
+@overload
+def exchange(
+    self: ExchangeBase, *, to_left: L, to_right: R, axis: Axis = ...,
+    like: tuple[R, L] | None = ..., shapes: Shapes = ..., async_op: Literal[False] = ...,
+) -> Received[R, L]: ...
+@overload
+def exchange(
+    self: ExchangeBase, *, to_left: L, to_right: R, axis: Axis = ...,
+    like: tuple[R, L] | None = ..., shapes: Shapes = ..., async_op: Literal[True],
+) -> Pending[Received[R, L]]: ...
+@overload
+def exchange(
+    self: ExchangeBase, *, to_left: L, to_right: R, axis: Axis = ...,
+    like: tuple[R, L] | None = ..., shapes: Shapes = ..., async_op: bool,
+) -> Received[R, L] | Pending[Received[R, L]]: ...
+# fmt: on
 @_explain_directions
 def exchange(
     self: ExchangeBase,
@@ -152,7 +187,8 @@ def exchange(
     axis: Axis = None,
     like: tuple[R, L] | None = None,
     shapes: Shapes = "same",
-) -> Received[R, L]:
+    async_op: bool = False,
+) -> Received[R, L] | Pending[Received[R, L]]:
     """Send one pytree to each of the two neighbors and receive one from each.
 
     Every rank must call this. Gradients flow back to the senders, as in :func:`shift`.
@@ -166,6 +202,8 @@ def exchange(
         like: The shapes and dtypes of ``(from_left, from_right)``. Defaults to those of
             ``(to_right, to_left)``.
         shapes: See :func:`shift`.
+        async_op: Whether to return a :class:`~collectives.Pending`, whose ``wait()`` gives the
+            result.
 
     Returns:
         ``(from_left, from_right)``, with zeros in place of a missing neighbor. On a ring of two
@@ -189,12 +227,32 @@ def exchange(
     """
     plan = plan_exchange(self.topology, self.rank, axis)
     expected = _expected_pair(self, like)
+    if async_op:
+        pending = start_trees(self, plan, [to_left, to_right], like=expected, shapes=shapes)
+        return pending.then(lambda trees: Received(from_left=trees[1], from_right=trees[0]))
     from_right, from_left = send_trees(
         self, plan, [to_left, to_right], like=expected, shapes=shapes
     )
     return Received(from_left, from_right)
 
 
+# fmt: off
+@overload
+def permute(
+    self: ExchangeBase, tree: T, pairs: Pairs, *, fill: float = ..., like: T | None = ...,
+    shapes: Shapes = ..., async_op: Literal[False] = ...,
+) -> T: ...
+@overload
+def permute(
+    self: ExchangeBase, tree: T, pairs: Pairs, *, fill: float = ..., like: T | None = ...,
+    shapes: Shapes = ..., async_op: Literal[True],
+) -> Pending[T]: ...
+@overload
+def permute(
+    self: ExchangeBase, tree: T, pairs: Pairs, *, fill: float = ..., like: T | None = ...,
+    shapes: Shapes = ..., async_op: bool,
+) -> T | Pending[T]: ...
+# fmt: on
 def permute(
     self: ExchangeBase,
     tree: T,
@@ -203,7 +261,8 @@ def permute(
     fill: float = 0,
     like: T | None = None,
     shapes: Shapes = "same",
-) -> T:
+    async_op: bool = False,
+) -> T | Pending[T]:
     """Send pytrees between the given pairs of ranks, on any topology.
 
     The ranks in ``pairs`` must call this with the same pairs. The others may skip the call, so the
@@ -223,6 +282,8 @@ def permute(
         fill: The value of the result on ranks that are not a destination.
         like: See :func:`shift`.
         shapes: See :func:`shift`.
+        async_op: Whether to return a :class:`~collectives.Pending`, whose ``wait()`` gives the
+            result.
 
     Raises:
         ArgumentError: If a source or destination is repeated or out of range.
@@ -238,55 +299,19 @@ def permute(
     Source: JAX ppermute.
     """
     plan = plan_permute(self.rank, _check_pairs(self, pairs))
+    return _send_one(self, plan, tree, like, async_op=async_op, fill=fill, shapes=shapes)
+
+
+def _send_one(
+    self: ExchangeBase, plan: Plan, tree: T, like: T | None, *, async_op: bool, **options: Any
+) -> T | Pending[T]:
+    """Run or start a plan that sends one pytree and receives one."""
     expected = None if like is None else [like]
-    (received,) = send_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
+    if async_op:
+        pending = start_trees(self, plan, [tree], like=expected, **options)
+        return pending.then(lambda trees: cast("T", trees[0]))
+    (received,) = send_trees(self, plan, [tree], like=expected, **options)
     return cast("T", received)
-
-
-def start_shift(
-    self: ExchangeBase,
-    tree: T,
-    offset: int = 1,
-    *,
-    axis: Axis = None,
-    fill: float = 0,
-    like: T | None = None,
-    shapes: Shapes = "same",
-) -> Pending[T]:
-    """Start an asynchronous :func:`shift` and return a handle whose ``wait()`` gives the result.
-
-    Views such as ``u[0]`` are sent as they are now, so ``u`` may change. Do not modify the other
-    tensors of ``tree`` before ``wait()`` returns. All ranks must wait for their
-    pending exchanges in the same order. Communication also overlaps with computation in the
-    backward pass. This call blocks the host until the peers have reached the same call, unless the
-    tensors are on an accelerator and the Exchange has ``verify=False``. CPU tensors that are small,
-    or that stay on one Linux host, have arrived by then, so nothing overlaps for them.
-    :class:`~collectives.Pending` has the rules for the handle.
-    """
-    plan = plan_shift(self.topology, self.rank, axis, offset)
-    expected = None if like is None else [like]
-    pending = start_trees(self, plan, [tree], like=expected, fill=fill, shapes=shapes)
-    return pending.then(lambda trees: cast("T", trees[0]))
-
-
-@_explain_directions
-def start_exchange(
-    self: ExchangeBase,
-    *,
-    to_left: L,
-    to_right: R,
-    axis: Axis = None,
-    like: tuple[R, L] | None = None,
-    shapes: Shapes = "same",
-) -> Pending[Received[R, L]]:
-    """Start an asynchronous :func:`exchange` and return a handle for its result.
-
-    The rules of :func:`start_shift` apply.
-    """
-    plan = plan_exchange(self.topology, self.rank, axis)
-    expected = _expected_pair(self, like)
-    pending = start_trees(self, plan, [to_left, to_right], like=expected, shapes=shapes)
-    return pending.then(lambda trees: Received(from_left=trees[1], from_right=trees[0]))
 
 
 def _expected_pair(self: ExchangeBase, like: object) -> list[object] | None:

@@ -8,18 +8,21 @@ If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, th
     parts   = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
 
 ``blocks`` and ``chunks`` are nested like ``parts``. ``expected`` holds the specs of what arrives.
+
+An algorithm starts its last exchange, and returns a ``Later``: a function that waits for it and
+gives the results. Unless the call is asynchronous, that exchange is already complete.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 from torch import Tensor
 
-from .._engine.autograd.communicate import communicate
+from .._engine.autograd.communicate import communicate, start_communicate
 from .._protocol.plan import Native, Plan, Spec, Transfer, axis_ranks, spec_of
 from .._utils.torch_internals import transforms_active
 
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
     from ..topology._group import Group
     from .pytrees.metadata import Subject
 
+T = TypeVar("T")
+Later = Callable[[], T]
 Leaves = Sequence[Tensor]
 Specs = Sequence[Spec]
 Lengths = Sequence[Sequence[int]]
@@ -45,6 +50,7 @@ class Steps:
         leaf_indices: The index of each leaf among the tensors of the pytree.
         device: The device of these leaves.
         leaves: The leaves as the user passed them, which error messages describe.
+        is_async: Whether an exchange returns before its results have arrived.
     """
 
     def __init__(
@@ -55,7 +61,10 @@ class Steps:
         leaf_indices: Sequence[int],
         device: torch.device,
         leaves: Leaves,
+        *,
+        is_async: bool,
     ) -> None:
+        self.is_async = is_async
         self._exchange = exchange
         self._group = group
         self._subject = subject
@@ -91,7 +100,7 @@ class Steps:
         root: int = 0,
         send_lengths: Lengths = (),
         receive_lengths: Lengths = (),
-    ) -> Leaves:
+    ) -> Later[Leaves]:
         """Run a collective of the backend on each leaf.
 
         The lengths are the ``splits`` of the inputs and of the results (see :class:`Transfer`).
@@ -108,7 +117,7 @@ class Steps:
             receives.append(Transfer(peer, 0, leaf, tree, receive_splits))
         return self._run(tuple(sends), tuple(receives), leaves, expected, collective)
 
-    def direct(self, parts: Parts, expected: PartSpecs) -> Parts:
+    def direct(self, parts: Parts, expected: PartSpecs) -> Later[Parts]:
         """Send ``parts[i]`` to participant i, and return the leaves received from each."""
         outgoing = list(enumerate(parts))
         incoming = list(enumerate(expected))
@@ -118,7 +127,7 @@ class Steps:
         """Send to the next participant, and receive from the previous one."""
         outgoing = [(self.position + 1, leaves)]
         incoming = [(self.position - 1, expected)]
-        (received,) = self.send(outgoing, incoming)
+        (received,) = self.send(outgoing, incoming)()
         return received
 
     def to_root(self, root: int, leaves: Leaves, expected: PartSpecs, elsewhere: Specs) -> Parts:
@@ -127,7 +136,7 @@ class Steps:
         incoming: Sequence[tuple[int | None, Specs]] = [(None, elsewhere)] if elsewhere else []
         if self.position == root:
             incoming = list(enumerate(expected))
-        return self.send(outgoing, incoming)
+        return self.send(outgoing, incoming)()
 
     def from_root(self, root: int, parts: Parts) -> Leaves:
         """Send ``parts[i]`` from ``root`` to participant i, and return this rank's part."""
@@ -137,14 +146,14 @@ class Steps:
         if self.position == root:
             outgoing = list(enumerate(parts))
         incoming = [(root, specs_of(own))]
-        (received,) = self.send(outgoing, incoming)
+        (received,) = self.send(outgoing, incoming)()
         return received
 
     def send(
         self,
         outgoing: Sequence[tuple[int | None, Leaves]],
         incoming: Sequence[tuple[int | None, Specs]],
-    ) -> Parts:
+    ) -> Later[Parts]:
         """Run one exchange, and return the leaves from each source.
 
         Args:
@@ -170,14 +179,19 @@ class Steps:
             receives += self._transfers(source, channel=distance)
             expected += specs
 
-        received = self._run(tuple(sends), tuple(receives), tensors, expected)
-        blocks = []
-        start = 0
-        for _, specs in incoming:
-            stop = start + len(specs)
-            blocks.append(received[start:stop])
-            start = stop
-        return blocks
+        wait = self._run(tuple(sends), tuple(receives), tensors, expected)
+
+        def by_source() -> Parts:
+            received = wait()
+            blocks = []
+            start = 0
+            for _, specs in incoming:
+                stop = start + len(specs)
+                blocks.append(received[start:stop])
+                start = stop
+            return blocks
+
+        return by_source
 
     def _transfers(self, position: int | None, *, channel: int) -> list[Transfer]:
         """Return one transfer per leaf, to or from the participant at ``position``."""
@@ -194,7 +208,7 @@ class Steps:
         tensors: Leaves,
         expected: Specs,
         native: Native | None = None,
-    ) -> Leaves:
+    ) -> Later[Leaves]:
         subject = self._subject
         plan = Plan(
             subject.name,
@@ -206,7 +220,15 @@ class Steps:
             ranks=axis_ranks(self._group) if self.on_device_backend else (),
             inputs=self._inputs,
         )
-        return communicate(self._exchange._endpoint, plan, tensors, expected, device=self._device)
+        endpoint = self._exchange._endpoint
+        if self.is_async:
+            return start_communicate(endpoint, plan, tensors, expected, device=self._device)
+        return ready(communicate(endpoint, plan, tensors, expected, device=self._device))
+
+
+def ready(results: Leaves) -> Later[Leaves]:
+    """Return the ``Later`` of results that have already arrived."""
+    return lambda: results
 
 
 def specs_of(leaves: Leaves) -> Specs:

@@ -100,12 +100,14 @@ class Moment(NamedTuple):
         unjoined: Whether earlier exchanges still await ``join``. This tells an extra call before
             the backward pass from a backward pass that was skipped.
         retained: Whether this backward exchange has run before, and ``join`` no longer covers it.
+        is_async: Whether a ``wait()`` decides when its backward runs.
     """
 
     step: tuple[int, ...] = ()
     iteration: int | None = None
     unjoined: bool = False
     retained: bool = False
+    is_async: bool = False
 
     @property
     def position(self) -> tuple[tuple[int, ...], int]:

@@ -99,6 +99,8 @@ def diagnose_skipped_backward(one: Side, other: Side) -> Diagnosis:
     if first.description.operation != second.description.operation:
         problem += f": {first.activity}, but {second.activity}"
     remedy = _run_backward(first, second)
+    if first.moment.is_async and second.moment.is_async:
+        return Diagnosis(problem, f"{_SAME_ORDER} {remedy}")
     return Diagnosis(problem, f"{remedy} {_SAME_ORDER}")
 
 

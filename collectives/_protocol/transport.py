@@ -81,11 +81,6 @@ class Work(Protocol):
         """The rank for which ``wait`` may block the host, if any."""
         ...
 
-    @property
-    def in_background(self) -> bool:
-        """Whether the messages move while this thread does something other than ``wait``."""
-        ...
-
     def wait(self, deadline: float) -> None:
         """Wait for the messages to complete.
 
@@ -127,9 +122,30 @@ class Transport(PayloadTransport, Protocol):
         ...
 
     def send_envelope(
-        self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
+        self,
+        peer: int,
+        header: bytes,
+        payload: Sequence[Tensor],
+        label: object,
+        *,
+        is_async: bool = False,
     ) -> None:
-        """Send a header, followed by the bytes of contiguous CPU tensors. This does not block."""
+        """Send a header, followed by the bytes of contiguous CPU tensors. This does not block.
+
+        If either end passes ``is_async``, the messages that follow move without the help of both.
+        """
+        ...
+
+    def may_receive_early(self, peer: int) -> bool:
+        """Return whether a blocking exchange may post its receives before it has the envelope."""
+        ...
+
+    def may_verify_late(self) -> bool:
+        """Return whether an asynchronous exchange may post its messages and return at once.
+
+        Its envelopes must need nothing more of this rank, and its messages must be harmless if the
+        peer is in a different call.
+        """
         ...
 
     def receive_envelope(self, peer: int, deadline: float, label: object) -> bytes:

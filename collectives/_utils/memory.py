@@ -64,18 +64,28 @@ def storage_address(tensor: torch.Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def has_own_version(tensor: torch.Tensor) -> bool:
+def can_be_watched(tensor: torch.Tensor) -> bool:
     """Return whether a tensor's version counter tells if this tensor has been modified.
 
     An inference tensor has no counter. ``u[0]`` shares that of ``u``, so it also counts writes to
-    ``u[1]``. So does ``u[0].detach()``, which is not a view.
+    ``u[1]``. So does ``u[0].detach()``, which is not a view. A fused optimizer modifies a parameter
+    without counting that.
     """
-    if tensor.is_inference() or is_view(tensor):
+    if tensor.is_inference() or is_view(tensor) or isinstance(tensor, torch.nn.Parameter):
         return False
     try:
         return tensor.nbytes >= tensor.untyped_storage().nbytes()
     except NotImplementedError:  # The wrappers of torch.func have no storage.
         return True
+
+
+def needs_snapshot(tensor: torch.Tensor) -> bool:
+    """Return whether an asynchronous exchange sends a copy of this input.
+
+    A write through ``.data`` or NumPy escapes every counter. On the CPU, a copy rules that out for
+    a fraction of the time of the transfer. On an accelerator, it would raise the peak memory.
+    """
+    return tensor.is_cpu or not can_be_watched(tensor)
 
 
 @lru_cache

@@ -390,9 +390,16 @@ class SimulatedTransport:
         """Do nothing, because simulated ranks are always connected."""
 
     def send_envelope(
-        self, peer: int, header: bytes, payload: Sequence[Tensor], label: object
+        self,
+        peer: int,
+        header: bytes,
+        payload: Sequence[Tensor],
+        label: object,
+        *,
+        is_async: bool = False,
     ) -> None:
         """Send an envelope; see :meth:`World.post` for the errors."""
+        del is_async
         data = b"".join([header, *map(memory_of, payload)])
         envelope = _PostedMessage(
             self.rank, peer, receive=False, tensor=None, exchange=label, done=True, data=data
@@ -409,6 +416,15 @@ class SimulatedTransport:
         self._world.post(self.rank, [envelope], label)
         self._world.wait(self.rank, [envelope])
         return envelope.data
+
+    def may_receive_early(self, peer: int) -> bool:
+        """Return ``True``, as gloo does."""
+        del peer
+        return True
+
+    def may_verify_late(self) -> bool:
+        """Return ``False``, so that a simulation finds the programs that would hang on GPUs."""
+        return False
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
         """Return the peers in the given order."""
@@ -436,7 +452,6 @@ class SimulatedWork:
     """The handle to the messages of one simulated exchange."""
 
     peer = None  # No watchdog needs to know.
-    in_background = True
 
     def __init__(self, world: World, rank: int, messages: Sequence[_PostedMessage]) -> None:
         self._world = world

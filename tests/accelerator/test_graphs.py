@@ -193,7 +193,7 @@ def test_data_on_the_host_is_refused(rank: int) -> None:
     trees = {"CPU tensors": [x, torch.ones(2)], "Python values": {"x": x, "step": 3}}
     operations: list[Callable[[object], object]] = [
         ring.shift,
-        lambda tree: ring.start_shift(tree).wait(),
+        lambda tree: ring.shift(tree, async_op=True).wait(),
         ring.all_gather,
         lambda tree: ring.broadcast(tree, 0),
     ]
@@ -237,7 +237,7 @@ def test_wait_for_an_earlier_start_is_refused(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
-    assert_refused(ring.start_shift(x).wait, "started before it")
+    assert_refused(ring.shift(x, async_op=True).wait, "started before it")
     assert ring.shift(x).tolist() == [1 - rank] * 2
 
 

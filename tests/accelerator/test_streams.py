@@ -66,7 +66,7 @@ def test_wait_on_another_stream(rank: int, world_size: int, backend: str) -> Non
         ring = Exchange(Ring(world_size, periodic=periodic), adapter)
         for payload in PAYLOADS.values():
             delay_stream()
-            pending = ring.start_shift(payload(x))
+            pending = ring.shift(payload(x), async_op=True)
             with torch.cuda.stream(side):
                 delay_stream()
                 found.append([y + 0 for y in pending.wait()])
@@ -82,7 +82,7 @@ def test_wait_on_another_stream(rank: int, world_size: int, backend: str) -> Non
 def test_every_stream_that_calls_wait_is_ordered(rank: int, world_size: int) -> None:
     ring, x = Exchange(Ring, RawDDPAdapter()), torch.full((64,), float(rank), device="cuda")
     delay_stream()
-    pending, found = ring.start_shift(x), []
+    pending, found = ring.shift(x, async_op=True), []
     for _ in range(3):
         with torch.cuda.stream(torch.cuda.Stream()):
             found.append(pending.wait() + 0)
@@ -99,7 +99,7 @@ def test_backward_of_a_wait_on_another_stream(rank: int, world_size: int) -> Non
     main, side = torch.cuda.current_stream(), torch.cuda.Stream()
     for name, payload in PAYLOADS.items():
         x = torch.ones(64, 64, device=ring.device, requires_grad=True)
-        pending = ring.start_shift(payload(2 * x))
+        pending = ring.shift(payload(2 * x), async_op=True)
         with torch.cuda.stream(side):
             loss = sum((rank + 1) * y.sum() for y in pending.wait())
         del pending

@@ -73,7 +73,7 @@ dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 step(RawDDPAdapter())
 
 ring = Exchange(Ring, RawDDPAdapter())
-compiled = torch.compile(lambda x: ring.start_shift(x + 1).wait(), backend="eager")
+compiled = torch.compile(lambda x: ring.shift(x + 1, async_op=True).wait(), backend="eager")
 with pytest.raises(RuntimeError, match="cannot be compiled by this torch.*{names[0]}"):
     compiled(torch.ones(1))
 

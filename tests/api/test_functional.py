@@ -304,7 +304,7 @@ def test_channels_last_is_kept(size: int, shape: tuple[int, ...], grad: bool) ->
             fn.halo_exchange(x, 2),
             fn.halo_reduce(x, 2),
             ring.shift({"x": x})["x"],
-            ring.start_shift(x).wait(),
+            ring.shift(x, async_op=True).wait(),
             ring.shift(x, shapes="discover"),
         ]
 
@@ -594,7 +594,7 @@ def test_uneven_sizes_in_compiled_code_name_a_remedy(rank: int) -> None:
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda x: fn.all_gather([x]), "expected a tensor, got list.*use an Exchange"),  # type: ignore[arg-type]
+        (lambda x: fn.all_gather([x]), "expected a tensor, got list.*use an Exchange"),  # type: ignore[call-overload]
         (lambda x: fn.all_reduce(x, "max", same_loss=True), "only 'sum' and 'mean'"),
         (lambda x: fn.all_to_all(x, cat_sizes=[2]), "cat_sizes must be 2"),
         (lambda x: fn.all_to_all(x, cat_sizes=[3, 3]), "expects 3 elements in dim 0"),

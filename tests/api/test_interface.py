@@ -57,7 +57,7 @@ EXCHANGE_MEMBERS = """
     abort all_gather all_reduce all_to_all broadcast close consensus_distance device
     exchange from_device_mesh gather gossip_ grad halo_exchange halo_reduce join mark_step
     neighbor_allgather neighbor_allreduce neighbor_alltoall permute rank reduce_scatter ring_pass
-    scatter shift size start_exchange start_shift stats topology
+    scatter shift size stats topology
 """
 
 
@@ -119,7 +119,7 @@ def test_eager_exchanges_do_not_import_dynamo() -> None:
         def program(adapter):
             exchange = Exchange(Ring, adapter)
             x = torch.ones(2, requires_grad=True)
-            shifted = exchange.start_shift(x).wait()
+            shifted = exchange.shift(x, async_op=True).wait()
             exchange.join(exchange.all_gather(shifted).sum()).backward()
 
         simulate(2, program)

@@ -108,7 +108,9 @@ def dicts_are_matched_by_key(exchange: Exchange) -> object:
 @expects(lambda left, rank, right: [100 + left, 200 + rank, 300 + right])
 def concurrent_exchanges_do_not_mix(exchange: Exchange) -> object:
     """pytorch/gloo#308: gloo matches concurrent messages by tag, but NCCL has no tags."""
-    pending = [exchange.start_shift(full(100 + 100 * k + exchange.rank), 1 - k) for k in range(3)]
+    pending = [
+        exchange.shift(full(100 + 100 * k + exchange.rank), 1 - k, async_op=True) for k in range(3)
+    ]
     return [p.wait().item() for p in pending]
 
 
@@ -176,7 +178,7 @@ def small_tensors_are_coalesced(exchange: Exchange) -> object:
 def inputs_can_be_modified_after_completion(exchange: Exchange) -> object:
     """pytorch/tutorials#3009, #3052: writes after the send changed the received data."""
     local = full(exchange.rank, 100_000)
-    pending = exchange.start_shift(local)
+    pending = exchange.shift(local, async_op=True)
     local.fill_(9)
     with pytest.raises(ExchangeError, match="modified in place before wait"):
         pending.wait()
@@ -189,7 +191,7 @@ def inputs_can_be_modified_after_completion(exchange: Exchange) -> object:
 @expects(lambda left, *_: [left, left])
 def wait_is_idempotent(exchange: Exchange) -> object:
     """pytorch/pytorch#30723, #149177: a second wait() blocked until the timeout."""
-    pending = exchange.start_shift(full(exchange.rank))
+    pending = exchange.shift(full(exchange.rank), async_op=True)
     return [pending.wait().item(), pending.wait().item()]
 
 

@@ -31,7 +31,7 @@ from tests.support.runtimes import train
 pytestmark = accelerator.lightning_ddp
 
 CUDA = Recipe(device="cuda", precision="32-true")
-KINDS = ("shift", "start_shift", "ring_pass", "checkpoint")
+KINDS = ("shift", "async shift", "ring_pass", "checkpoint")
 
 
 def check(runtime: str, recipe: Recipe, **options: Any) -> None:

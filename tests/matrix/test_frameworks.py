@@ -176,7 +176,7 @@ def train_sharded(runtime: str, recipe: Recipe) -> Weights:
 @pytest.mark.ranks(4, timeout=100)
 @needs_model_parallel
 def test_exchange_along_the_data_parallel_dimension(runtime: str) -> None:
-    kinds = ["shift"] if runtime != "raw" else ["shift", "start_shift", "ring_pass", "checkpoint"]
+    kinds = ["shift"] if runtime != "raw" else ["shift", "async shift", "ring_pass", "checkpoint"]
     for kind in kinds:
         recipe = Recipe(kind=kind)
         assert_weights_close(train_sharded(runtime, recipe), reference(recipe, 2))

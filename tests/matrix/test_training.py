@@ -48,7 +48,7 @@ ROWS: dict[str, Recipe] = {
     "several optimizers": Recipe(split=True),
     "activation checkpointing, non-reentrant": Recipe(kind="checkpoint"),
     "activation checkpointing, reentrant": Recipe(kind="reentrant"),
-    "start_shift inside the module": Recipe(kind="start_shift"),
+    "async shift inside the module": Recipe(kind="async shift"),
     "ring_pass inside the module": Recipe(kind="ring_pass"),
     "uneven batches, even_steps": Recipe(extra_batches=2, even=True),
     "torch.compile, fullgraph": Recipe(compiled=True),
@@ -98,7 +98,7 @@ def test_consecutive_runs_reuse_the_process_group(runtime: str) -> None:
 
 def combinations() -> Iterator[Recipe]:
     """Yield all option combinations that DistributedDataParallel itself supports."""
-    kinds = ("shift", "checkpoint", "reentrant", "skip", "start_shift", "ring_pass")
+    kinds = ("shift", "checkpoint", "reentrant", "skip", "async shift", "ring_pass")
     for kind, ddp, accumulate, clip, precision in itertools.product(
         kinds, ({}, UNUSED, STATIC, VIEWS), (1, 2), (None, 0.1), ("64-true", "bf16-mixed")
     ):

@@ -89,7 +89,7 @@ INVALID_CALLS = [
     argument(r"exchange x\.values\(\) and x\.offsets\(\)", lambda e: e.shift(jagged())),
     # axes and peers
     topology("'ring'", lambda e: e.shift(X, axis="x")),
-    topology("in 0..0, got 1", lambda e: e.start_shift(X, axis=1)),
+    topology("in 0..0, got 1", lambda e: e.shift(X, axis=1, async_op=True)),
     topology("offset must be an int, got 1.5", lambda e: e.shift(X, 1.5)),
     argument(r"ranks in 0\.\..*got \(0, 7\)", lambda e: e.permute(X, [(0, 7)])),
     argument(r"ranks in 0\.\..*got \(-1, 0\)", lambda e: e.permute(X, [(-1, 0)])),
@@ -206,7 +206,6 @@ class Model(torch.nn.Module):
     ("mistake", "error", "right_call"),
     [
         (lambda e: e.exchange(X, X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
-        (lambda e: e.start_exchange(X, to_right=X), TypeError, "start_exchange(to_left=a,"),
         (lambda e: e.exchange(to_left=X), TypeError, "exchange.shift(x)"),
         (lambda e: e(to_left=X), TypeError, "exchange.exchange(to_left=a, to_right=b)"),
         (lambda e: e.world_size, AttributeError, "exchange.size"),

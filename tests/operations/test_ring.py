@@ -340,7 +340,7 @@ INVALID_CALLS: list[tuple[type[Exception], str, Callable[[Exchange], object]]] =
     (ArgumentError, "meta tensor", lambda e: e.ring_pass(X.to("meta"))),
     (ArgumentError, "shapes must be", lambda e: e.ring_pass(X, shapes="any")),  # type: ignore[arg-type]
     (TopologyError, "axis must be", lambda e: e.ring_pass(X, axis="x")),
-    (PendingDropped, "discarded", lambda e: (e.start_shift(X) is None, e.ring_pass(X))),
+    (PendingDropped, "discarded", lambda e: (e.shift(X, async_op=True) is None, e.ring_pass(X))),
 ]
 
 

@@ -118,8 +118,9 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: e.permute(x, [(r, e.size - 1 - r) for r in range(e.size)]),
         lambda xs, r: xs[len(xs) - 1 - r],
     ),
-    "start_shift": Operation(lambda e, x: e.start_shift(x).wait(), lambda xs, r: xs[r - 1],
-                             compiles=False),
+    "async shift": Operation(
+        lambda e, x: e.shift(x, async_op=True).wait(), lambda xs, r: xs[r - 1], compiles=False
+    ),
     "ring_pass": Operation(
         lambda e, x: torch.stack([block for _, block in e.ring_pass(x)]),
         lambda xs, r: torch.stack([xs[r - hop] for hop in range(len(xs))]),
@@ -228,14 +229,17 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
     },
     Ring(3, periodic=False): {
         "shift": Operation(lambda e, x: total(x, [e.shift(x, 2)]), first_to_last),
-        "start_shift": Operation(
-            lambda e, x: total(x, [e.start_shift(x, 2).wait()]), first_to_last, compiles=False
+        "async shift": Operation(
+            lambda e, x: total(x, [e.shift(x, 2, async_op=True).wait()]),
+            first_to_last,
+            compiles=False,
         ),
         "exchange": Operation(
             lambda e, x: total(x, e.exchange(to_left=x, to_right=2 * x)), open_sides
         ),
-        "start_exchange": Operation(
-            lambda e, x: total(x, e.start_exchange(to_left=x, to_right=2 * x).wait()), open_sides,
+        "async exchange": Operation(
+            lambda e, x: total(x, e.exchange(to_left=x, to_right=2 * x, async_op=True).wait()),
+            open_sides,
             compiles=False,
         ),
         "ring_pass": Operation(

@@ -126,14 +126,15 @@ COLLECTIVES = {
 
 NEIGHBOR_OPERATIONS = {
     "shift": in_one_pytree(lambda e, t: [e.ring.shift(t)], lambda xs, r: [xs[r - 1]]),
-    "start_shift": in_one_pytree(
-        lambda e, t: [e.ring.start_shift(t, -2).wait()], lambda xs, r: [xs[(r + 2) % len(xs)]]
+    "async shift": in_one_pytree(
+        lambda e, t: [e.ring.shift(t, -2, async_op=True).wait()],
+        lambda xs, r: [xs[(r + 2) % len(xs)]],
     ),
     "open shift": in_one_pytree(
         lambda e, t: [e.line.shift(t, shapes="discover")], lambda xs, r: [on_line(xs, r - 1)]
     ),
-    "open start_exchange": PairOperation(
-        lambda e, a, b: [*e.line.start_exchange(to_left=a, to_right=b).wait()],
+    "open async exchange": PairOperation(
+        lambda e, a, b: [*e.line.exchange(to_left=a, to_right=b, async_op=True).wait()],
         lambda xs, ys, r: [on_line(ys, r - 1), on_line(xs, r + 1)],
     ),
     "halo_exchange": PairOperation(

@@ -58,7 +58,7 @@ class Net(nn.Module):
 
     Args:
         exchange: The Exchange or its single-process reference.
-        kind: "shift", "start_shift" and "ring_pass" select the operation. "checkpoint" and
+        kind: "shift", "async shift" and "ring_pass" select the operation. "checkpoint" and
             "reentrant" run a shift under activation checkpointing. "skip" adds a layer that only
             odd ranks use. "gossip" exchanges nothing in the forward pass.
     """
@@ -89,8 +89,8 @@ class Net(nn.Module):
         output: Tensor = self.head(hidden)
         if self.kind == "gossip":
             return output
-        if self.kind == "start_shift" and isinstance(self.exchange, Exchange):
-            pending = self.exchange.start_shift(hidden)
+        if self.kind == "async shift" and isinstance(self.exchange, Exchange):
+            pending = self.exchange.shift(hidden, async_op=True)
             output = output + self.head(pending.wait() / 2)
         else:
             output = output + self.head(self.exchange.shift(hidden) / 2)

@@ -18,7 +18,17 @@ from typing_extensions import assert_type
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Graph, Mesh, Pending, Received, Ring, Schedule
+from collectives import (
+    Adapter,
+    Exchange,
+    Graph,
+    Mesh,
+    Pending,
+    Received,
+    Ring,
+    Schedule,
+    functional,
+)
 from collectives.testing import check_adjoint, simulate
 from collectives.topology import Topology
 
@@ -52,11 +62,18 @@ def bare_annotation_accepts_any_topology(ring: Exchange[Ring], unknown: Exchange
 def pairs_may_be_plain_tuples(exchange: Exchange, x: Tensor, xs: list[Tensor]) -> None:
     received = exchange.exchange(to_left=x, to_right=xs, like=(xs, x))
     assert_type(received, Received[list[Tensor], Tensor])
-    pending = exchange.start_exchange(to_left=x, to_right=xs, like=received)
+    pending = exchange.exchange(to_left=x, to_right=xs, like=received, async_op=True)
     assert_type(pending, Pending[Received[list[Tensor], Tensor]])
 
-    exchange.exchange(to_left=x, to_right=x, like=x)  # type: ignore[arg-type]
-    exchange.start_exchange(to_left=x, to_right=x, like=(x, x, x))  # type: ignore[arg-type]
+    exchange.exchange(to_left=x, to_right=x, like=x)  # type: ignore[call-overload]
+    exchange.exchange(to_left=x, to_right=x, like=(x, x, x), async_op=True)  # type: ignore[arg-type]
+
+
+def async_op_decides_the_result(exchange: Exchange, x: Tensor, flag: bool) -> None:
+    assert_type(exchange.all_gather([x], async_op=True), Pending[list[Tensor]])
+    assert_type(exchange.all_reduce(x, async_op=False), Tensor)
+    assert_type(functional.all_to_all(x, async_op=True).wait(), Tensor)
+    assert_type(functional.shift(x, async_op=flag), Tensor | Pending[Tensor])
 
 
 def only_the_sender_needs_a_pytree(exchange: Exchange, batch: dict[str, Tensor] | None) -> None:
@@ -64,7 +81,7 @@ def only_the_sender_needs_a_pytree(exchange: Exchange, batch: dict[str, Tensor] 
     part = assert_type(exchange.scatter(batch, 0), dict[str, Tensor])
     assert_type(exchange.gather(part, 0), dict[str, Tensor] | None)
 
-    exchange.exchange(part, part)  # type: ignore[call-arg]
+    exchange.exchange(part, part)  # type: ignore[call-overload]
     exchange(to_left=part)  # type: ignore[operator]
     _ = exchange.world_size  # type: ignore[attr-defined]
 

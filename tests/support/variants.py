@@ -35,7 +35,10 @@ def gossip(ring: Exchange, x: Tensor) -> Tensor:
 
 
 def two_in_flight(ring: Exchange, x: Tensor) -> Tensor:
-    first, second = ring.start_shift(x), ring.start_exchange(to_left=x.sin(), to_right=x.cos())
+    first, second = (
+        ring.shift(x, async_op=True),
+        ring.exchange(to_left=x.sin(), to_right=x.cos(), async_op=True),
+    )
     return second.wait().from_left * first.wait()
 
 

@@ -115,7 +115,7 @@ def test_table_averages_over_the_callers_and_puts_the_longest_wait_first() -> No
 
 OPERATIONS: dict[str, Callable[[Exchange, torch.Tensor], object]] = {
     "exchange": lambda exchange, x: exchange.exchange(to_left=x, to_right=x),
-    "shift": lambda exchange, x: exchange.start_shift(x).wait(),
+    "shift": lambda exchange, x: exchange.shift(x, async_op=True).wait(),
     "all_gather": lambda exchange, x: exchange.all_gather(x),
 }
 

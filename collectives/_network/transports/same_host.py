@@ -3,11 +3,12 @@
 Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
 address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
 the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
-an exchange completes its payloads while it posts them.
+they also use gloo, which has one, if the exchange is asynchronous on either rank.
 
 A socket carries *frames*, whose first byte says what they are::
 
     E  an envelope, or its last part
+    S  the same, from the start of an asynchronous exchange
     F  a fragment, which is an earlier part of a long envelope
     P  the offer of a payload: its address and its size
     A  the acknowledgment that the oldest offer has been copied
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
 
 _FRAGMENT = b"F"
 _ENVELOPE = b"E"
+_ASYNC_ENVELOPE = b"S"
 _PAYLOAD = b"P"
 _ACKNOWLEDGMENT = b"A"
 # For a larger frame, Linux needs contiguous memory, which a long-running host may not have.
@@ -119,7 +121,6 @@ class _SocketWork:
     """The :class:`~collectives._protocol.transport.Work` of one message."""
 
     __slots__ = ("connection", "done", "host", "peer", "tensor")
-    in_background = False
 
     def __init__(self, host: SameHost, connection: _PeerSocket, tensor: Tensor) -> None:
         self.host = host
@@ -150,7 +151,8 @@ class _PeerSocket:
         self.socket = sock
         self.closed = False
         self.expects_envelope = False
-        self.envelopes: deque[bytes] = deque()
+        self.envelopes: deque[tuple[bytes, bool]] = deque()  # With whether each is asynchronous.
+        self.is_async = False  # Whether the current exchange is known to be so on either end.
         # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
         # This holds the kind, the content, and one spare byte. The kernel silently cuts off a frame
@@ -201,11 +203,11 @@ class _PeerSocket:
         kind = self._buffer[:1]
         content = self._buffer[1:length]
         size = length - 1
-        if kind == _ENVELOPE and size <= _MAX_FRAME_BYTES:
+        if kind in (_ENVELOPE, _ASYNC_ENVELOPE) and size <= _MAX_FRAME_BYTES:
             if len(self.envelopes) >= _MAX_UNREAD_ENVELOPES:
                 raise self._malformed(kind, "the earlier envelopes have not been answered")
             envelope = b"".join([*self._fragments, content])
-            self.envelopes.append(envelope)
+            self.envelopes.append((envelope, kind == _ASYNC_ENVELOPE))
             self._fragments.clear()
         elif kind == _FRAGMENT and size == _MAX_FRAME_BYTES:
             if len(self._fragments) >= _MAX_FRAGMENTS:
@@ -302,15 +304,25 @@ class SameHost:
         finalizer.atexit = False
         _instances.add(self)
 
-    def send_envelope(self, peer: int, parts: Frame) -> None:
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a frame is still waiting for room in its socket."""
+        return any(connection.backlog for connection in self.connections.values())
+
+    def can_read(self, peer: int) -> bool:
+        """Return whether the payloads of a blocking exchange with ``peer`` bypass gloo."""
+        return self._remote_reads and peer in self.connections
+
+    def send_envelope(self, peer: int, parts: Frame, *, is_async: bool = False) -> None:
         """Send the concatenation of ``parts``."""
         connection = self.connections[peer]
+        connection.is_async = is_async
         data = memoryview(b"".join(parts))
         while len(data) > _MAX_FRAME_BYTES:
             fragment = data[:_MAX_FRAME_BYTES]
             connection.write((_FRAGMENT, fragment))
             data = data[_MAX_FRAME_BYTES:]
-        connection.write((_ENVELOPE, data))
+        connection.write((_ASYNC_ENVELOPE if is_async else _ENVELOPE, data))
 
     def receive_envelope(self, peer: int, deadline: float) -> bytes:
         """Return the next envelope from ``peer``, once the one to that peer has been written."""
@@ -322,7 +334,9 @@ class SameHost:
         connection.expects_envelope = True
         self.wait_until(is_done, connection, deadline)
         connection.expects_envelope = False
-        return connection.envelopes.popleft()
+        envelope, is_async = connection.envelopes.popleft()
+        connection.is_async |= is_async
+        return envelope
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
         """Post the same-host messages. Return their handles and the messages left for gloo."""
@@ -330,7 +344,7 @@ class SameHost:
         remaining = []
         for message in messages:
             connection = self.connections.get(message.peer)
-            if connection is None or not self._remote_reads:
+            if connection is None or connection.is_async or not self._remote_reads:
                 remaining.append(message)
                 continue
             work = _SocketWork(self, connection, message.tensor)

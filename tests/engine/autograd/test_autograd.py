@@ -47,7 +47,7 @@ def close(found: object, expected: object) -> None:
 
 def block(exchange: Exchange, x: Tensor) -> Tensor:
     from_left, from_right = exchange.exchange(to_left=x.sin(), to_right=x.exp())
-    return (from_left * from_right + exchange.start_shift(x).wait()).tanh()
+    return (from_left * from_right + exchange.shift(x, async_op=True).wait()).tanh()
 
 
 def checkpoints_repeat_their_exchanges(exchange: Exchange) -> None:
@@ -76,7 +76,9 @@ def wait_outside_the_checkpoint(exchange: Exchange) -> None:
     x = leaf(exchange)
     pending: Any
     for _ in range(2):
-        pending = checkpoint(lambda x: exchange.start_shift(x.sin()), x, use_reentrant=False)
+        pending = checkpoint(
+            lambda x: exchange.shift(x.sin(), async_op=True), x, use_reentrant=False
+        )
         exchange.join(pending.wait().sum()).backward()
         exchange.mark_step()
     close(x.grad, 2 * x.cos().detach())
@@ -199,7 +201,7 @@ def separate_backward_passes_need_separate_joins(exchange: Exchange) -> None:
 
 def penalty_that_only_rank_0_uses(exchange: Exchange) -> None:
     x = leaf(exchange)
-    inner = exchange.join(exchange.start_shift(x).wait().pow(3).sum())
+    inner = exchange.join(exchange.shift(x, async_op=True).wait().pow(3).sum())
     (grad,) = torch.autograd.grad(inner, x, create_graph=True)
     exchange.join(grad.sum() if exchange.rank == 0 else x.sum()).backward()
     close(x.grad, 6 * x.detach() if exchange.rank == 0 else torch.ones_like(x))
@@ -212,7 +214,7 @@ def gradient_of_some_inputs_completes_every_exchange(exchange: Exchange) -> None
         (exchange.rank + 1) % exchange.size,
     )
     before = envelopes.get(right, 0)
-    pending = exchange.start_shift(other)
+    pending = exchange.shift(other, async_op=True)
     loss = exchange.shift(x).sum() + pending.wait().sum()
     close(torch.autograd.grad(exchange.join(loss), x)[0], torch.ones_like(x))
     blocks = torch.stack([block + own for _, (block, own) in exchange.ring_pass((other, x))])
@@ -346,7 +348,7 @@ def test_forward_mode_exchanges_tangents() -> None:
     with forward_ad.dual_level():
         dual = forward_ad.make_dual(x, tangent)
         sides = exchange.exchange(to_left=(dual, torch.arange(3)), to_right=2 * dual)
-        started = exchange.start_exchange(to_left=dual, to_right=2 * dual).wait()
+        started = exchange.exchange(to_left=dual, to_right=2 * dual, async_op=True).wait()
         for left, right in ((sides.from_left, sides.from_right[0]), started):
             close(forward_ad.unpack_dual(left).tangent, expected.from_left)
             close(forward_ad.unpack_dual(right).tangent, expected.from_right)
@@ -382,7 +384,7 @@ def test_untraceable_operations_cause_graph_breaks() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
 
     def loss(x: Tensor) -> Tensor:
-        pending = exchange.start_shift(x * 2)
+        pending = exchange.shift(x * 2, async_op=True)
         asked = exchange.shift(x.sin(), shapes="discover")
         return exchange.join((pending.wait() * (x + 1) + asked * x.cos()).sum())
 

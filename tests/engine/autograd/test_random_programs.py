@@ -66,7 +66,9 @@ DISTRIBUTED = {
         lambda e, x: e.all_reduce((x, infinite_slope(x)))[0], lambda xs, r: torch.stack(xs).sum(0)
     ),
     "unused side": Operation(
-        lambda e, x: e.start_exchange(to_left=infinite_slope(x), to_right=x).wait().from_left,
+        lambda e, x: (
+            e.exchange(to_left=infinite_slope(x), to_right=x, async_op=True).wait().from_left
+        ),
         lambda xs, r: xs[r - 1],
     ),
     "open end": Operation(

@@ -108,7 +108,7 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
         left = tree((ring.rank - 1) % size)
         right = tree((ring.rank + 1) % size)
         assert_same(ring.shift(own, shapes=shapes), left)
-        assert_same(ring.start_shift(own, shapes=shapes).wait(), left)
+        assert_same(ring.shift(own, shapes=shapes, async_op=True).wait(), left)
         assert_same(ring.neighbor_allgather(own, shapes=shapes), (left, right))
         assert ring.exchange(to_left="text", to_right=None, shapes=shapes) == (None, "text")
         for source, block in ring.ring_pass(own, shapes=shapes):
@@ -469,7 +469,7 @@ def check_swap_of_optimizer_state(adapter: Adapter) -> None:
     expected = trained_optimizer((exchange.rank - 1) % exchange.size, exchange.device).state_dict()
     with torch.no_grad():
         assert_same(exchange.shift(optimizer.state_dict(), shapes="discover"), expected)
-        assert_same(exchange.start_shift(optimizer.state_dict()).wait(), expected)
+        assert_same(exchange.shift(optimizer.state_dict(), async_op=True).wait(), expected)
         optimizer.load_state_dict(exchange.shift(optimizer.state_dict()))
     assert_same(optimizer.state_dict(), expected)
 
@@ -490,7 +490,7 @@ def test_gradients_of_a_pytree_on_both_devices(world_size: int) -> None:
     devices = [exchange.device, torch.device("cpu")]
     operations: list[tuple[Callable[[list[Tensor]], list[Tensor]], int]] = [
         (exchange.shift, 1),
-        (lambda xs: exchange.start_shift(xs).wait(), 1),
+        (lambda xs: exchange.shift(xs, async_op=True).wait(), 1),
         (lambda xs: [*exchange.exchange(to_left=xs[1], to_right=xs[0])], 1),
         (exchange.all_gather, world_size),
         (exchange.all_reduce, world_size),
@@ -514,7 +514,7 @@ def test_two_autograd_threads_take_turns(rank: int) -> None:
     on_device = torch.ones(2, device=exchange.device, requires_grad=True)
     on_host = torch.ones(2, requires_grad=True)
     earlier = exchange.shift(on_device)
-    later = exchange.start_shift(on_host).wait()
+    later = exchange.shift(on_host, async_op=True).wait()
     store = dist.distributed_c10d._get_default_store()
 
     def wait_for_the_device_thread(_: object) -> None:
