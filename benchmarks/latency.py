@@ -155,8 +155,8 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
             partial(dist.all_reduce, torch.zeros_like(x)),
         )
         yield Row(
-            f"`start_shift`, beyond the computation, {size}",
-            partial(overlap, partial(start_shift, exchange, x)),
+            f"`shift(async_op=True)`, beyond the computation, {size}",
+            partial(overlap, partial(async_shift, exchange, x)),
             partial(overlap, partial(post, x)),
             COMPUTE,
         )
@@ -170,7 +170,7 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
         )
 
 
-def start_shift(exchange: Exchange, x: Tensor) -> Callable[[], object]:
+def async_shift(exchange: Exchange, x: Tensor) -> Callable[[], object]:
     """Start a shift, and return a function that waits for it."""
     return exchange.shift(x, async_op=True).wait
 

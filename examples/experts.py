@@ -1,8 +1,9 @@
 """Train a mixture of experts on a 2 x 2 mesh, and resume it from a checkpoint.
 
 Each of the two experts lives on two data-parallel ranks. A router picks one expert for each
-handwritten digit, and ``all_to_all`` takes the digit there and back. The checkpoint is one ordinary
-file, which the script checks against a single process that was never interrupted.
+handwritten digit, and ``all_to_all`` takes the digit there and back. A shared expert sees all
+digits while they travel. The checkpoint is one ordinary file, which the script checks against a
+single process that was never interrupted.
 
     python examples/experts.py --accelerator cpu
 """
@@ -34,7 +35,9 @@ CHECKPOINT = "experts.ckpt"
 def make_shared() -> nn.ModuleDict:
     torch.manual_seed(0)
     encoder = nn.Sequential(nn.Linear(64, 32), nn.LayerNorm(32))
-    return nn.ModuleDict({"encoder": encoder, "router": nn.Linear(32, NUM_EXPERTS)}).double()
+    router = nn.Linear(32, NUM_EXPERTS)
+    expert = make_expert(NUM_EXPERTS)
+    return nn.ModuleDict({"encoder": encoder, "router": router, "expert": expert}).double()
 
 
 def make_expert(index: int) -> nn.Module:
@@ -63,12 +66,17 @@ class MixtureOfExperts(L.LightningModule):
         gates, choices = probabilities.max(1)
         order = choices.argsort()
         counts = choices.bincount(minlength=NUM_EXPERTS)
-        received_counts = self.exchange.all_to_all(counts, axis="expert")
-        received = self.exchange.all_to_all(tokens[order], axis="expert", sizes=counts.tolist())
+        sent = counts.tolist()
+        received = self.exchange.all_to_all(counts, axis="expert", shapes="same").tolist()
+        # With cat_sizes, the start need not ask the peers for their sizes.
+        dispatch = self.exchange.all_to_all(
+            tokens[order], axis="expert", sizes=sent, cat_sizes=received, async_op=True
+        )
+        shared_logits = self.shared["expert"](tokens)  # This overlaps in both passes.
         (expert,) = self.experts.values()
-        outputs = expert(received)
-        returned = self.exchange.all_to_all(outputs, axis="expert", sizes=received_counts.tolist())
-        logits = gates[:, None] * returned[order.argsort()]
+        outputs = expert(dispatch.wait())
+        returned = self.exchange.all_to_all(outputs, axis="expert", sizes=received, cat_sizes=sent)
+        logits = shared_logits + gates[:, None] * returned[order.argsort()]
         shares = self.exchange.all_reduce(counts.to(tokens.dtype) / len(tokens), "mean")
         return logits, probabilities, shares
 
@@ -104,7 +112,8 @@ def train_in_one_process(epochs: int) -> dict[str, Tensor]:
             probabilities = shared["router"](tokens).softmax(1)
             gates, choices = probabilities.max(1)
             outputs = torch.stack([expert(tokens) for expert in experts])
-            logits = gates[:, None] * outputs[choices, torch.arange(len(tokens))]
+            routed = outputs[choices, torch.arange(len(tokens))]
+            logits = shared["expert"](tokens) + gates[:, None] * routed
             shares = choices.bincount(minlength=NUM_EXPERTS).double() / len(tokens)
             loss = cross_entropy(logits, labels) + probabilities.mean(0) @ shares
             optimizer.zero_grad()
