@@ -117,7 +117,8 @@ def check_selective_checkpoint_repeats_the_traffic(x: Tensor) -> None:
         return sum(found.name.startswith(event) for found in profiler.events())
 
     def theirs(x: Tensor) -> Tensor:
-        result: Tensor = funcol.all_reduce(x, "sum", dist.group.WORLD)
+        group: Any = dist.group.WORLD
+        result: Tensor = funcol.all_reduce(x, "sum", group)
         return result
 
     assert count(theirs, "c10d::allreduce", checkpointed=True) == 0
