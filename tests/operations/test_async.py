@@ -1,0 +1,281 @@
+"""Tests for ``async_op=True`` with CPU tensors.
+
+To show that a call does not wait for a peer, that peer waits for a file that is written after the
+call. A call that did wait would run into the time limit of the test.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import pickle
+import socket
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.testing import assert_close
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring, functional
+from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
+from collectives.testing import simulate
+from tests.support import asynchronous
+from tests.support.asynchronous import COLLECTIVES, LARGE, NAMES, SHIFTS, call, finish, sample
+from tests.support.transports import TRANSPORTS, use_transport
+
+CPU = torch.device("cpu")
+EVERY_TRANSPORT = pytest.mark.parametrize("transport", TRANSPORTS)
+
+
+def wait_for(flag: Path) -> None:
+    while not flag.exists():
+        time.sleep(0.002)
+
+
+def connect(transport: str, monkeypatch: pytest.MonkeyPatch) -> Exchange:
+    """Return a ring after its first exchange, which waits for all ranks."""
+    use_transport(transport, monkeypatch)
+    ring = Exchange(Ring, RawDDPAdapter())
+    ring.all_reduce(torch.ones(1))
+    return ring
+
+
+# ---- Equal to the blocking form ------------------------------------------------------------------
+
+
+@pytest.mark.slow_except("1", "3")
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
+def test_equals_the_blocking_form_in_a_simulation(size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        asynchronous.check_exchange(adapter)
+        asynchronous.check_functional(Exchange(Ring, adapter).rank, size, CPU)
+
+    simulate(size, program)
+
+
+@pytest.mark.slow_except("ranks=3-same_host", "ranks=2-gloo", "ranks=2-sockets")
+@EVERY_TRANSPORT
+@pytest.mark.ranks(1, 2, 3, 5, timeout=120)
+def test_equals_the_blocking_form(
+    rank: int, world_size: int, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_transport(transport, monkeypatch)
+    asynchronous.check_exchange(RawDDPAdapter())
+    asynchronous.check_functional(rank, world_size, CPU)
+
+
+def test_equals_the_blocking_form_without_a_process_group() -> None:
+    asynchronous.check_exchange(RawDDPAdapter())
+    asynchronous.check_functional(0, 1, CPU)
+
+
+@pytest.mark.slow_except("ranks=2")
+@pytest.mark.ranks(2, 3, timeout=120)
+def test_training_with_wrappers_and_checkpoints() -> None:
+    asynchronous.check_training(Exchange(Ring, RawDDPAdapter()))
+
+
+@pytest.mark.slow_except("ranks=3-same_host")
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_only_some_ranks_shift_asynchronously(
+    rank: int, world_size: int, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On one host, both ends must agree on the way that a large payload takes."""
+    ring = connect(transport, monkeypatch)
+    x = sample(rank, 2, LARGE).requires_grad_()
+    for name in SHIFTS:
+        observe = partial(asynchronous.observe, ring, rank, partial(call, ring, name, world_size))
+        expected = observe(x, async_op=False)
+        for async_op in (rank == 0, rank != 0):
+            assert_close(observe(x, async_op=async_op), expected, msg=name)
+
+
+# ---- Overlap -------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow_except("ranks=2-same_host", "ranks=3-gloo", "ranks=2-sockets")
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2, 3)
+def test_computation_overlaps_with_a_late_peer_in_both_passes(
+    rank: int, world_size: int, transport: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """In each pass, the other ranks begin only after rank 0 has run its independent part."""
+    ring = connect(transport, monkeypatch)
+
+    def run(name: str, width: int) -> None:
+        forward, backward = (tmp_path / f"{name} {width} {which}" for which in ("there", "back"))
+        x = sample(rank, 2 * world_size, width).requires_grad_()
+        expected = finish(call(ring, name, world_size, x))
+        (gradient,) = torch.autograd.grad(ring.join(expected[0].square().sum()), x)
+
+        if rank != 0:
+            wait_for(forward)
+        pending = call(ring, name, world_size, x, async_op=True)
+        expert = 2 * torch.ones((), requires_grad=True)
+        if rank == 0:
+            forward.touch()
+            expert.register_hook(lambda _: pause(backward))  # type: ignore[no-untyped-call]
+        found = finish(pending)
+        loss = ring.join(found[0].square().sum() + expert)
+        if rank != 0:
+            wait_for(backward)
+            x.register_hook(lambda _: (tmp_path / f"{backward.name} {rank}").touch())  # type: ignore[no-untyped-call]
+        loss.backward()  # type: ignore[no-untyped-call]
+        assert_close([found, x.grad], [expected, gradient], msg=name)
+
+    def pause(flag: Path) -> None:
+        """The peers can finish only if this rank has started to send its gradients."""
+        flag.touch()
+        for peer in range(1, world_size):
+            wait_for(tmp_path / f"{flag.name} {peer}")
+
+    for width in (3, LARGE):
+        for name in NAMES:
+            has_several_steps = name == "all_reduce" and width == LARGE and world_size > 2
+            if not has_several_steps:  # Only the last one is asynchronous.
+                run(name, width)
+
+
+@pytest.mark.parametrize("width", [3, 32 * LARGE], ids=["small", "large"])
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2)
+def test_a_blocking_peer_finishes_and_exits_before_the_wait(
+    rank: int, transport: str, width: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    ring = connect(transport, monkeypatch)
+    x, expected = sample(rank, width), sample(1 - rank, width)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ports = [0, 0]
+        dist.all_gather_object(ports, server.getsockname()[1])
+        if rank == 1:
+            with socket.create_connection(("127.0.0.1", ports[0])):  # Only the exit closes it.
+                wait_for(tmp_path / "started")
+                assert torch.equal(ring.shift(x), expected)
+                os._exit(0)
+        pending = ring.shift(x, async_op=True)
+        (tmp_path / "started").touch()
+        with server.accept()[0] as connection:
+            assert connection.recv(1) == b""
+    assert torch.equal(pending.wait(), expected)
+
+
+# ---- Inputs that change in flight ----------------------------------------------------------------
+
+
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2)
+def test_a_fused_optimizer_may_step_in_flight(
+    rank: int, transport: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Its step changes no version counter. The peer receives only after that step."""
+    ring = connect(transport, monkeypatch)
+    for name in NAMES:
+        for is_detached in (False, True):
+            weight = nn.Parameter(sample(rank, 4, LARGE))
+            weight.grad = torch.ones_like(weight)
+            optimizer = torch.optim.AdamW([weight], lr=0.5, fused=True)
+            stepped = tmp_path / f"{name} {is_detached}"
+            with torch.no_grad():
+                expected = finish(call(ring, name, 2, weight))
+                if rank == 1:
+                    wait_for(stepped)
+                sent = weight.detach() if is_detached else weight
+                pending = call(ring, name, 2, sent, async_op=True)
+            optimizer.step()
+            stepped.touch()
+            assert not torch.equal(weight, sample(rank, 4, LARGE))
+            assert_close(finish(pending), expected, msg=stepped.name)
+
+
+# ---- Copies of a handle --------------------------------------------------------------------------
+
+
+def pickled(value: Any) -> Any:
+    return pickle.loads(pickle.dumps(value))
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, pickled])
+def test_a_module_with_a_finished_handle_can_be_copied(duplicate: Callable[[Any], Any]) -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        for name in NAMES:
+            module: Any = nn.Linear(2, 2)
+            module.pending = call(ring, name, 2, module.weight * ring.rank, async_op=True)
+            with pytest.raises(CollectivesError, match=r"(?s)in flight.*wait\(\) first"):
+                duplicate(module)
+            results = finish(module.pending)
+            copied = duplicate(module).pending
+            assert type(copied.wait()) is type(module.pending.wait())
+            assert_close(finish(copied), results)
+            assert not any(y.requires_grad for y in finish(copied))
+            ring.join(results[0].sum()).backward()  # type: ignore[no-untyped-call]
+            assert module.weight.grad is not None
+
+    simulate(2, program)
+
+
+# ---- Errors --------------------------------------------------------------------------------------
+
+
+def differ_in_async_op(adapter: Adapter, name: str, width: int) -> None:
+    ring = Exchange(Ring, adapter)
+    x = sample(ring.rank, 2 * ring.size, width)
+    finish(call(ring, name, ring.size, x, async_op=ring.rank == 0))
+
+
+@pytest.mark.parametrize("width", [3, LARGE])
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_async_op_must_be_the_same_in_a_simulated_collective(name: str, width: int) -> None:
+    with pytest.raises(ExchangeMismatch, match="async_op=True"):
+        simulate(3, partial(differ_in_async_op, name=name, width=width))
+
+
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2)
+def test_async_op_must_be_the_same_in_a_collective(
+    transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_transport(transport, monkeypatch)
+    with pytest.raises(ExchangeMismatch, match="async_op=True"):
+        differ_in_async_op(RawDDPAdapter(), "all_gather", LARGE)
+
+
+@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize("function", [functional.all_gather, functional.all_reduce])
+def test_same_loss_is_refused(function: Callable[..., Tensor], size: int) -> None:
+    with pytest.raises(ArgumentError, match="same_loss=True has no asynchronous form"):
+        simulate(size, lambda _: function(torch.ones(2), same_loss=True, async_op=True))
+
+
+def wait_in_the_order_of_the_sources(adapter: Adapter) -> None:
+    ring = Exchange(Ring, adapter)
+    x = torch.ones(2, requires_grad=True)
+    by_source = {(ring.rank - i) % 3: ring.shift(x, i, async_op=True) for i in (1, 2)}
+    results = [by_source[source].wait() for source in sorted(by_source)]
+    ring.join(torch.stack(results).sum()).backward()  # type: ignore[no-untyped-call]
+
+
+def assert_first_remedy_is_the_order(error: BaseException) -> None:
+    text = " ".join(str(error).split())
+    assert text.index("wait() in the same order") < text.index("join(loss)")
+
+
+def test_a_wrong_order_of_waits_is_the_first_remedy_in_a_simulation() -> None:
+    with pytest.raises(ExchangeMismatch) as caught:
+        simulate(3, wait_in_the_order_of_the_sources)
+    assert_first_remedy_is_the_order(caught.value)
+
+
+@pytest.mark.ranks(3)
+def test_a_wrong_order_of_waits_is_the_first_remedy() -> None:
+    with pytest.raises(ExchangeMismatch) as caught:
+        wait_in_the_order_of_the_sources(RawDDPAdapter())
+    assert_first_remedy_is_the_order(caught.value)
