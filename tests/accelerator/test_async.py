@@ -80,11 +80,11 @@ def test_kernels_are_queued_between_the_call_and_its_wait(
         results = finish(pending)
         assert_overlap(calls)
 
-        expert.register_hook(mark)  # type: ignore[no-untyped-call]
-        hidden.register_hook(mark)  # type: ignore[no-untyped-call]
+        expert.register_hook(mark)
+        hidden.register_hook(mark)
         loss = join(owner, results[0].sum() + expert.sum())
         calls = cuda_emulator.count_nccl_calls()
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         assert_overlap(calls)
 
     adapter = RawDDPAdapter()
@@ -117,7 +117,7 @@ def test_wait_on_another_stream_without_a_host_sync(rank: int, world_size: int) 
             del started
             _ = [torch.full_like(y, -1) for y in [x, *results] * 4]
             main.wait_stream(stream)
-            join(owner, loss).backward()  # type: ignore[no-untyped-call]
+            join(owner, loss).backward()
         assert not async_op or not syncs, case
         torch.cuda.synchronize()
         return [results, x.grad]

@@ -122,13 +122,13 @@ def test_computation_overlaps_with_a_late_peer_in_both_passes(
         expert = 2 * torch.ones((), requires_grad=True)
         if rank == 0:
             forward.touch()
-            expert.register_hook(lambda _: pause(backward))  # type: ignore[no-untyped-call]
+            expert.register_hook(lambda _: pause(backward))
         found = finish(pending)
         loss = ring.join(found[0].square().sum() + expert)
         if rank != 0:
             wait_for(backward)
-            x.register_hook(lambda _: (tmp_path / f"{backward.name} {rank}").touch())  # type: ignore[no-untyped-call]
-        loss.backward()  # type: ignore[no-untyped-call]
+            x.register_hook(lambda _: (tmp_path / f"{backward.name} {rank}").touch())
+        loss.backward()
         assert_close([found, x.grad], [expected, gradient], msg=name)
 
     def pause(flag: Path) -> None:
@@ -216,7 +216,7 @@ def test_a_module_with_a_finished_handle_can_be_copied(duplicate: Callable[[Any]
             assert type(copied.wait()) is type(module.pending.wait())
             assert_close(finish(copied), results)
             assert not any(y.requires_grad for y in finish(copied))
-            ring.join(results[0].sum()).backward()  # type: ignore[no-untyped-call]
+            ring.join(results[0].sum()).backward()
             assert module.weight.grad is not None
 
     simulate(2, program)
@@ -260,7 +260,7 @@ def wait_in_the_order_of_the_sources(adapter: Adapter) -> None:
     x = torch.ones(2, requires_grad=True)
     by_source = {(ring.rank - i) % 3: ring.shift(x, i, async_op=True) for i in (1, 2)}
     results = [by_source[source].wait() for source in sorted(by_source)]
-    ring.join(torch.stack(results).sum()).backward()  # type: ignore[no-untyped-call]
+    ring.join(torch.stack(results).sum()).backward()
 
 
 def assert_first_remedy_is_the_order(error: BaseException) -> None:
