@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, functional
@@ -74,6 +75,60 @@ def test_equals_the_blocking_form(
 def test_equals_the_blocking_form_without_a_process_group() -> None:
     asynchronous.check_exchange(RawDDPAdapter())
     asynchronous.check_functional(0, 1, CPU)
+
+
+Start = Callable[[Tensor], Any]
+
+
+def stop_a_recomputation_before_the_wait(start: Start, x: Tensor) -> Tensor:
+    def block(x: Tensor) -> Tensor:
+        started = start(x.sin())
+        last_saved = x.exp()
+        return finish(started)[0].sum() + last_saved.sum()
+
+    result: Tensor = checkpoint(block, x, use_reentrant=False)
+    return result
+
+
+def wait_in_inference_mode(start: Start, x: Tensor) -> Tensor:
+    started = start(x)
+    with torch.inference_mode():
+        return finish(started)[0]
+
+
+def wait_in_grad_mode(start: Start, x: Tensor) -> Tensor:
+    with torch.no_grad():
+        started = start(x)
+    return finish(started)[0].mul_(x.sum())
+
+
+def modify_the_result(start: Start, x: Tensor) -> Tensor:
+    return finish(start(x))[0].mul_(2)
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        stop_a_recomputation_before_the_wait,
+        wait_in_inference_mode,
+        wait_in_grad_mode,
+        modify_the_result,
+    ],
+)
+def test_unusual_uses_equal_the_blocking_form(use: Callable[[Start, Tensor], Tensor]) -> None:
+    def program(adapter: Adapter, *, async_op: bool) -> list[object]:
+        ring = Exchange(Ring, adapter)
+        seen: list[object] = []
+        for owner in (ring, functional):
+            for name in NAMES:
+                x = sample(ring.rank, 2, 3).requires_grad_()
+                y = use(partial(call, owner, name, 2, async_op=async_op), x)
+                asynchronous.join(owner, y.square().sum()).backward()
+                seen += [y.detach(), x.grad]
+        return seen
+
+    expected = simulate(2, partial(program, async_op=False))
+    assert_close(simulate(2, partial(program, async_op=True)), expected)
 
 
 @pytest.mark.slow_except("ranks=2")
@@ -137,14 +192,15 @@ def test_computation_overlaps_with_a_late_peer_in_both_passes(
         for peer in range(1, world_size):
             wait_for(tmp_path / f"{flag.name} {peer}")
 
-    for width in (3, LARGE):
+    nearly_fills_an_envelope = 16_000 // world_size
+    for width in (3, nearly_fills_an_envelope, LARGE):
         for name in NAMES:
-            has_several_steps = name == "all_reduce" and width == LARGE and world_size > 2
+            has_several_steps = name == "all_reduce" and width > 3 and world_size > 2
             if not has_several_steps:  # Only the last one is asynchronous.
                 run(name, width)
 
 
-@pytest.mark.parametrize("width", [3, 32 * LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("width", [3, 32_000, 32 * LARGE], ids=["small", "full envelope", "large"])
 @EVERY_TRANSPORT
 @pytest.mark.ranks(2)
 def test_a_blocking_peer_finishes_and_exits_before_the_wait(
