@@ -227,6 +227,30 @@ def test_functions_compile_into_one_graph(rank: int, world_size: int) -> None:
         check(compiled(CASES[name]), rank, world_size)
 
 
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_may_spell_a_reduction_differently(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.full((2,), 1.0 + 2 * rank)
+
+    def reduce(op: Any, *, same_loss: bool) -> Tensor:
+        whole = fn.all_reduce(x, op, same_loss=same_loss)
+        return torch.cat([whole, fn.reduce_scatter(x, 0, op), ring.all_reduce(x, op)])
+
+    spellings = [
+        ("sum", dist.ReduceOp.SUM, 4.0),
+        ("mean", "avg", 2.0),
+        ("mean", dist.ReduceOp.AVG, 2.0),
+        ("max", dist.ReduceOp.MAX, 3.0),
+        ("min", dist.ReduceOp.MIN, 1.0),
+    ]
+    for call in (reduce, torch.compile(reduce, backend="aot_eager", fullgraph=True)):
+        for name, other, expected in spellings:
+            own_call = partial(call, other) if rank else partial(reduce, name)
+            result = own_call(same_loss=name == "mean")
+            assert result.tolist() == [expected] * 5
+    assert fn.all_reduce(x, dist.ReduceOp(dist.ReduceOp.MAX)).tolist() == [3, 3]
+
+
 @pytest.mark.ranks(4, timeout=60)
 def test_halos_along_two_dimensions_of_a_device_mesh(rank: int) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("y", "x"))
@@ -596,6 +620,8 @@ def test_uneven_sizes_in_compiled_code_name_a_remedy(rank: int) -> None:
     [
         (lambda x: fn.all_gather([x]), "expected a tensor, got list.*use an Exchange"),  # type: ignore[arg-type]
         (lambda x: fn.all_reduce(x, "max", same_loss=True), "only 'sum' and 'mean'"),
+        (lambda x: fn.all_reduce(x, dist.ReduceOp.MAX, same_loss=True), "only 'sum' and 'mean'"),
+        (lambda x: fn.all_reduce(x, dist.ReduceOp.PRODUCT), "op must be .* got 'product'"),
         (lambda x: fn.all_to_all(x, cat_sizes=[2]), "cat_sizes must be 2"),
         (lambda x: fn.all_to_all(x, cat_sizes=[3, 3]), "expects 3 elements in dim 0"),
         (lambda x: fn.split(x, sizes=[1, 1]), "implies 2 elements"),
