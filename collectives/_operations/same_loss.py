@@ -22,6 +22,7 @@ from torch import Tensor
 from .._engine.autograd.compile import call_in_backward_order, find_compiled_endpoint
 from .._engine.autograd.token import BackwardScope
 from .._protocol.envelope import ANY_FORWARD
+from .._utils.precision import divide
 from .._utils.torch_internals import inside_backward
 from . import algorithms
 from .collective_call import CollectiveCall
@@ -52,7 +53,7 @@ def replicate_terms(exchange: ExchangeBase, x: Tensor, op: Op) -> Tensor:
         call = CollectiveCall(exchange, "all_reduce", x, None, op=op, same_loss=True)
         call.check_op(op)
         (whole,) = call.run(partial(algorithms.all_reduce, op=op))
-    term = x / exchange.size if op == "mean" else x
+    term = divide(x, exchange.size) if op == "mean" else x
     return _as_replicated(exchange, term, whole, 0, None)
 
 

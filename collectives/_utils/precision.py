@@ -33,6 +33,12 @@ def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
         return torch.cat(list(tensors), dim)
 
 
+def divide(x: Tensor, count: int) -> Tensor:
+    """Return ``x / count``. Unlike ``/``, this saves no tensor that a backward pass would free."""
+    quotient: Tensor = torch.ops.aten.div.Scalar(x, count)
+    return quotient
+
+
 def fan_out(x: Tensor, count: int) -> tuple[Tensor, ...]:
     """Return ``count`` aliases of ``x`` whose gradients are summed in at least float32.
 

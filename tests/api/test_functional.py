@@ -220,6 +220,39 @@ def test_second_derivatives(name: str) -> None:
     simulate(3, lambda adapter: check(CASES[name], adapter.rank, 3, order=2), seed=1)
 
 
+SAVE_NOTHING = {  # These need no reference. The two cases with neighbors save the 2 of 2 * x.
+    **{name: CASES[name] for name in CASES.keys() - {"max", "exchange", "compat"}},
+    "exchange": Case(lambda x, *_: torch.cat(fn.exchange(to_left=x, to_right=x)), total),
+    "mean": Case(lambda x, *_: fn.all_reduce(x, "mean"), total),
+    "scattered mean": Case(lambda x, *_: fn.reduce_scatter(x, 1, "mean"), total),
+    "mean of one loss": Case(lambda x, *_: fn.all_reduce(x, "mean", same_loss=True), total),
+    "split": Case(lambda x, *_: fn.split(x), total),
+}
+
+
+def check_two_backward_passes(case: Case, rank: int, size: int, device: Any = "cpu") -> None:
+    count = rows(size)[rank] if case.is_uneven else 3
+    x = random(count, case.columns, seed=rank).to(device).requires_grad_()
+    y = case.call(x, rank, size)
+    for seed in (rank, rank + size):
+        loss_of(y, seed).backward()
+    found, x.grad = x.grad, None
+    y = case.call(x, rank, size)
+    (loss_of(y, rank) + loss_of(y, rank + size)).backward()
+    exact(found, x.grad)
+
+
+@pytest.mark.parametrize("name", sorted(SAVE_NOTHING))
+def test_two_backward_passes_add_up(name: str) -> None:
+    simulate(3, lambda adapter: check_two_backward_passes(SAVE_NOTHING[name], adapter.rank, 3))
+
+
+@accelerator.ranks(2)
+def test_two_backward_passes_add_up_on_gpus(rank: int) -> None:
+    for name in sorted(SAVE_NOTHING):
+        check_two_backward_passes(SAVE_NOTHING[name], rank, 2, accelerator.device())
+
+
 @pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=200)
 def test_functions_compile_into_one_graph(rank: int, world_size: int) -> None:

@@ -170,6 +170,7 @@ class Link:
         self._chain = chain
         self._previous_count = communicator.progress.count
         self._label: Label | None = None
+        self._saves_only_token = False
 
     def backward_device(self, device: torch.device) -> torch.device:
         """Return the device on whose autograd thread a node with tensors on ``device`` must run.
@@ -211,6 +212,7 @@ class Link:
             if any(x is not None and not x.is_cpu for x in outputs):
                 self._chain.uses_accelerator = True
         self._label = label
+        self._saves_only_token = not save
         ctx.link = self
         # The default dtype may differ when a checkpoint recomputes this, as with "bf16-true".
         token = torch.empty(0, dtype=torch.float32, device="cpu")
@@ -224,7 +226,7 @@ class Link:
         """Record that backward has reached the node, and return the saved tensors.
 
         Raises:
-            ExchangeError: If an earlier backward pass has freed the node.
+            ExchangeError: If the node is on a chain, and an earlier backward pass has freed it.
         """
         _, saved = self.begin_backward_with_token(ctx)
         return saved
@@ -240,6 +242,9 @@ class Link:
                 " retain_graph=True to the earlier backward() or exchange.grad(). Exchange"
                 " constants that are reused across steps under torch.no_grad()"
             )
+        if self._chain is None and self._saves_only_token and saved_tensors_freed(ctx):
+            # As in torch, a node that needs no tensor may run again without retain_graph=True.
+            return self._communicator.order.root_token, []
         token, *saved = ctx.saved_tensors
         self._communicator.order.record_backward(self._chain)
         return token, saved
