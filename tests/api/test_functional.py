@@ -137,6 +137,14 @@ CASES = {
     ),
     "routing": Case(route, routed, True),
     "broadcast": Case(lambda x, _, n: fn.broadcast(x, n - 1), lambda xs, _: xs[-1]),
+    "broadcast to another shape": Case(
+        lambda x, *_: fn.broadcast(x, 0, shapes="discover"), lambda xs, _: xs[0], True
+    ),
+    "scatter to another shape": Case(
+        lambda x, *_: fn.scatter(x, 0, shapes="discover"),
+        lambda xs, r: part(xs[0], r, len(xs)),
+        True,
+    ),
     "large broadcast": Case(lambda x, *_: fn.broadcast(x, 0), lambda xs, _: xs[0], columns=LARGE),
     "scatter": Case(lambda x, *_: fn.scatter(x, 0, 1), lambda xs, r: part(xs[0], r, len(xs), 1)),
     "gather": Case(
@@ -163,7 +171,7 @@ CASES = {
     ),
     "halo_reduce": Case(lambda x, *_: fn.halo_reduce(x, 0, 1, "circular"), without_halo, True),
 }
-ONE_GRAPH = [name for name in CASES if name != "large all_gather"]
+ONE_GRAPH = [name for name in CASES if name != "large all_gather" and "another shape" not in name]
 
 
 def random(*shape: int, seed: int) -> Tensor:

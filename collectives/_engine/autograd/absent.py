@@ -24,6 +24,7 @@ from ..._utils.torch_internals import (
     is_to_local_node,
     transforms_active,
 )
+from .join import attach
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -79,11 +80,19 @@ class _Replace(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, tensors: list[Tensor], *placeholders: Tensor) -> tuple[Tensor, ...]:
         ctx.set_materialize_grads(False)
+        ctx.like = [(x.shape, x.dtype, x.device) for x in placeholders]
         return tuple(x.detach() for x in tensors)
 
     @staticmethod
-    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
-        return (None,) * len(ctx.needs_input_grad)
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        recorded = [x for x in gradients if x is not None and x.requires_grad]
+        if not recorded:
+            return (None,) * len(ctx.needs_input_grad)
+        # With create_graph=True, only these zeros lead the next backward pass to the exchange.
+        zeros = [
+            torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in ctx.like
+        ]
+        return None, *[attach(x, recorded[0]) for x in zeros]
 
 
 def _fill_absent_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
