@@ -228,8 +228,9 @@ def test_second_derivatives(name: str) -> None:
     simulate(3, lambda adapter: check(CASES[name], adapter.rank, 3, order=2), seed=1)
 
 
-SAVE_NOTHING = {  # These need no reference. The two cases with neighbors save the 2 of 2 * x.
-    **{name: CASES[name] for name in CASES.keys() - {"max", "exchange", "compat"}},
+SAVE_SOMETHING = {"max", "halo_reduce", "exchange", "compat"}  # The last two save the 2 of 2 * x.
+SAVE_NOTHING = {  # The references are not used.
+    **{name: CASES[name] for name in CASES.keys() - SAVE_SOMETHING},
     "exchange": Case(lambda x, *_: torch.cat(fn.exchange(to_left=x, to_right=x)), total),
     "mean": Case(lambda x, *_: fn.all_reduce(x, "mean"), total),
     "scattered mean": Case(lambda x, *_: fn.reduce_scatter(x, 1, "mean"), total),
@@ -269,6 +270,7 @@ def test_functions_compile_into_one_graph(rank: int, world_size: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Dynamo instantiates a Function.
 def test_ranks_may_spell_a_reduction_differently(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     x = torch.full((2,), 1.0 + 2 * rank)
