@@ -214,7 +214,7 @@ def specs_of(leaves: Leaves) -> Specs:
     return [spec_of(x) for x in leaves]
 
 
-def resized(x: Tensor, dim: int, length: int) -> Spec:
+def resized(x: Tensor | Spec, dim: int, length: int) -> Spec:
     """Return the spec of ``x`` with another size in one dimension."""
     shape = list(x.shape)
     shape[operator.index(dim)] = length  # In torch 2.8, Dynamo cannot assign at a symbolic index.
@@ -223,4 +223,8 @@ def resized(x: Tensor, dim: int, length: int) -> Spec:
 
 def all_equal(values: Sequence[object]) -> bool:
     """Return whether all values are equal. Unlike a set, this works with symbolic sizes."""
-    return all(value == values[0] for value in values)
+    are_equal = True
+    for value in values:
+        # With a short circuit, each position of the first difference would need its own graph.
+        are_equal = are_equal & (value == values[0])
+    return are_equal

@@ -36,7 +36,7 @@ WITH_NUMBER: list[Call] = [
 ]
 
 
-def check(compiled: Call, eager: Call, exchange: Exchange, x: Tensor, *arguments: int) -> None:
+def check(compiled: Call, eager: Call, exchange: Exchange, x: Tensor, *arguments: object) -> None:
     results = []
     for call in (compiled, eager):
         y = call(exchange, x.requires_grad_(), *arguments)
@@ -75,6 +75,54 @@ def test_arguments_that_change_between_calls(rank: int) -> None:
         compiled = torch.compile(call, fullgraph=True, backend="aot_eager")
         for number in (0, 1, 2, 0):
             check(compiled, call, exchange, example(rank, 2), number)
+
+
+def route(exchange: Exchange, x: Tensor, sizes: list[int], cat_sizes: list[int]) -> Tensor:
+    return exchange.all_to_all(x, sizes=sizes, cat_sizes=cat_sizes)
+
+
+def collect(exchange: Exchange, x: Tensor, sizes: list[int]) -> Tensor:
+    return exchange.all_gather(x, sizes=sizes)
+
+
+def count_graphs(exchange: Exchange, call: Call, *, fewest: int, columns: int = 4) -> int:
+    """Send parts of at least ``fewest`` rows in 14 batches. The last rank stays eager."""
+    torch.compiler.reset()
+    rank, size = exchange.rank, exchange.size
+    counter = CompileCounterWithBackend("aot_eager")
+    compiled = torch.compile(call, fullgraph=True, backend=counter) if rank < size - 1 else call
+    # In the first two batches, all sizes differ. In the third, all are equal.
+    tables = [torch.arange(size * size).view(size, size) + start for start in (2, 20)]
+    tables.append(torch.full((size, size), 3))
+    generator = torch.Generator().manual_seed(0)
+    while len(tables) < 14:
+        table = torch.randint(fewest, fewest + 3, (size, size), generator=generator)
+        # Each rank sends more to its right neighbor, so that no whole tensor has under two rows.
+        tables.append(table + len(tables) * torch.eye(size, dtype=torch.int64).roll(1, 1))
+    for table in tables:
+        if call is route:
+            rows, lists = table[rank].sum(), [table[rank].tolist(), table[:, rank].tolist()]
+        else:
+            rows, lists = table[0, rank], [table[0].tolist()]
+        x = torch.randn(int(rows), columns, dtype=torch.float64).to(exchange.device)
+        check(compiled, call, exchange, x, *lists)
+    return counter.frame_count
+
+
+@pytest.mark.ranks(3, timeout=200)
+def test_sizes_that_change_with_each_batch() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    assert count_graphs(exchange, route, fewest=2) <= 2
+    assert count_graphs(exchange, collect, fewest=2) <= 2
+    # Only the larger of these batches take the ring.
+    assert count_graphs(exchange, collect, fewest=2, columns=4000) <= 3
+
+
+@accelerator.ranks(3, timeout=200)
+def test_sizes_that_change_with_each_batch_on_an_accelerator() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    assert count_graphs(exchange, route, fewest=0) <= 2
+    assert count_graphs(exchange, collect, fewest=2) <= 3  # Equal parts have their own graph.
 
 
 def convolution(exchange: Exchange) -> Call:
