@@ -137,6 +137,14 @@ CASES = {
     ),
     "routing": Case(route, routed, True),
     "broadcast": Case(lambda x, _, n: fn.broadcast(x, n - 1), lambda xs, _: xs[-1]),
+    "broadcast to another shape": Case(
+        lambda x, *_: fn.broadcast(x, 0, shapes="discover"), lambda xs, _: xs[0], True
+    ),
+    "scatter to another shape": Case(
+        lambda x, *_: fn.scatter(x, 0, shapes="discover"),
+        lambda xs, r: part(xs[0], r, len(xs)),
+        True,
+    ),
     "large broadcast": Case(lambda x, *_: fn.broadcast(x, 0), lambda xs, _: xs[0], columns=LARGE),
     "scatter": Case(lambda x, *_: fn.scatter(x, 0, 1), lambda xs, r: part(xs[0], r, len(xs), 1)),
     "gather": Case(
@@ -163,7 +171,7 @@ CASES = {
     ),
     "halo_reduce": Case(lambda x, *_: fn.halo_reduce(x, 0, 1, "circular"), without_halo, True),
 }
-ONE_GRAPH = [name for name in CASES if name != "large all_gather"]
+ONE_GRAPH = [name for name in CASES if name != "large all_gather" and "another shape" not in name]
 
 
 def random(*shape: int, seed: int) -> Tensor:
@@ -220,11 +228,70 @@ def test_second_derivatives(name: str) -> None:
     simulate(3, lambda adapter: check(CASES[name], adapter.rank, 3, order=2), seed=1)
 
 
+SAVE_SOMETHING = {"max", "halo_reduce", "exchange", "compat"}  # The last two save the 2 of 2 * x.
+SAVE_NOTHING = {  # The references are not used.
+    **{name: CASES[name] for name in CASES.keys() - SAVE_SOMETHING},
+    "exchange": Case(lambda x, *_: torch.cat(fn.exchange(to_left=x, to_right=x)), total),
+    "mean": Case(lambda x, *_: fn.all_reduce(x, "mean"), total),
+    "scattered mean": Case(lambda x, *_: fn.reduce_scatter(x, 1, "mean"), total),
+    "mean of one loss": Case(lambda x, *_: fn.all_reduce(x, "mean", same_loss=True), total),
+    "split": Case(lambda x, *_: fn.split(x), total),
+}
+
+
+def check_two_backward_passes(case: Case, rank: int, size: int, device: Any = "cpu") -> None:
+    count = rows(size)[rank] if case.is_uneven else 3
+    x = random(count, case.columns, seed=rank).to(device).requires_grad_()
+    y = case.call(x, rank, size)
+    for seed in (rank, rank + size):
+        loss_of(y, seed).backward()
+    found, x.grad = x.grad, None
+    y = case.call(x, rank, size)
+    (loss_of(y, rank) + loss_of(y, rank + size)).backward()
+    exact(found, x.grad)
+
+
+@pytest.mark.parametrize("name", sorted(SAVE_NOTHING))
+def test_two_backward_passes_add_up(name: str) -> None:
+    simulate(3, lambda adapter: check_two_backward_passes(SAVE_NOTHING[name], adapter.rank, 3))
+
+
+@accelerator.ranks(2)
+def test_two_backward_passes_add_up_on_gpus(rank: int) -> None:
+    for name in sorted(SAVE_NOTHING):
+        check_two_backward_passes(SAVE_NOTHING[name], rank, 2, accelerator.device())
+
+
 @pytest.mark.slow_except("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=200)
 def test_functions_compile_into_one_graph(rank: int, world_size: int) -> None:
     for name in ONE_GRAPH:
         check(compiled(CASES[name]), rank, world_size)
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Dynamo instantiates a Function.
+def test_ranks_may_spell_a_reduction_differently(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.full((2,), 1.0 + 2 * rank)
+
+    def reduce(op: Any, *, same_loss: bool) -> Tensor:
+        whole = fn.all_reduce(x, op, same_loss=same_loss)
+        return torch.cat([whole, fn.reduce_scatter(x, 0, op), ring.all_reduce(x, op)])
+
+    spellings = [
+        ("sum", dist.ReduceOp.SUM, 4.0),
+        ("mean", "avg", 2.0),
+        ("mean", dist.ReduceOp.AVG, 2.0),
+        ("max", dist.ReduceOp.MAX, 3.0),
+        ("min", dist.ReduceOp.MIN, 1.0),
+    ]
+    for call in (reduce, torch.compile(reduce, backend="aot_eager", fullgraph=True)):
+        for name, other, expected in spellings:
+            own_call = partial(call, other) if rank else partial(reduce, name)
+            result = own_call(same_loss=name == "mean")
+            assert result.tolist() == [expected] * 5
+    assert fn.all_reduce(x, dist.ReduceOp(dist.ReduceOp.MAX)).tolist() == [3, 3]
 
 
 @pytest.mark.ranks(4, timeout=60)
@@ -596,6 +663,8 @@ def test_uneven_sizes_in_compiled_code_name_a_remedy(rank: int) -> None:
     [
         (lambda x: fn.all_gather([x]), "expected a tensor, got list.*use an Exchange"),  # type: ignore[call-overload]
         (lambda x: fn.all_reduce(x, "max", same_loss=True), "only 'sum' and 'mean'"),
+        (lambda x: fn.all_reduce(x, dist.ReduceOp.MAX, same_loss=True), "only 'sum' and 'mean'"),
+        (lambda x: fn.all_reduce(x, dist.ReduceOp.PRODUCT), "op must be .* got 'product'"),
         (lambda x: fn.all_to_all(x, cat_sizes=[2]), "cat_sizes must be 2"),
         (lambda x: fn.all_to_all(x, cat_sizes=[3, 3]), "expects 3 elements in dim 0"),
         (lambda x: fn.split(x, sizes=[1, 1]), "implies 2 elements"),
