@@ -236,9 +236,9 @@ def check_training(ring: Exchange) -> None:
         else:
             for module in (*net.blocks, net):
                 fully_shard(module, mesh=mesh)
+        x = sample(ring.rank, ring.size, 4, device=ring.device).requires_grad_()
         for step in range(2):
-            x = sample(ring.rank * 2 + step, ring.size, 4, device=ring.device).requires_grad_()
-            join(owner, model(x).square().sum()).backward()
+            join(owner, model(x + step).square().sum()).backward()
         gradients = [x.grad, *(p.grad for p in net.parameters())]
         assert all(g is not None for g in gradients)
         return [g.to_local() if isinstance(g, DTensor) else g for g in gradients]
