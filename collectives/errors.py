@@ -88,7 +88,7 @@ class MalformedRecord(ExchangeError):  # noqa: N818
 
 
 class PendingDropped(ExchangeError):  # noqa: N818
-    """An asynchronous exchange was discarded without a call to ``wait()``."""
+    """An asynchronous exchange was discarded without a call to ``wait()``. This fails the group."""
 
 
 class ExchangeClosed(ExchangeError):  # noqa: N818

@@ -12,6 +12,7 @@ import pickle
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, functional
-from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
+from collectives.errors import ArgumentError, CollectivesError, ExchangeError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support import asynchronous
 from tests.support.asynchronous import COLLECTIVES, LARGE, NAMES, SHIFTS, call, finish, sample
@@ -335,3 +336,62 @@ def test_a_wrong_order_of_waits_is_the_first_remedy() -> None:
     with pytest.raises(ExchangeMismatch) as caught:
         wait_in_the_order_of_the_sources(RawDDPAdapter())
     assert_first_remedy_is_the_order(caught.value)
+
+
+# ---- Waiting in another mode, or in another step -------------------------------------------------
+
+MODES = [torch.enable_grad, torch.no_grad, torch.inference_mode]
+
+
+@pytest.mark.parametrize("at_wait", MODES)
+@pytest.mark.parametrize("at_start", MODES)
+def test_mode_at_the_start_decides_what_the_result_is(at_start: Any, at_wait: Any) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        # These are too many for an envelope, so they share a message and are copied out of it.
+        xs = [torch.rand(2, 4, 32, 32).to(memory_format=torch.channels_last) for _ in range(20)]
+        xs = [x.requires_grad_() for x in xs]
+        operations: list[Any] = [exchange.shift, exchange.all_gather]
+        for operation in operations:
+            with at_start():
+                expected = operation(xs)[0]
+                pending = operation(xs, async_op=True)
+            with at_wait():
+                found = pending.wait()[0]
+            assert torch.equal(found, expected)
+            assert found.requires_grad == expected.requires_grad
+            assert found.is_inference() == expected.is_inference()
+
+    simulate(2, program)
+
+
+def test_wait_after_the_backward_pass_of_its_input() -> None:
+    def program(adapter: Adapter, detaches: bool) -> tuple[float, float]:
+        exchange = Exchange(Ring, adapter)
+        weight = torch.tensor(exchange.rank + 1.0, requires_grad=True)
+        loss = weight.square()
+        pending = exchange.all_reduce(loss, async_op=True)
+        exchange.join(loss).backward()
+        total = pending.wait()
+        weight.grad = torch.zeros(())
+        exchange.join(weight * (total.detach() if detaches else total)).backward()
+        return total.item(), weight.grad.item()
+
+    assert simulate(2, program, True) == [(5, 5), (5, 5)]
+    with pytest.raises(ExchangeError, match="a tensor whose graph was freed"):
+        simulate(2, program, False)
+
+
+@pytest.mark.ranks(2)
+def test_loop_that_catches_a_dropped_pending_never_gets_another_steps_data(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    completed = []
+    for step in range(4):
+        with suppress(RuntimeError):
+            pending = exchange.all_gather(torch.tensor([step]), shapes="same", async_op=True)
+            if (rank, step) == (0, 1):
+                del pending
+                continue
+            completed.append((step, pending.wait().tolist()))
+    assert completed[0] == (0, [0, 0])
+    assert completed[1:] in ([], [(1, [1, 1])])

@@ -18,7 +18,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives._engine import request
 from collectives._engine.request import Request
-from collectives.errors import ArgumentError, ExchangeError, PendingDropped, TopologyError
+from collectives.errors import ArgumentError, ExchangeError, TopologyError
 from collectives.testing import simulate
 
 SIZES = (1, 2, 3, 5)
@@ -340,7 +340,6 @@ INVALID_CALLS: list[tuple[type[Exception], str, Callable[[Exchange], object]]] =
     (ArgumentError, "meta tensor", lambda e: e.ring_pass(X.to("meta"))),
     (ArgumentError, "shapes must be", lambda e: e.ring_pass(X, shapes="any")),  # type: ignore[arg-type]
     (TopologyError, "axis must be", lambda e: e.ring_pass(X, axis="x")),
-    (PendingDropped, "discarded", lambda e: (e.shift(X, async_op=True) is None, e.ring_pass(X))),
 ]
 
 

@@ -328,6 +328,7 @@ def _is_freed(x: Tensor) -> bool:
 def _reject_gradient(here: str, gradient: Tensor | None) -> None:
     if gradient is not None:
         raise ExchangeError(
-            f"a gradient arrived for a tensor whose graph was freed before it was sent {here}."
+            f"a gradient arrived for a tensor whose graph was freed before its exchange was"
+            f" complete {here}."
             " Detach the tensor, or pass retain_graph=True to the earlier backward()"
         )

@@ -273,7 +273,9 @@ class _Pair:
                 is_expected = bool(works) and length <= len(works[0].memory)
             if is_expected:  # The receive stays in its queue, so that a close fails it.
                 yield works[0].memory[:length]
-                works.popleft().finish(is_lost=False)
+                with self._lock:
+                    works.popleft().finish(is_lost=False)
+                    self._forget_empty_queues(tag)
             else:
                 yield from self._buffer_early_message(tag, length)
 
@@ -292,6 +294,13 @@ class _Pair:
             if fits:
                 work.memory[: len(data)] = data
             work.finish(is_lost=not fits)
+        self._forget_empty_queues(tag)
+
+    def _forget_empty_queues(self, tag: int) -> None:
+        """The tag of a payload is its size, so a job may use any number of them."""
+        for queues in (self._receives, self._early):
+            if not queues.get(tag):
+                queues.pop(tag, None)
 
 
 # ---- connection setup ----------------------------------------------------------------------------

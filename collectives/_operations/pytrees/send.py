@@ -64,10 +64,9 @@ def send_trees(
         return _in_formats_of(tensors, communicate(endpoint, plan, tensors, fill=fill))
     if shapes != "same" and torch.compiler.is_dynamo_compiling():
         # Discovered shapes cannot be traced, so the whole call runs outside of the graph.
-        pending = start_trees(
+        return _send_outside_of_graph(
             exchange, plan, trees, like=like, default_like=default_like, fill=fill, shapes=shapes
         )
-        return pending.wait()
     call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
     received: list[Tensor] = []
     for part in call.parts:
@@ -75,6 +74,9 @@ def send_trees(
             endpoint, part.plan, part.tensors, part.expected, fill=fill, device=part.device
         )
     return call.build(received)
+
+
+_send_outside_of_graph = disable_compile(send_trees)
 
 
 @disable_compile
