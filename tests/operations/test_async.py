@@ -365,6 +365,7 @@ def test_mode_at_the_start_decides_what_the_result_is(at_start: Any, at_wait: An
     simulate(2, program)
 
 
+@pytest.mark.skipif(torch.__version__ < "2.10", reason="torch cannot tell that a graph is freed")
 def test_wait_after_the_backward_pass_of_its_input() -> None:
     def program(adapter: Adapter, detaches: bool) -> tuple[float, float]:
         exchange = Exchange(Ring, adapter)
