@@ -285,7 +285,7 @@ def test_loggers_receive_statistics(runtime: str, rank: int, tmp_path: Path) -> 
 RANGES = {
     f"collectives::{operation}[{where}]{phase}": 3
     for operation, where in [("shift", "offset=1,axis=ring"), ("exchange", "axis=ring")]
-    for phase in ("", " backward post", " backward wait")
+    for phase in ("", " backward")
 }
 
 

@@ -176,7 +176,7 @@ def test_gradient_for_a_freed_graph_is_an_error() -> None:
         exchange = Exchange(Ring, adapter)
         loss = exchange.shift(parameter(exchange)).sum()
         loss.backward()
-        with pytest.raises(ExchangeError, match="graph was freed before it was sent"):
+        with pytest.raises(ExchangeError, match="graph was freed before its exchange"):
             exchange.shift(loss).backward()
 
     simulate(2, program)
