@@ -1,0 +1,317 @@
+"""Compares the gradients of a distributed step with those of one process."""
+
+from __future__ import annotations
+
+import math
+import multiprocessing
+import re
+import tempfile
+from collections import defaultdict
+from multiprocessing.connection import wait
+from pathlib import Path
+from textwrap import fill
+from typing import TYPE_CHECKING, Any, Literal
+
+import cloudpickle
+import torch
+from torch import Tensor, nn
+
+from .._training.parts.ddp import abbreviate
+from .._utils.torch_internals import pytree
+from ..errors import ArgumentError
+from ._trial import SLOPE_TOLERANCE, Record, Trial, assemble, run_rank
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_TOLERANCE = 1e-3  # This is far above the rounding of a loss that calls float().
+_GRACE_SECONDS = 2  # After one rank has ended, the others have this long to write their logs.
+_OTHER_CODE = (
+    r"(-packages.(torch|lightning|pytorch_lightning|_pytest|pluggy)|multiprocessing|threading)\W"
+    r"|\Wcollectives.(_|testing)"
+)
+# A frame of other code with its source lines, and the heading of a thread that has no frame left.
+_OTHER_FRAME = re.compile(rf'  File "[^"]*({_OTHER_CODE}).*\n( {{4}}.*\n)*')
+_EMPTY_THREAD = re.compile(r"Thread 0x.*\n\n")
+
+_TOO_LARGE = (
+    "the loss or the backward pass is multiplied by the number of ranks, although the gather"
+    " already sends gradients back. Remove that factor"
+)
+_SUMMED = "the loss is a sum over rows, but DDP averages the ranks. Take the mean over the rows"
+_DROPPED = (
+    "a gather or an exchange sends no gradients back, as with dist.all_gather, isend, detach()"
+    " or same_loss=True. Use collectives.functional.all_gather(x) or functional.exchange, or your"
+    " library's option, such as sync_grads=True or gather_with_grad=True"
+)
+_CUT = f"{_DROPPED}. If you stop gradients on purpose, pass stops_gradients=True"
+_OTHER_LOSS = (
+    "the ranks compute another loss. Offset the labels of gathered rows by the rows of the lower"
+    " ranks. Divide a sum over rows or tokens by functional.all_reduce(count, 'mean'), not by this"
+    " rank's count. If the loss is meant to depend on the ranks, pass one_process=False"
+)
+_RANDOM = (
+    "the step draws random numbers, which differ in one process. Put the noise into the batch, or"
+    " pass one_process=False"
+)
+
+
+def gradcheck(
+    build: Callable[[], nn.Module],
+    batch: Any,
+    loss_fn: Callable[[Any, Any], Tensor] | None = None,
+    *,
+    world_size: int = 2,
+    one_process: bool = True,
+    stops_gradients: bool = False,
+    start_method: Literal["spawn", "fork", "forkserver"] = "spawn",
+    timeout: float = 120.0,
+) -> None:
+    """Check that a training step on several ranks gives the gradients of one process.
+
+    The step runs under DDP in new CPU processes, each with its rows of the batch, and then in one
+    process with all rows. There, finite differences find gradients that are dropped on any number
+    of ranks. The model need not use this library. Keep it small, because finite differences take
+    at least six forward passes for each parameter tensor.
+
+    The step runs without ``torch.compile``, and in float64 unless that raises a dtype error.
+    Parameters that start as zeros are made random. For the comparison with one process, batch norm
+    and the modules that draw random numbers, such as dropout, are in eval mode.
+
+    Args:
+        build: A class or a function that returns the model. Each process calls it with the same
+            seed, after it has created the default process group. It may be a lambda, or be defined
+            in a notebook. A script must call ``gradcheck`` under ``if __name__ == "__main__":``.
+        batch: The batch of all ranks together: a tensor of shape ``(rows, *)``, a list with a
+            string for each row, or dicts, tuples and lists of those. Scalars go to all ranks.
+        loss_fn: Returns one rank's scalar loss, as ``loss_fn(model, batch)``. Without it, the model
+            must be a LightningModule with automatic optimization, and runs under a Trainer.
+        world_size: The number of ranks. It need not divide the number of rows.
+        one_process: Pass ``False`` if the loss is meant to depend on the number of ranks. The
+            reference is then the mean of the ranks' losses, by finite differences.
+        stops_gradients: Pass ``True`` if the step stops gradients on purpose, as SimSiam does, to
+            skip the finite differences.
+        start_method: See :mod:`multiprocessing`. ``"fork"`` saves the time for the imports, but
+            can fail on a machine with a GPU if this process has run a backward pass.
+        timeout: The seconds that a rank may take to start, and for each pass.
+
+    Raises:
+        AssertionError: A gradient is wrong by more than 0.1%, or by more than 2% and the noise of
+            the finite differences. The message has the parameters, the factor and the likely cause.
+        ArgumentError: The batch cannot be divided, or the arguments leave nothing to compare.
+        RuntimeError: A rank raised, crashed or timed out. The message has its traceback.
+
+    Example:
+        >>> def loss_fn(model, x):
+        ...     queries = model(x)
+        ...     return (queries @ functional.all_gather(queries).T).logsumexp(1).mean()
+        >>> gradcheck(lambda: nn.Linear(4, 4), torch.randn(6, 4), loss_fn)
+
+    Source: :func:`torch.autograd.gradcheck` with ``fast_mode=True``, which checks one process.
+    """
+    if isinstance(build, nn.Module):
+        raise ArgumentError("gradcheck: expected a class or a function; pass lambda: model")
+    if stops_gradients and not one_process:
+        raise ArgumentError(
+            "gradcheck: one_process=False with stops_gradients=True leaves nothing to compare;"
+            " remove the detach() for this check"
+        )
+    batches = _divide(batch, world_size)
+    trial = Trial(build, loss_fn, batches, timeout, one_process, needs_slopes=not one_process)
+    try:
+        _check(trial, batch, start_method, stops_gradients=stops_gradients)
+        return
+    except RuntimeError as error:
+        if not re.search("Error: .*([Dd]ouble|float64|dtype)", str(error)):
+            raise
+    trial = trial._replace(in_float64=False)
+    _check(trial, batch, start_method, stops_gradients=stops_gradients)
+
+
+def _check(trial: Trial, batch: Any, start_method: str, *, stops_gradients: bool) -> None:
+    ranks = _launch(trial, start_method)
+    size = len(ranks)
+    gradients = _collect(ranks, "gradients")
+    _check_is_informative(gradients)
+    if not trial.one_process:
+        heading = f"the gradients on {size} ranks are not those of the mean of their losses"
+        _report(heading, _wrong_slopes(ranks[0]), {size: _TOO_LARGE}, _DROPPED)
+        return
+
+    weights = _collect(ranks, "weights")
+    trial = trial._replace(batches=[batch], weights=weights, needs_slopes=not stops_gradients)
+    (alone,) = _launch(trial, start_method)
+    wrong = _wrong_gradients(gradients, alone, local=set().union(*(rank.local for rank in ranks)))
+    loss = sum(rank.loss for rank in ranks) / size
+    causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
+    if math.isclose(loss, alone.loss, rel_tol=1e-6):
+        otherwise = _DROPPED
+    elif math.isclose(loss * size, alone.loss, rel_tol=1e-6):
+        otherwise = causes[1 / size] = _SUMMED
+    else:
+        otherwise = _RANDOM if alone.is_random else _OTHER_LOSS
+    heading = (
+        f"the gradients on {size} ranks differ from those of one process. The mean of the ranks'"
+        f" losses is {loss:.6g}, and the loss of one process is {alone.loss:.6g}"
+    )
+    _report(heading, wrong, causes, otherwise)
+    _report("gradients are dropped even in one process", _wrong_slopes(alone), {}, _CUT)
+
+
+def _divide(batch: Any, size: int) -> list[Any]:
+    """Return each rank's rows. The lower ranks get one more if they do not divide evenly."""
+
+    def has_rows(node: object) -> bool:
+        if isinstance(node, list | tuple):
+            return {type(item) for item in node} == {str}
+        return isinstance(node, Tensor) and node.dim() > 0
+
+    leaves, structure = pytree.tree_flatten(batch, is_leaf=has_rows)
+    for leaf in leaves:
+        if not has_rows(leaf) and not isinstance(leaf, Tensor | str | int | float | None):
+            raise ArgumentError(
+                f"gradcheck: cannot divide the {type(leaf).__name__} in the batch; pass tensors and"
+                " lists of strings, in plain dicts, tuples and lists"
+            )
+    lengths = {len(leaf) for leaf in leaves if has_rows(leaf)}
+    if len(lengths) != 1 or not 1 < size <= min(lengths):
+        raise ArgumentError(
+            f"gradcheck: cannot divide {sorted(lengths)} rows among {size} ranks; give all fields"
+            " of the batch the same number of rows, and at least one for each of two or more ranks"
+        )
+    batches = []
+    for rows in torch.arange(lengths.pop()).tensor_split(size):
+        own = [leaf[rows[0] : rows[-1] + 1] if has_rows(leaf) else leaf for leaf in leaves]
+        batches.append(pytree.tree_unflatten(own, structure))
+    return batches
+
+
+def _launch(trial: Trial, start_method: str) -> list[Record]:
+    """Run a process for each batch, and return their records. No process outlives this call."""
+    size = len(trial.batches)
+    context: Any = multiprocessing.get_context(start_method)
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "trial").write_bytes(cloudpickle.dumps(trial))
+        processes = []
+        try:
+            for rank in range(size):
+                process = context.Process(target=run_rank, args=(folder, rank, size))
+                process.start()
+                processes.append(process)
+            wait([process.sentinel for process in processes])
+            for process in processes:
+                process.join(_GRACE_SECONDS)
+        finally:
+            for process in processes:
+                process.kill()
+                process.join()
+        paths = [folder / f"{rank}.pt" for rank in range(size)]
+        if all(path.exists() for path in paths):
+            return [torch.load(path, weights_only=False) for path in paths]
+        raise RuntimeError(_describe_failure(folder, [x.exitcode for x in processes]))
+
+
+def _describe_failure(folder: Path, statuses: list[int]) -> str:
+    logs = sorted(folder.glob("*.log"), key=lambda log: log.stat().st_mtime_ns)
+    if not logs:
+        return (
+            'gradcheck: no rank has started; in a script, call it under if __name__ == "__main__"'
+        )
+    message = f"gradcheck: the step failed with world_size={len(statuses)}."
+    for log in logs:
+        text = _OTHER_FRAME.sub("", log.read_text("utf-8", errors="replace"))
+        text = _EMPTY_THREAD.sub("", text).strip()
+        message += f"\n\nRank {log.stem} ended with status {statuses[int(log.stem)]}:\n{text}"
+    if "\nTimeout (" in message:
+        message += (
+            "\nMake the same calls on all ranks or, if the step is only slow, raise timeout=."
+        )
+    return message
+
+
+def _collect(ranks: list[Record], field: str) -> dict[str, list[Tensor]]:
+    """Return the distinct parts of each tensor, in the order of the ranks. Replicas are one."""
+    parts: defaultdict[str, dict[int, Tensor]] = defaultdict(dict)
+    for rank in ranks:
+        for name, x in getattr(rank, field).items():
+            first = parts[name].setdefault(rank.part if name in rank.local else 0, x)
+            if field == "gradients" and not torch.allclose(first, x, equal_nan=True):
+                raise AssertionError(
+                    f"gradcheck: the ranks' copies of {name} get different gradients, so they would"
+                    " drift apart; do not change gradients after DDP has averaged them"
+                )
+    return {name: list(by_part.values()) for name, by_part in parts.items()}
+
+
+def _check_is_informative(gradients: dict[str, list[Tensor]]) -> None:
+    norms = {name: sum(x.norm().item() for x in parts) for name, parts in gradients.items()}
+    if names := [name for name, norm in norms.items() if not math.isfinite(norm)]:
+        raise AssertionError(f"gradcheck: the gradients of {abbreviate(names)} are not finite")
+    if not any(norms.values()):
+        raise AssertionError(
+            f"gradcheck: all gradients are zero. Unless the batch is too easy, {_DROPPED}."
+        )
+
+
+def _wrong_gradients(
+    gradients: dict[str, list[Tensor]], alone: Record, local: set[str]
+) -> dict[str, tuple[Tensor, Tensor]]:
+    """Return the actual and the expected gradient of each parameter in which they differ."""
+    noise = 1e-6 * max((x.norm().item() for x in alone.gradients.values()), default=0)
+    wrong = {}
+    for name in gradients | alone.gradients:
+        expected = alone.gradients.get(name)
+        actual = None if expected is None else assemble(gradients.get(name, []), expected.shape)
+        if expected is None or actual is None:
+            if name in local or name not in gradients:
+                raise ArgumentError(
+                    f"gradcheck: the ranks' parts do not add up to the {name} of one process; if"
+                    " the model depends on the number of ranks, pass one_process=False"
+                )
+            raise AssertionError(
+                f"gradcheck: the ranks hold only a part of the model in {name}, but DDP overwrites"
+                " it with that of rank 0, and its gradients are averaged; name it in rank_local"
+            )
+        if (actual - expected).norm() > _TOLERANCE * expected.norm() + noise:
+            wrong[name] = (actual, expected)
+    return wrong
+
+
+def _wrong_slopes(record: Record) -> dict[str, tuple[Tensor, Tensor]]:
+    """Return the actual and the expected slopes of each parameter in which they differ."""
+    norms = [slope.claimed.norm().item() for slope in record.slopes.values()]
+    noise = 1e-5 * max([abs(record.loss), *norms])
+    wrong = {}
+    for name, (claimed, measured, uncertainty) in record.slopes.items():
+        if (
+            claimed - measured
+        ).norm() > SLOPE_TOLERANCE * measured.norm() + 10 * uncertainty + noise:
+            wrong[name] = (claimed, measured)
+    return wrong
+
+
+def _report(
+    heading: str, wrong: dict[str, tuple[Tensor, Tensor]], causes: dict[float, str], otherwise: str
+) -> None:
+    """Raise if anything is wrong. ``causes`` explains some factors, ``otherwise`` the rest."""
+    names = defaultdict(list)
+    explanations = set()
+    largest_error = 0.0
+    for name, (actual, expected) in wrong.items():
+        error = (actual - expected).norm()
+        factor = ((expected.conj() * actual).real.sum() / expected.norm() ** 2).item()
+        if (actual - factor * expected).norm() <= SLOPE_TOLERANCE * error:
+            known = [x for x in causes if math.isclose(x, factor, rel_tol=SLOPE_TOLERANCE)]
+            names[f"{factor + 0:.3g} times the right gradient"].append(name)
+            explanations.add(causes[known[0]] if known else otherwise)
+        else:
+            largest_error = max(largest_error, (error / expected.norm()).item())
+            names["off by up to {error:.1%}, and by no single factor"].append(name)
+            explanations.add(otherwise)
+    if wrong:
+        lines = [f"gradcheck: {heading}."]
+        for finding, group in names.items():
+            lines.append(f"  {abbreviate(group)}: {finding.format(error=largest_error)}")
+        lines += [fill(f"Likely cause: {text}.", 100) for text in sorted(explanations)]
+        raise AssertionError("\n".join(lines))

@@ -1,0 +1,537 @@
+"""Tests for gradcheck: its verdicts on wrong and corrected jobs, and its own failures."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import re
+import subprocess
+import sys
+import time
+from collections import UserDict
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import pytest
+import pytorch_lightning
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Mesh, Ring, functional, independent_replicas, rank_local
+from collectives.errors import ArgumentError
+from collectives.nn import ClipLoss
+from collectives.testing import gradcheck
+from tests.support.docs import ROOT, blocks
+from tests.support.systems import needs_linux
+
+LossFunction = Callable[[Any, Any], Tensor]
+DROPPED = "Likely cause: a gather or an exchange sends no gradients back"
+OTHER_LOSS = "Likely cause: the ranks compute another loss"
+ROWS = torch.randn(6, 4, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture
+def check() -> Callable[..., None]:
+    """Return gradcheck with a start method that imports torch only once."""
+    if sys.platform != "linux":
+        pytest.skip("Only Linux forks a server safely. The tests of spawn run everywhere.")
+    multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
+    return partial(gradcheck, start_method="forkserver")
+
+
+def failure(check: Callable[..., None], *arguments: Any, **options: Any) -> str:
+    with pytest.raises(AssertionError) as caught:
+        check(*arguments, **options)
+    return str(caught.value)
+
+
+class Towers(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.image = nn.Linear(4, 3, bias=False)
+        self.text = nn.Linear(4, 3, bias=False)
+        self.scale = nn.Parameter(torch.tensor(2.0))
+
+
+def clip_loss(gather: Callable[[Tensor], Tensor], model: Towers, x: Tensor) -> Tensor:
+    logits = model.scale * gather(model.image(x)) @ gather(model.text(x.cos())).T
+    return cross_entropy(logits, torch.arange(len(logits)))
+
+
+def gather_as_open_clip(x: Tensor) -> Tensor:
+    parts = [torch.zeros_like(x) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, x)
+    parts[dist.get_rank()] = x
+    return torch.cat(parts)
+
+
+def similarity_loss(model: nn.Module, x: Tensor) -> Tensor:
+    features = model(x)
+    loss: Tensor = (features @ functional.all_gather(features).T).logsumexp(1).mean()
+    return loss
+
+
+def linear() -> nn.Module:
+    return nn.Linear(4, 3)
+
+
+class Step(pl.LightningModule):
+    def __init__(self, loss_fn: LossFunction, build: Callable[[], nn.Module] = linear) -> None:
+        super().__init__()
+        self.net = build()
+        self.loss_fn = loss_fn
+
+    def forward(self, x: Tensor) -> Any:
+        return self.net(x)
+
+    def training_step(self, batch: Tensor, _index: int) -> dict[str, Tensor]:
+        loss = self.loss_fn(self, batch)
+        self.log("loss", loss, sync_dist=True)
+        return {"loss": loss}
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+# ---- mistakes that no call can see ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("size", "factor"), [(2, "0.5"), (3, "0.333")])
+def test_own_rows_put_back(check: Any, size: int, factor: str) -> None:
+    message = failure(check, Towers, ROWS, partial(clip_loss, gather_as_open_clip), world_size=size)
+    assert f"\n  image.weight, text.weight: {factor} times the right gradient\n{DROPPED}" in message
+    assert "scale" not in message
+    check(Towers, ROWS, partial(clip_loss, functional.all_gather), world_size=size)
+
+
+def test_lightning_gather_without_sync_grads(check: Any) -> None:
+    def loss_fn(module: Any, x: Tensor, *, sync_grads: bool) -> Tensor:
+        net = module.net
+        keys = module.all_gather(net.text(x), sync_grads=sync_grads).reshape(-1, 3)
+        loss: Tensor = (net.scale * net.image(x) @ keys.T).logsumexp(1).mean()
+        return loss
+
+    message = failure(check, lambda: Step(partial(loss_fn, sync_grads=False), Towers), ROWS)
+    assert "dropped even in one process.\n  net.text.weight: 0 times the right gradient" in message
+    assert "sync_grads=True" in message
+    check(lambda: Step(partial(loss_fn, sync_grads=True), Towers), ROWS)
+
+
+def test_copied_neighbor_exchange(check: Any) -> None:
+    def copied(*, to_left: Tensor, to_right: Tensor) -> tuple[Tensor, Tensor]:
+        left, right = (dist.get_rank() - 1) % 3, (dist.get_rank() + 1) % 3
+        from_left, from_right = torch.zeros_like(to_right), torch.zeros_like(to_left)
+        operations = [
+            dist.P2POp(dist.isend, to_right, right),
+            dist.P2POp(dist.isend, to_left, left),
+            dist.P2POp(dist.irecv, from_right, right),
+            dist.P2POp(dist.irecv, from_left, left),
+        ]
+        for request in dist.batch_isend_irecv(operations):
+            request.wait()
+        return from_left, from_right
+
+    def loss_fn(exchange: Any, module: Step, x: Tensor) -> Tensor:
+        y = module(x)
+        from_left, from_right = exchange(to_left=y, to_right=y)
+        loss: Tensor = (y * (from_left + from_right)).square().mean()
+        return loss
+
+    options = {"world_size": 3, "one_process": False}
+    message = failure(check, lambda: Step(partial(loss_fn, copied)), ROWS, **options)
+    assert re.search(r"net.weight.*: off by up to \d+\.\d%, and by no single factor", message)
+    assert DROPPED in message
+    check(lambda: Step(partial(loss_fn, functional.exchange)), ROWS, **options)
+
+
+def test_loss_times_the_number_of_ranks(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        return similarity_loss(model, x) * dist.get_world_size()
+
+    message = failure(check, linear, ROWS, loss_fn, world_size=3)
+    assert "weight, bias: 3 times the right gradient\nLikely cause: the loss or the" in message
+    check(linear, ROWS, similarity_loss, world_size=3)
+
+
+@pytest.mark.parametrize("one_process", [True, False])
+def test_same_loss_under_ddp(check: Any, one_process: bool) -> None:
+    loss_fn = partial(clip_loss, partial(functional.all_gather, same_loss=True))
+    message = failure(check, Towers, ROWS, loss_fn, one_process=one_process)
+    assert f"\n  image.weight, text.weight: 0.5 times the right gradient\n{DROPPED}" in message
+
+
+def test_sum_over_rows(check: Any) -> None:
+    message = failure(check, linear, ROWS, lambda model, x: model(x).square().sum())
+    assert "0.5 times the right gradient\nLikely cause: the loss is a sum over rows" in message
+
+
+def test_mean_over_own_tokens(check: Any) -> None:
+    def loss_fn(model: nn.Module, batch: dict[str, Tensor], *, is_global: bool) -> Tensor:
+        count = (batch["labels"] >= 0).sum().double()
+        if is_global:
+            count = functional.all_reduce(count, "mean")
+        return cross_entropy(model(batch["x"]), batch["labels"], reduction="sum") / count
+
+    batch = {"x": ROWS, "labels": torch.tensor([0, 1, 2, 1, -100, -100])}
+    assert OTHER_LOSS in failure(check, linear, batch, partial(loss_fn, is_global=False))
+    check(linear, batch, partial(loss_fn, is_global=True))
+
+
+def test_labels_without_offset(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor, *, has_offset: bool) -> Tensor:
+        logits = model.image(x) @ functional.all_gather(model.text(x)).T
+        return cross_entropy(logits, torch.arange(len(x)) + has_offset * dist.get_rank() * len(x))
+
+    assert OTHER_LOSS in failure(check, Towers, ROWS, partial(loss_fn, has_offset=False))
+    check(Towers, ROWS, partial(loss_fn, has_offset=True))
+
+
+class SplitClasses(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.head = nn.Linear(3, 6 // dist.get_world_size())
+        self.body = nn.Linear(4, 3)  # One process draws other weights for this.
+
+    def forward(self, x: Tensor) -> Tensor:
+        logits = self.head(functional.all_gather(self.body(x)))
+        return cross_entropy(functional.all_gather(logits, 1), torch.arange(len(logits)))
+
+
+def test_split_head_under_ddp(check: Any) -> None:
+    def marked() -> nn.Module:
+        model = SplitClasses()
+        rank_local(model, Exchange(Ring, RawDDPAdapter()), "head", samples="split")
+        return model
+
+    message = failure(check, SplitClasses, ROWS, lambda model, x: model(x))
+    assert re.search(r"head\.weight.* averaged; name it in rank_local", message)
+    check(marked, ROWS, lambda model, x: model(x))
+    check(marked, ROWS, lambda model, x: model(x), one_process=False)
+
+
+def test_split_head_under_a_trainer(check: Any) -> None:
+    def build(*, is_marked: bool) -> nn.Module:
+        module = Step(lambda module, x: module(x), SplitClasses)
+        if is_marked:
+            exchange = Exchange(Ring, LightningAdapter(module))
+            rank_local(module, exchange, "net.head", samples="split")
+        return module
+
+    assert "name it in rank_local" in failure(check, partial(build, is_marked=False), ROWS)
+    check(partial(build, is_marked=True), ROWS)
+
+
+def test_rows_that_are_gathered_as_fields(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        exchange = Exchange(Ring, RawDDPAdapter())
+        rows = exchange.all_gather(model(x).unbind())
+        return exchange.join(torch.stack(rows).logsumexp(1).mean())
+
+    assert OTHER_LOSS in failure(check, linear, ROWS, loss_fn)
+
+
+def test_a_layer_of_zeros_hides_nothing(check: Any) -> None:
+    def build() -> nn.Module:
+        model = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 3))
+        nn.init.zeros_(model.get_parameter("1.weight"))
+        return model
+
+    def loss_fn(model: nn.Sequential, x: Tensor) -> Tensor:
+        loss: Tensor = model[1](gather_as_open_clip(model[0](x))).square().mean()
+        return loss
+
+    assert "0.weight, 0.bias: 0.5 times" in failure(check, build, ROWS, loss_fn)
+
+
+def test_a_gather_in_training_mode_is_checked(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Tensor:
+        return clip_loss(gather_as_open_clip if model.training else functional.all_gather, model, x)
+
+    assert "0.5 times" in failure(check, Towers, ROWS, loss_fn)
+
+
+def test_float32_finds_a_dropped_gradient(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Tensor:
+        x = x.float()  # This raises in a model of float64.
+        keys = functional.all_gather(model.text(x).detach())
+        loss: Tensor = (model.image(x).relu() @ keys.T).logsumexp(1).mean()
+        return loss
+
+    assert "text.weight: 0 times" in failure(check, Towers, ROWS, loss_fn)
+
+
+def test_copies_that_drift_apart(check: Any) -> None:
+    class Rescaling(Step):
+        def on_after_backward(self) -> None:
+            for parameter in self.parameters():
+                assert parameter.grad is not None
+                parameter.grad *= 1 + self.global_rank
+
+    assert "drift apart" in failure(check, lambda: Rescaling(similarity_loss), ROWS)
+
+
+@pytest.mark.parametrize(("factor", "finding"), [(0, "are zero"), (torch.nan, "are not finite")])
+def test_gradients_that_tell_nothing(check: Any, factor: float, finding: str) -> None:
+    assert finding in failure(check, linear, ROWS, lambda model, x: factor * model(x).sum())
+
+
+# ---- healthy jobs --------------------------------------------------------------------------------
+
+
+def noisy() -> nn.Module:
+    layers = [
+        nn.Linear(4, 16),
+        nn.BatchNorm1d(16),
+        nn.ReLU(),
+        nn.Dropout(),
+        nn.Unflatten(1, (4, 4)),
+    ]
+    return nn.Sequential(
+        *layers, nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), nn.Flatten()
+    )
+
+
+class Queue(nn.Linear):
+    negatives: Tensor
+
+    def __init__(self) -> None:
+        super().__init__(4, 3)
+        self.register_buffer("negatives", torch.randn(6, 3))
+
+    def forward(self, x: Tensor) -> Tensor:
+        features = super().forward(x)
+        scores = features @ self.negatives.T
+        self.negatives = functional.all_gather(features.detach())
+        return scores
+
+
+def penalized(model: nn.Module, x: Tensor) -> Tensor:
+    (slope,) = torch.autograd.grad(model(x.requires_grad_()).tanh().sum(), x, create_graph=True)
+    return slope.square().mean()
+
+
+HEALTHY: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
+    "dropout and batch norm": (noisy, similarity_loss),
+    "float loss": (noisy, lambda model, x: similarity_loss(lambda x: model(x).float(), x)),  # type: ignore[arg-type]
+    "float input": (noisy, lambda model, x: similarity_loss(model, x.float())),
+    "queue": (Queue, similarity_loss),
+    "gradient penalty": (linear, penalized),
+    "complex": (partial(nn.Linear, 4, 3, dtype=torch.cfloat), lambda m, x: m(x + 1j).abs().mean()),
+}
+
+
+@pytest.mark.parametrize("one_process", [True, False])
+@pytest.mark.parametrize("job", HEALTHY)
+def test_no_false_alarm(check: Any, job: str, one_process: bool) -> None:
+    build, loss_fn = HEALTHY[job]
+    check(build, ROWS, loss_fn, one_process=one_process)
+
+
+@pytest.mark.parametrize("one_process", [True, False])
+def test_no_false_alarm_under_a_trainer(check: Any, one_process: bool) -> None:
+    check(lambda: Step(similarity_loss, noisy), ROWS, one_process=one_process)
+
+
+def test_uneven_batches_with_strings(check: Any) -> None:
+    def loss_fn(model: Towers, batch: dict[str, Any]) -> Tensor:
+        x = batch.pop("x")
+        lengths = torch.tensor([[len(caption)] for caption in batch["captions"]])
+        loss: Tensor = ClipLoss()(model.image(x), model.text(x.cos() * lengths), batch["scale"])
+        return loss
+
+    batch = {"x": ROWS[:5], "captions": ["a" * i for i in range(5)], "scale": 2.0}
+    check(Towers, batch, loss_fn, world_size=3)
+
+
+def test_readme_example(check: Any) -> None:
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    _, script = blocks("README.md")[0]
+    exec(script.partition("loader =")[0], namespace)
+    batch = ROWS.repeat(1, 2)
+    check(namespace["Model"], batch, one_process=False)
+    assert "pass one_process=False" in " ".join(failure(check, namespace["Model"], batch).split())
+
+
+def test_parts_with_copies(check: Any) -> None:
+    def build() -> nn.Module:
+        model: Any = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        model.exchange = Exchange(Mesh((2, 2), axes=("data", "expert")), RawDDPAdapter())
+        rank_local(model, model.exchange, "1", samples="split", axis="expert")
+        return model  # type: ignore[no-any-return]
+
+    def loss_fn(model: Any, x: Tensor) -> Tensor:
+        y = model[1](model.exchange.all_gather(model[0](x), axis="expert"))
+        return model.exchange.join(y.cos().mean() * (1 + dist.get_rank()))  # type: ignore[no-any-return]
+
+    check(build, ROWS, loss_fn, world_size=4, one_process=False)
+
+
+def test_independent_replicas(check: Any) -> None:
+    def build() -> nn.Module:
+        model = linear()
+        independent_replicas(model, Exchange(Ring, RawDDPAdapter()))
+        return model
+
+    check(build, ROWS, similarity_loss, one_process=False)
+    with pytest.raises(ArgumentError, match="pass one_process=False"):
+        check(build, ROWS, similarity_loss)
+
+
+def test_stopping_gradients_on_purpose(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Tensor:
+        loss: Tensor = (model.image(x) - model.image(x.cos()).detach()).square().mean()
+        return loss
+
+    assert "stops_gradients=True" in failure(check, Towers, ROWS, loss_fn)
+    check(Towers, ROWS, loss_fn, stops_gradients=True)
+
+
+def test_noise_in_the_step(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        return similarity_loss(model, x + torch.randn_like(x))
+
+    assert "the step draws random numbers" in failure(check, linear, ROWS, loss_fn)
+    check(linear, ROWS, loss_fn, one_process=False)
+
+
+def test_pytorch_lightning(check: Any) -> None:
+    class Module(pytorch_lightning.LightningModule):
+        def setup(self, stage: str) -> None:  # noqa: ARG002
+            self.net = linear()
+
+        def training_step(self, batch: Tensor) -> Tensor:
+            return similarity_loss(self.net, batch)
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.Adam(self.parameters())
+
+    check(Module, ROWS)
+
+
+# ---- jobs that fail ------------------------------------------------------------------------------
+
+
+def on_rank_1(action: Callable[[], object], model: nn.Module, x: Tensor) -> Tensor:
+    if dist.get_rank() == 1:
+        action()
+    return similarity_loss(model, x)
+
+
+@pytest.mark.parametrize(
+    ("action", "pattern"),
+    [
+        (lambda: 1 / 0, r"Rank 1 ended with status 1:.* in on_rank_1.*ZeroDivisionError"),
+        (lambda: os._exit(7), r"Rank 1 ended with status 7"),
+        (lambda: time.sleep(600), r"Rank 1 ended[^R]*Timeout \(.* in on_rank_1.*raise timeout="),
+    ],
+    ids=["raises", "crashes", "hangs"],
+)
+@pytest.mark.parametrize("has_trainer", [False, True])
+def test_a_rank_fails(check: Any, action: Any, pattern: str, has_trainer: bool) -> None:
+    loss_fn = partial(on_rank_1, action)
+    arguments = (partial(Step, loss_fn), ROWS) if has_trainer else (linear, ROWS, loss_fn)
+    before = multiprocessing.active_children()
+    with pytest.raises(RuntimeError, match=f"(?s){pattern}") as caught:
+        check(*arguments, timeout=20 if "Timeout" in pattern else 200)
+    assert set(multiprocessing.active_children()) <= set(before)
+    assert f"lightning{os.sep}pytorch" not in str(caught.value)
+
+
+def test_a_step_that_cannot_be_repeated(check: Any) -> None:
+    def loss_fn(model: Any, x: Tensor) -> Tensor:
+        model.calls = getattr(model, "calls", 0) + 1
+        return similarity_loss(model, x * model.calls)
+
+    with pytest.raises(RuntimeError, match="the loss changes when the step is repeated"):
+        check(linear, ROWS, loss_fn, one_process=False)
+
+
+def test_manual_optimization_is_refused(check: Any) -> None:
+    def build() -> nn.Module:
+        module = Step(similarity_loss)
+        module.automatic_optimization = False
+        return module
+
+    with pytest.raises(RuntimeError, match=r"with automatic optimization; .* pass loss_fn"):
+        check(build, ROWS)
+    check(build, ROWS, similarity_loss)
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"build": linear()}, "pass lambda: model"),
+        ({"batch": UserDict(x=ROWS)}, "cannot divide the UserDict"),
+        ({"batch": (ROWS, ROWS[:4])}, r"cannot divide \[4, 6\] rows"),
+        ({"world_size": 7}, r"cannot divide \[6\] rows among 7 ranks"),
+        ({"world_size": 1}, "two or more ranks"),
+        ({"one_process": False, "stops_gradients": True}, "nothing to compare"),
+    ],
+)
+def test_bad_arguments(options: dict[str, Any], problem: str) -> None:
+    with pytest.raises(ArgumentError, match=problem):
+        gradcheck(**{"build": linear, "batch": ROWS, "loss_fn": similarity_loss, **options})
+
+
+# ---- start methods -------------------------------------------------------------------------------
+
+SCRIPT = """
+import torch
+import torch.distributed as dist
+from collectives.testing import gradcheck
+
+class Gather(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        parts = [torch.empty_like(x) for _ in range(dist.get_world_size())]
+        dist.all_gather(parts, x)
+        return torch.stack(parts)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient[dist.get_rank()]
+
+def main(**options):
+    loss_fn = lambda model, x: Gather.apply(model(x)).var()
+    gradcheck(lambda: torch.nn.Linear(4, 3), torch.randn(6, 4), loss_fn, timeout=600, **options)
+"""
+
+
+def run_python(*arguments: str | Path) -> str:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, *arguments]
+    return subprocess.run(
+        command, env=environment, capture_output=True, text=True, check=False
+    ).stderr
+
+
+@pytest.mark.timeout(900)  # Under Wine, importing torch takes long.
+@pytest.mark.parametrize(
+    "method", ["spawn", pytest.param("fork", marks=needs_linux("a safe fork"))]
+)
+def test_code_that_has_no_file(method: str) -> None:
+    """As in a notebook, the new processes cannot import what the job defines."""
+    output = run_python("-c", f"{SCRIPT}\nmain(start_method={method!r})")
+    assert "weight, bias: 0.5 times the right gradient" in output
+
+
+@pytest.mark.timeout(900)
+def test_spawn_with_a_trainer_and_an_exchange() -> None:
+    _, script = blocks("README.md")[0]
+    call = "gradcheck(Model, torch.randn(6, 8), one_process=False, timeout=600)"
+    output = run_python("-c", f"{script.partition('loader =')[0]}{SCRIPT}\n{call}")
+    assert "Traceback" not in output
+
+
+@pytest.mark.timeout(900)
+def test_script_without_a_main_guard(tmp_path: Path) -> None:
+    script = tmp_path / "check.py"
+    script.write_text(f"{SCRIPT}\nmain()", encoding="utf-8")
+    assert 'call it under if __name__ == "__main__"' in run_python(script).splitlines()[-1]
