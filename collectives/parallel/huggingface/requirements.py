@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from importlib import import_module
+from pkgutil import resolve_name
 from types import MethodType
 from typing import NamedTuple
 
@@ -171,7 +172,7 @@ def check_library(library: Library, *, operation: str, remedy: str) -> None:
     for path, required_parameters in library.names.items():
         name = path.replace(":", ".")
         try:
-            value = _resolve(path)
+            value = resolve_name(path)
         except (ImportError, AttributeError) as error:
             raise _unsupported(library, f"has no {name}", operation, remedy) from error
         for parameter in required_parameters:
@@ -216,15 +217,6 @@ def _release(version: str) -> list[int]:
     """Return the major and minor number of a version, such as [5, 28] for "5.28.0.dev0"."""
     numbers = re.findall(r"\d+", version)
     return [int(number) for number in numbers[:2]]
-
-
-def _resolve(path: str) -> object:
-    """Return the object that a path such as ``"os:path.join"`` names."""
-    module, _, attributes = path.partition(":")
-    value: object = import_module(module)
-    for attribute in attributes.split("."):
-        value = getattr(value, attribute)
-    return value
 
 
 def _has_parameter(function: object, name: str) -> bool:
