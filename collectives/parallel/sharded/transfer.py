@@ -46,7 +46,7 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
     # This rank now has all rows of the remaining dimensions, so it only has to drop some.
     for dim, new in target.splits.items():
         if dim not in destinations.values():
-            local = _rows_of(local, dim, new, new.group.position)
+            local = _own_rows(local, dim, new)
     return local
 
 
@@ -220,9 +220,9 @@ def concatenate_rows(parts: list[Tensor], dim: int) -> Tensor:
     return torch.cat(parts, dim)
 
 
-def _rows_of(x: Tensor, dim: int, split: Split, position: int) -> Tensor:
-    """Select the rows of one owner from a tensor that has all of them."""
-    runs = split.owners == position
+def _own_rows(x: Tensor, dim: int, split: Split) -> Tensor:
+    """Select this rank's rows from a tensor that has all of them."""
+    runs = split.is_local
     starts = split.starts[runs]
     lengths = split.lengths[runs]
     return _take(x, dim, starts, lengths)
