@@ -24,13 +24,13 @@ class Point(NamedTuple):
     y: float
 
 
-def import_pyplot(operation: str) -> ModuleType:
+def import_pyplot() -> ModuleType:
     """Return ``matplotlib.pyplot``, or raise a ContextError that says what to install."""
     try:
         from matplotlib import pyplot
     except ImportError as error:
         raise ContextError(
-            f"{operation}: matplotlib is not installed; run pip install matplotlib"
+            "plot: matplotlib is not installed; run pip install matplotlib"
         ) from error
     return pyplot
 
@@ -44,7 +44,7 @@ def plot_edges(
     ax: Axes | None,
 ) -> Axes:
     """Draw each set of edges in its own panel, on a grid or, without ``columns``, on a circle."""
-    pyplot = import_pyplot("plot")
+    pyplot = import_pyplot()
     positions = _place_ranks(size, columns)
     xs, ys = zip(*positions, strict=True)
     left = min(xs) - _MARGIN
