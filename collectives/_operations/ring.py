@@ -174,14 +174,3 @@ def find_ring(exchange: ExchangeBase, axis: Axis, operation: str) -> Group:
             "create the topology with periodic=True",
         )
     return group
-
-
-def refuse_create_graph(operation: str, exchange: ExchangeBase) -> None:
-    """Raise an ArgumentError if the running backward pass uses ``create_graph=True``."""
-    if torch.is_grad_enabled():
-        raise rank_error(
-            exchange,
-            operation,
-            "double backward is not supported (create_graph=True), because blocks are not saved",
-            "write the loop with ring_pass",
-        )
