@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch import distributed as dist
+from torch.utils.data import DataLoader
 
 from .._training.agreement import world_exchange
 from .._training.parts.ddp import named_tensors, needs_ddp
@@ -158,8 +159,8 @@ class _Rank:
             use_distributed_sampler=False,
             barebones=True,
         )
-        loader = torch.utils.data.DataLoader([self.batch], collate_fn=lambda rows: rows[0])
-        trainer.fit(self.model, loader)
+        dataset: Any = [self.batch]
+        trainer.fit(self.model, DataLoader(dataset, collate_fn=lambda items: items[0]))
 
     def prepare(self, batch: object) -> None:
         """Choose the weights and modes of the step. A Trainer has set the model up by now."""
@@ -177,7 +178,8 @@ class _Rank:
 
     def disable_noise(self) -> None:
         """Put the layers in eval mode whose results depend on how the batch is divided."""
-        states = []
+        states: list[Tensor] = []
+        noisy: list[nn.Module] = []
 
         def leave(module: nn.Module, *_: object) -> None:
             state = states.pop()
@@ -188,7 +190,6 @@ class _Rank:
                 noisy.append(module)
 
         # eval() for the whole model would skip a gather under `if self.training`.
-        noisy: list[nn.Module] = []
         hooks = nn.modules.module
         enter = hooks.register_module_forward_pre_hook(
             lambda *_: states.append(torch.get_rng_state())
@@ -214,7 +215,7 @@ class _Rank:
         batch = deepcopy(self.batch)
         with torch.enable_grad():
             if self.trial.loss_fn is not None:
-                output = self.trial.loss_fn(self.model, batch)
+                output: Any = self.trial.loss_fn(self.model, batch)
             elif len(inspect.signature(self.model.training_step).parameters) > 1:
                 output = self.model.training_step(batch, 0)
             else:
