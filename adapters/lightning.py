@@ -105,7 +105,7 @@ class LightningAdapter:
 
     If all ranks create the adapter in ``__init__`` or ``setup``, it also safeguards ``fit``:
 
-    - Ranks that have different parameters raise.
+    - Ranks that have different parameters raise. Different values despite equal seeds warn.
     - Ranks that have different numbers of batches raise if a hang is certain, and otherwise warn.
     - A rank whose loss reaches no parameter still takes part in DDP's all-reduce.
     - A module without trainable parameters is not wrapped in DDP.

@@ -18,6 +18,7 @@ from collectives._training.parts.ddp import (
     replace_ddp,
     shared_parameters,
 )
+from collectives._training.parts.run import warn_if_built_apart
 from collectives._training.parts.state import find_parts
 
 from . import internals
@@ -133,6 +134,7 @@ class Safeguards:
             return
         if not is_marked:
             check_same_tensors(shared_parameters(module), self.world)
+        warn_if_built_apart(module, self.world)
         if needs_ddp(module):
             configure()
             if isinstance(trainer.strategy.model, DistributedDataParallel):

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring, even_steps
+from collectives import Exchange, Ring, even_steps, rank_local
 from collectives.errors import (
     CollectivesError,
     ContextError,
@@ -62,6 +62,7 @@ pytestmark = [
         "test_batch_that_some_or_all_ranks_skip[ranks=2-1-ddp]",
         "test_model_that_is_frozen_by_accident_is_noticed",
         "test_ranks_with_different_parameters_name_rank_local",
+        "test_head_that_is_split_without_rank_local_warns_once",
         "test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers",
     ),
 ]
@@ -576,10 +577,60 @@ def test_unused_parameter_is_reported_before_the_parts_are_averaged(rank: int) -
 @pytest.mark.ranks(2, timeout=100)
 def test_ranks_with_different_parameters_name_rank_local(rank: int) -> None:
     module = Module(EXPERTS, marked=False, part=(rank, 2))
-    make_trainer().fit(module, loader(rank))  # Different values alone are no reason.
     module.add_module(f"stage{rank}", linear(rank))
     with pytest.raises(ExchangeMismatch, match=r"only some ranks have stage0.*rank_local"):
         make_trainer().fit(module, loader(rank))
+
+
+class SplitHead(Model):
+    """Each rank cuts its three classes out of the same head."""
+
+    def setup(self, stage: str) -> None:  # noqa: ARG002
+        if not hasattr(self, "head"):
+            self.head = nn.Parameter(torch.randn(6, 3).double().chunk(2)[self.global_rank])
+
+    def training_step(self, x: Tensor) -> Any:
+        return (self.exchange.all_gather(self.layer(x)) @ self.head.T).square().mean()
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_head_that_is_split_without_rank_local_warns_once(rank: int) -> None:
+    model = SplitHead()
+    with own_warnings() as messages:
+        make_trainer().fit(model, loader(rank))
+        make_trainer().fit(model, loader(rank))  # DDP has made the heads equal.
+    assert len(messages) == (rank == 0)
+    assert all("different values in head," in text and "rank_local" in text for text in messages)
+
+    model = SplitHead()
+    rank_local(model, model.exchange, "head", samples="split")
+    make_trainer().fit(model, loader(rank))
+    assert not torch.equal(*model.exchange.all_gather(model.head.detach()).chunk(2))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_replicas_that_start_apart_raise_no_alarm(rank: int, tmp_path: Path) -> None:
+    torch.manual_seed(rank)
+    trainer = make_trainer()
+    trainer.fit(SplitHead(), loader(rank))
+    trainer.save_checkpoint(tmp_path / "a")
+    torch.seed()
+    make_trainer().fit(SplitHead(), loader(rank))
+    torch.manual_seed(0)
+    make_trainer(max_epochs=2).fit(SplitHead(), loader(rank), ckpt_path=tmp_path / "a")
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_unusual_parameters_do_not_stop_the_comparison(rank: int) -> None:
+    model = Model()
+    unusual = [
+        torch.ones(1, 2).double()[:, 0],
+        torch.ones(0).half(),
+        torch.ones(()).bool(),
+        torch.ones(2, 3, 2, 2).bfloat16().to(memory_format=torch.channels_last),
+    ]
+    model.unusual = nn.ParameterList(nn.Parameter(x, requires_grad=False) for x in unusual)
+    make_trainer().fit(model, loader(rank))
 
 
 @pytest.mark.ranks(1, 2, timeout=100)

@@ -7,6 +7,7 @@ import itertools
 import pickle
 import random
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import lightning
@@ -234,6 +235,46 @@ def test_without_a_batch_size() -> None:
         assert evaluate(loader, exchange).tolist() == data.tolist()
 
 
+@pytest.mark.parametrize("parts", [[[4, 0, 1, 3, 2]], [[], [4, 0, 1], [3, 2]]])
+@pytest.mark.parametrize("batch_size", [None, 1, 2])
+def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | None) -> None:
+    names = np.array(["oak", "", "é\nrable", "Douglas fir", "yew"])
+    pairs = np.stack([names, names[::-1]], axis=1)
+    files = [Path("trees", f"{name}.png") for name in names]
+    records = [{"file": file, "id": torch.tensor(i)} for i, file in enumerate(files)]
+
+    def step(index: Any) -> dict[str, Any]:
+        """Return arrays that are only as wide as the strings of this batch."""
+        output: dict[str, Any] = {
+            "names": np.array(names[index].tolist()),
+            "pairs": np.array(pairs[index].tolist()),
+            "objects": np.array(names[index].tolist(), dtype=object),
+        }
+        if isinstance(index, int):
+            return {**output, "files": files[index]}
+        output["files"] = [files[i] for i in index]
+        output["zipped"] = tuple(output["files"])
+        output["records"] = [records[i] for i in index]
+        return output
+
+    @on_ranks(len(parts))
+    def _(exchange: Exchange) -> None:
+        data: Any = range(5)
+        loader = DataLoader(data, batch_size, sampler=parts[exchange.rank], collate_fn=lambda x: x)
+        result = gather_samples([step(index) for index in loader], loader, exchange)
+        assert repr(result["names"]) == repr(names)
+        assert repr(result["pairs"]) == repr(pairs)
+        assert repr(result["objects"]) == repr(names.astype(object))
+        assert result["files"] == files
+        if batch_size is not None:
+            assert result["zipped"] == files
+            assert result["records"] == records
+            outputs = [[{"names": names}] * len(index) for index in loader]
+            refused(r"of type ndarray.*tolist\(\)", outputs, loader, exchange)
+            remedied = [[{"names": names.tolist()}] * len(index) for index in loader]
+            assert gather_samples(remedied, loader, exchange) == [{"names": names.tolist()}] * 5
+
+
 def test_a_million_file_names() -> None:
     count = 1_000_001
     names: Any = [f"a/long/path/to/the/images/{i:09}.png" for i in range(count)]
@@ -312,7 +353,11 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         ("float32 .*, but int64 .* on rank 0", lambda outputs: [x.float() for x in outputs]),
         ("is missing, but int64", lambda outputs: [{"x": x} for x in outputs]),
         ("has an object of type object", lambda outputs: [object()]),
-        ("has an object of type ndarray", lambda outputs: [np.array(["a", "b"])]),
+        ("has an object of type ndarray", lambda outputs: [np.array([{}, "b"])]),
+        ("has an object of type ndarray", lambda outputs: [np.array([b"a", b"b"])]),
+        ("one value for the whole batch", lambda outputs: [np.array("ab")]),
+        ("one value for the whole batch", lambda outputs: [Path("ab")]),
+        ("1 rows, but its batch has 2", lambda outputs: [np.array(["ab"])]),
         ("has an object of type Pair", lambda outputs: [[Pair(x, x) for x in outputs[0]]]),
         ("has a key that is not", lambda outputs: [[{(0, 1): x} for x in outputs[0]]]),
         ("expected a dense tensor", lambda outputs: [[{"x": x.to_sparse()} for x in outputs[0]]]),
@@ -329,6 +374,17 @@ def test_wrong_outputs_on_one_rank(message: str, change: Callable[[Any], Any]) -
         if exchange.rank == 1:
             outputs = change(outputs)
         refused(f"on rank 1, .*{message}", outputs, loader, exchange)
+
+
+@pytest.mark.ranks(2)
+def test_other_objects_name_all_gather_object(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    loader = DataLoader(samples(2), sampler=[rank])
+    outputs = [[{rank}]]
+    refused("of type set.*torch.distributed.all_gather_object", outputs, loader, exchange)
+    gathered = [None, None]
+    dist.all_gather_object(gathered, outputs)
+    assert repr(gathered) == "[[[{0}]], [[{1}]]]"
 
 
 def test_ranks_without_outputs() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +23,7 @@ from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.lightnings import make_runtime
-from tests.support.parts import adam, assert_same, linear, make_trainer, random
+from tests.support.parts import adam, assert_same, linear, make_trainer, own_warnings, random
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
 
@@ -139,7 +140,7 @@ def test_unusual_first_batches_do_not_hang(rank: int) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("runtime", ["Fabric", "DDP"])
-def test_loops_check_the_first_arguments_of_ddp(runtime: str, rank: int) -> None:
+def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: int) -> None:
     def wrap(samples: Any) -> Any:
         model = linear(0)
         if runtime == "DDP":
@@ -150,10 +151,18 @@ def test_loops_check_the_first_arguments_of_ddp(runtime: str, rank: int) -> None
         rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples=samples)
         return fabric.setup(model)
 
-    with pytest.raises(ExchangeMismatch, match=DIFFERENT):
-        wrap("same")(input=DATA[rank])
-    with pytest.raises(ExchangeMismatch, match=EQUAL):
-        wrap("split")(DATA)
+    warm_up = torch.zeros_like(DATA[0])
+    for samples, first, expected in [
+        ("same", warm_up + rank, DIFFERENT),
+        ("split", warm_up, EQUAL),
+    ]:
+        with own_warnings() as messages:
+            wrapped = wrap(samples)
+            wrapped(input=first).sum().backward()
+            wrapped(input=first).sum().backward()
+        assert [bool(re.search(expected, text)) for text in messages] == [True] * (rank == 0)
+        torch.testing.assert_close(wrapped.module.bias.grad, torch.ones(3).double())
+        wrap("own")(first)  # This is the remedy.
     wrapped = wrap("same")
     with torch.no_grad():
         wrapped(DATA[rank])

@@ -10,13 +10,14 @@ used. For ``{"x": torch.ones(2, 3), "names": ["a", "b"]}``, it is::
 The leaves are in the order of ``flatten.py``. A receiver cannot create other containers than
 tuples, lists and dictionaries, so for those the structure is ``["custom", signature]``. The
 receiver must then have a pytree with the same signature. Within a value, a tuple is written as
-``{"tuple": items}`` and a dictionary as ``{"dict": pairs}``.
+``{"tuple": items}``, a dictionary as ``{"dict": pairs}``, and a ``Path`` as ``{"path": text}``.
 """
 
 from __future__ import annotations
 
 import json
 from collections import OrderedDict
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -231,6 +232,8 @@ def _encode_data(data: Any) -> Any:
     if type(data) is dict:
         pairs = [list(pair) for pair in data.items()]
         return {"dict": _encode_data(pairs)}
+    if isinstance(data, Path):
+        return {"path": str(data)}
     if isinstance(data, np.generic):
         return data.item()
     return data
@@ -244,6 +247,8 @@ def _decode_data(data: object) -> Any:
             return tuple(_decode_data(items))
         case {"dict": list(pairs)}:
             return dict(_decode_data(pairs))
+        case {"path": str(text)}:
+            return Path(text)
         case dict():
             raise ValueError("unknown container")
         case _:

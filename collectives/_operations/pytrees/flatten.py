@@ -4,7 +4,7 @@ The leaves of a pytree are tensors and *values*. A value is a bool, an int, a fl
 sequence whose items count as rows, so that their number may differ between ranks. Such a sequence
 is a list of plain data, or a tuple of strings, which ``default_collate`` creates. Plain data is a
 scalar, ``None``, or a list, tuple or dict of plain data. A NumPy array of numbers travels as a CPU
-tensor, and becomes an array again when the pytree is rebuilt.
+tensor, and becomes an array again when the pytree is rebuilt. A ``Path`` counts as a string.
 
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cached_property
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -32,13 +33,14 @@ from ..._utils.reporting import Ranked, rank_error
 from ..._utils.torch_internals import pytree
 from ..._utils.values import to_builtin
 
-Scalar = bool | int | float | str
+Scalar = bool | int | float | str | Path
 Rows = list[Any] | tuple[Any, ...]
 Value = Scalar | Rows
 
 _MAX_DEPTH = 100
 _ARRAY_SIGNATURE = "array"
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
+_PATH_TYPE = type(Path())  # PosixPath or WindowsPath
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
 _Builder = Callable[[list[Any]], Any]
@@ -227,7 +229,7 @@ def _has_only_columns(data: Any) -> bool:
 def _is_strings(data: object) -> bool:
     if not isinstance(data, (list, tuple)):
         return False
-    return all(isinstance(item, str) for item in data)
+    return all(isinstance(item, (str, Path)) for item in data)
 
 
 def _has_strings(data: object) -> bool:
@@ -235,7 +237,7 @@ def _has_strings(data: object) -> bool:
         data = list(data.values())
     if isinstance(data, (list, tuple)):
         return any(_has_strings(item) for item in data)
-    return isinstance(data, str)
+    return isinstance(data, (str, Path))
 
 
 def is_value(node: object) -> bool:
@@ -243,7 +245,7 @@ def is_value(node: object) -> bool:
     if type(node) is list:
         return _is_plain(node, depth=0)
     if type(node) is tuple:
-        return all(isinstance(item, str) and _is_scalar(item) for item in node)
+        return all(isinstance(item, (str, Path)) and _is_scalar(item) for item in node)
     return _is_scalar(node)
 
 
@@ -267,7 +269,7 @@ def _is_plain(node: Any, depth: int) -> bool:
 
 def _is_scalar(node: object) -> bool:
     # A subclass, such as an enum, would silently arrive as its base class.
-    is_builtin = type(node) in (bool, int, float, str)
+    is_builtin = type(node) in (bool, int, float, str, _PATH_TYPE)
     is_dynamic_size = type(node) is torch.SymInt  # torch.export makes these.
     return is_builtin or is_dynamic_size or isinstance(node, _NUMPY_SCALARS)
 

@@ -18,6 +18,7 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
@@ -80,6 +81,8 @@ _SAMPLES_OR_FIELDS = (
     "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
     " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
 )
+# The dtype for each kind of array that may hold strings. It leaves out the width, which varies.
+_STRING_DTYPES = {"U": "str", "O": "object"}
 
 _Column = Tensor | list[Any]
 
@@ -88,8 +91,9 @@ class _Form(NamedTuple):
     """What a column must have in common on all ranks.
 
     Args:
-        kind: ``"list"``, ``"numpy"``, ``"cpu"`` or ``"accelerator"``.
-        dtype: The name of a dtype in ``torch``. It is empty for a list.
+        kind: ``"list"``, ``"strings"`` for an array of them, ``"numpy"``, ``"cpu"`` or
+            ``"accelerator"``.
+        dtype: The name of a dtype in ``torch``, or in NumPy for strings. It is empty for a list.
         row_shape: The shape of one row. It is empty for a list.
     """
 
@@ -154,11 +158,11 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
         outputs: This rank's output for each batch since the start of the pass, or ``None`` for a
             step without one. An output is a tensor or a NumPy array of shape ``(batch, *)``, a list
             with one item per sample, a tuple with one string per sample, or a nested dict, tuple or
-            namedtuple of those. An item is a string, a number, or a plain dict, list or tuple that
-            may also contain tensors and arrays of any shapes, like the records of a detection
-            model. A list of bare tensors and a tuple of dicts with the same keys are refused,
-            because their items could be samples or fields. With ``batch_size=None``, an output is a
-            single row, of shape ``(*)``.
+            namedtuple of those. An item is a string, a ``Path``, a number, or a plain dict, list or
+            tuple that may also contain tensors and numeric arrays of any shapes, like the records
+            of a detection model. A list of bare tensors and a tuple of dicts with the same keys are
+            refused, because their items could be samples or fields. With ``batch_size=None``, an
+            output is a single row, of shape ``(*)``.
         loader: The ``DataLoader`` that yielded the batches. Under a Trainer, that is
             ``trainer.val_dataloaders``, ``test_dataloaders`` or ``predict_dataloaders``. All ranks
             must have the same map-style dataset, and divide it with a ``DistributedSampler``, with
@@ -224,6 +228,8 @@ def gather_samples(outputs: Sequence[Any], loader: Iterable[Any], exchange: Exch
         form = forms[path]
         if form.kind == "list":
             results[path] = _gather_list(column, row_order, exchange)
+        elif form.kind == "strings":
+            results[path] = np.array(_gather_list(column, row_order, exchange), dtype=form.dtype)
         else:
             results[path] = _gather_tensor(column, form, row_order, exchange)
     return pytree.tree_map_only(str, results.__getitem__, skeleton)
@@ -365,12 +371,21 @@ def _flatten(output: Any, *, is_batch: bool) -> tuple[dict[str, Any], Any]:
 
 def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tuple[_Form, _Column]:
     """Return the form and the rows of a leaf for ``size`` samples, or for an unbatched one."""
+    if _is_string_array(leaf):
+        if size is None:
+            leaf = leaf[np.newaxis]
+        else:
+            _check_rows(leaf, size, name)
+        dtype = _STRING_DTYPES[leaf.dtype.kind]
+        return _Form("strings", dtype, row_shape=list(leaf.shape[1:])), leaf.tolist()
     try:
         encode_structure(leaf)
     except CustomContainerError as error:
         raise SampleError(
             f"{name} has {error}",
-            "return tensors, numeric arrays, strings and numbers, in plain dicts, lists and tuples",
+            "return tensors, arrays, strings, paths and numbers, in plain dicts, lists and tuples."
+            " Inside a list, convert an array of strings with tolist(). For other objects, use"
+            " torch.distributed.all_gather_object, which keeps the sampler's padding",
         ) from None
     tensors = flatten(leaf, exchange, _NAME).tensors
     if any(is_instance(x, "ShardedTensor") for x in tensors):
@@ -392,6 +407,12 @@ def _to_rows(leaf: Any, size: int | None, name: str, exchange: Exchange) -> tupl
     return _find_form(leaf, is_array=is_array), leaf
 
 
+def _is_string_array(leaf: Any) -> bool:
+    if type(leaf) is not np.ndarray or leaf.dtype.kind not in _STRING_DTYPES:
+        return False
+    return is_value(tuple(leaf.flat))  # A tuple is a value only if all its items are strings.
+
+
 def _find_form(rows: _Column, *, is_array: bool) -> _Form:
     if not isinstance(rows, Tensor):
         return _Form("list", dtype="", row_shape=[])
@@ -406,8 +427,8 @@ def _find_form(rows: _Column, *, is_array: bool) -> _Form:
 
 
 def _check_rows(leaf: Any, size: int, name: str) -> None:
-    is_scalar_tensor = isinstance(leaf, Tensor) and leaf.dim() == 0
-    if is_scalar_tensor or np.isscalar(leaf):
+    has_no_dims = isinstance(leaf, (Tensor, np.ndarray)) and leaf.ndim == 0
+    if has_no_dims or np.isscalar(leaf) or isinstance(leaf, Path):
         raise SampleError(
             f"{name} is one value for the whole batch",
             "return a tensor or a list with one per sample, for example with reduction='none', or"
@@ -426,7 +447,7 @@ def _check_rows(leaf: Any, size: int, name: str) -> None:
 
 def _may_hold_fields(leaf: Any) -> bool:
     """Return whether a leaf is a sequence whose items may as well be the fields of a batch."""
-    if isinstance(leaf, Tensor):
+    if isinstance(leaf, (Tensor, np.ndarray)):
         return False
     if isinstance(leaf, tuple):
         return not is_value(leaf)

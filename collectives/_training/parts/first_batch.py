@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numbers
+import warnings
 import zlib
 from collections import defaultdict
 from typing import TYPE_CHECKING
@@ -21,8 +22,14 @@ if TYPE_CHECKING:
     from .selection import Place, Selection
 
 
-def compare_batches(batch: object, selection: Selection, place: Place, exchange: Exchange) -> None:
-    """Raise on all ranks if their batches contradict ``samples=``. All ranks must call this."""
+def compare_batches(
+    batch: object, selection: Selection, place: Place, exchange: Exchange, *, is_guess: bool
+) -> None:
+    """Raise on all ranks if their batches contradict ``samples=``. All ranks must call this.
+
+    With ``is_guess``, only warn on rank 0. The arguments of DDP may be a warm-up on zeros, or
+    include the rank, in a healthy job.
+    """
     if selection.samples == "own" or place.parts == 1:
         return
     sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
@@ -52,12 +59,18 @@ def compare_batches(batch: object, selection: Selection, place: Place, exchange:
         else:
             continue
         remedy += '. For anything else, pass samples="own"'
-        raise rank_error(exchange, "rank_local", problem, remedy, kind=ExchangeMismatch)
+        error = rank_error(exchange, "rank_local", problem, remedy, kind=ExchangeMismatch)
+        if not is_guess:
+            raise error
+        if exchange.rank == 0:
+            caveat = "This is harmless if the first arguments of DDP were not just the batch"
+            warnings.warn(f"{error}. {caveat}", stacklevel=1)
+        return
 
 
 def _checksum(leaf: object) -> int:
     """Return a positive checksum of a value, or 0 if it cannot be read."""
-    if isinstance(leaf, Tensor) and _is_plain(leaf):
+    if isinstance(leaf, Tensor) and is_plain(leaf):
         return 1 + checksum([leaf])
     if isinstance(leaf, str | bytes | numbers.Number | np.ndarray | np.generic):
         array = np.asarray(leaf)
@@ -66,7 +79,8 @@ def _checksum(leaf: object) -> int:
     return 0
 
 
-def _is_plain(x: Tensor) -> bool:
+def is_plain(x: Tensor) -> bool:
+    """Return whether the values of a tensor can be read as bytes."""
     is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # Such as a DTensor.
     is_special = is_wrapper or x.is_meta or x.is_nested or x.is_quantized
     return x.layout is torch.strided and not is_special

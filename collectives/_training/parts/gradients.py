@@ -198,6 +198,7 @@ def checksums(tensors: Iterable[Tensor]) -> list[int]:
     for x in tensors:
         # Unlike a sum of floats, a sum of integers does not depend on the order of its terms.
         dtype = torch.int32 if x.dtype.itemsize >= 4 else torch.uint8
-        bits = x.detach().flatten().contiguous().view(dtype)
+        # The view needs a last stride of 1, which a new dimension provides without a copy.
+        bits = x.detach().unsqueeze(-1).view(dtype)
         sums.append(int(bits.sum(dtype=dtype)))
     return sums

@@ -271,7 +271,7 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
         parts._run.start_forward()
         if find_parts(active_ddp()) is parts:
             # In a plain loop, DDP's hook misses the first pass.
-            parts._run.check_samples(arguments)
+            parts._run.check_samples(arguments, is_guess=True)
 
 
 @assume_constant_result
@@ -294,7 +294,7 @@ def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> Non
         return
     parts = find_parts(ddp)
     if parts is not None and parts._run is not None:
-        parts._run.check_samples(arguments)
+        parts._run.check_samples(arguments, is_guess=True)
         parts._run.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 

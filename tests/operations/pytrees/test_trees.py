@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import OrderedDict, UserDict, defaultdict, deque
 from functools import cached_property
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -87,6 +88,20 @@ def test_key_order_and_opaque_static_data_may_differ_between_ranks(kind: Any) ->
         items = [("a", torch.tensor(1)), ("b", torch.tensor(2))][:: -1 if exchange.rank else 1]
         received: Any = exchange.shift(Quantity(kind(items), object()))
         assert list(received.value.items()) == items
+
+    simulate(2, program)
+
+
+def test_paths_travel_like_strings() -> None:
+    paths = [Path("a", "0.png"), Path("b", "1.png")]
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        own = paths[exchange.rank]
+        assert exchange.shift({"path": own}) == {"path": paths[1 - exchange.rank]}
+        assert exchange.all_gather([own]) == paths
+        with pytest.raises(ArgumentError, match="only tensors and numbers can be reduced"):
+            exchange.all_reduce(own, "max")
 
     simulate(2, program)
 
