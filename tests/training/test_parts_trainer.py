@@ -644,12 +644,14 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
 def test_gossip_without_the_mark_raises(rank: int) -> None:
     with pytest.raises(Exception, match=r"DDP averages .* call independent_replicas"):
         make_trainer().fit(Module(JOBS["gossip"], marked=False), loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
 def test_refusals(rank: int) -> None:
     def fit(module: Any, **options: Any) -> None:
         make_trainer(**options).fit(module, loader(rank))
