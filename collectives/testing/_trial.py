@@ -5,9 +5,12 @@ from __future__ import annotations
 import faulthandler
 import inspect
 import logging
+import math
+import multiprocessing
 import os
 import random
 import sys
+import time
 import traceback
 import warnings
 from contextlib import suppress
@@ -20,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch import distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from .._training.agreement import world_exchange
@@ -35,6 +39,7 @@ if TYPE_CHECKING:
 # The small steps avoid the kinks of a ReLU, and the large ones the rounding of float32.
 _STEPS = (1e-6, 1e-5, 1e-4, 1e-3, 1e-2)
 _DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
+_REPORT_SECONDS = 10
 SLOPE_TOLERANCE = 0.02
 
 
@@ -45,9 +50,9 @@ class Trial(NamedTuple):
     loss_fn: Callable[[Any, Any], Tensor] | None
     batches: list[Any]
     timeout: float
-    one_process: bool
-    needs_slopes: bool
+    needs_slopes: bool = False  # If not, the step is made comparable with that of one process.
     in_float64: bool = True
+    finds_unused: bool = True
     weights: Mapping[str, list[Tensor]] = {}  # One process assembles its model from these parts.
 
 
@@ -105,13 +110,14 @@ class _Rank:
         self.folder = folder
         self.batch = trial.batches[rank]
         self.restart_timer()
-        # Lightning takes these variables for those of torchrun, and so starts no processes.
+        # Lightning reads the ranks from these variables of torchrun.
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), GROUP_RANK="0")
         os.environ.update(WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size), TORCHELASTIC_RUN_ID="0")
         torch.set_num_threads(1)
         torch.set_default_dtype(torch.float64 if trial.in_float64 else torch.float32)
         store = dist.FileStore(str(folder / "store"), size)  # type: ignore[attr-defined]
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
+        self.restart_timer()  # From here on, the ranks time out together.
         torch.compiler.set_stance("force_eager")
         _seed(0)
         self.model: Any = trial.build().train()
@@ -120,6 +126,9 @@ class _Rank:
             self.batch = pytree.tree_map_only(Tensor, _to_float64, self.batch)
 
     def restart_timer(self) -> None:
+        parent = multiprocessing.parent_process()
+        if parent is not None and not parent.is_alive():
+            os._exit(1)
         faulthandler.dump_traceback_later(self.trial.timeout, exit=True, file=2)
 
     def run(self) -> None:
@@ -128,7 +137,7 @@ class _Rank:
             return
         step: nn.Module = _ModelWithLoss(self.model, self.trial.loss_fn)
         if needs_ddp(step):
-            step = nn.parallel.DistributedDataParallel(step, find_unused_parameters=True)
+            step = DistributedDataParallel(step, find_unused_parameters=self.trial.finds_unused)
         self.prepare(self.batch)
         loss = step(deepcopy(self.batch))
         loss.backward()
@@ -143,21 +152,31 @@ class _Rank:
             )
         # This is `lightning.pytorch` or `pytorch_lightning`, whichever the module uses.
         lightning = sys.modules[bases[-1].__module__.removesuffix(".core.module")]
-        losses = []
+        losses: list[float] = []
+
+        class RunningDDP(lightning.strategies.DDPStrategy):  # type: ignore[misc,name-defined]
+            launcher = None  # The ranks exist already, and Lightning refuses its own in a notebook.
+
+        def finish(_trainer: object, module: Any, optimizer: object) -> None:
+            module.on_before_optimizer_step(optimizer)  # Lightning would call this next.
+            self.finish(sum(losses))
+
         callback = lightning.callbacks.LambdaCallback(
             on_train_batch_start=lambda _trainer, _module, batch, _index: self.prepare(batch),
             on_before_backward=lambda _trainer, _module, loss: losses.append(loss.item()),
-            on_before_optimizer_step=lambda *_: self.finish(sum(losses)),
+            on_before_optimizer_step=finish,
         )
         trainer = lightning.Trainer(
             accelerator="cpu",
             devices=self.size,
-            strategy="ddp_find_unused_parameters_true",
+            strategy=RunningDDP(find_unused_parameters=self.trial.finds_unused),
             precision="64-true" if self.trial.in_float64 else "32-true",
             callbacks=[callback],
             limit_val_batches=0,
             use_distributed_sampler=False,
-            barebones=True,
+            default_root_dir=self.folder,
+            enable_progress_bar=False,
+            enable_model_summary=False,
         )
         dataset: Any = [self.batch]
         trainer.fit(self.model, DataLoader(dataset, collate_fn=lambda items: items[0]))
@@ -172,7 +191,7 @@ class _Rank:
             elif x.requires_grad and not x.any():  # A layer of zeros would hide those before it.
                 x.data.copy_(0.1 * _random_like(x, seed=0))
         self.weights = {name: x.detach().clone() for name, x in named_tensors(self.model)}
-        if self.trial.one_process:
+        if not self.trial.needs_slopes:
             self.disable_noise()
         self.reset()
 
@@ -185,8 +204,7 @@ class _Rank:
             state = states.pop()
             is_random = not torch.equal(state, torch.get_rng_state())
             torch.set_rng_state(state)  # The modules around this one are not to blame.
-            is_norm = isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d)
-            if is_random or (is_norm and "Sync" not in type(module).__name__):
+            if is_random or isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d):
                 noisy.append(module)
 
         # eval() for the whole model would skip a gather under `if self.training`.
@@ -210,9 +228,11 @@ class _Rank:
     def evaluate(self, name: str = "", shift: Tensor | None = None) -> float:
         """Return this rank's loss, with one parameter shifted. The loss may need grad mode."""
         self.reset()
+        batch = deepcopy(self.batch)
+        if self.trial.loss_fn is None:
+            self.model.on_train_batch_start(batch, 0)  # It may update a teacher, or clamp a scale.
         if shift is not None:
             self.model.get_parameter(name).data += shift
-        batch = deepcopy(self.batch)
         with torch.enable_grad():
             if self.trial.loss_fn is not None:
                 output: Any = self.trial.loss_fn(self.model, batch)
@@ -225,7 +245,7 @@ class _Rank:
         return float(loss.item())
 
     def finish(self, loss: float) -> NoReturn:
-        """Write the record and exit, at the point where the optimizer would step."""
+        """Write the record and exit, before the gradients would be clipped and applied."""
         parts = find_parts(self.model)
         # An independent replica gets the gradient of the sum of the losses, not of their mean.
         divisor = parts.run.place.parts if parts is not None and parts.independent else 1
@@ -245,35 +265,52 @@ class _Rank:
             slopes={},
         )
         if self.trial.needs_slopes:
-            self.measure_slopes(record)
+            record = record._replace(slopes=self.measure_slopes(record))
         torch.save(record, self.folder / f"{self.rank}.pt")
         dist.barrier()
         os._exit(0)
 
-    def measure_slopes(self, record: Record) -> None:
+    def measure_slopes(self, record: Record) -> dict[str, Slope]:
         """Compare each gradient with finite differences. The copies of a tensor move alike."""
         if abs(self.evaluate() - record.loss) > 1e-6 * abs(record.loss):
             raise ArgumentError(
                 "gradcheck: the loss changes when the step is repeated, so finite differences do"
-                " not apply; keep the state that the step changes in buffers, which are restored"
+                " not apply; keep the state that the step changes in buffers, which are restored,"
+                " or skip finite differences with stops_gradients=True"
             )
+        slopes: dict[str, Slope] = {}
         own_names = list(record.gradients)
-        for name in dict.fromkeys(name for names in _gather(own_names) for name in names):
-            gradient = record.gradients.get(name)
-            part = record.part if name in record.local else 0
+        all_names = dict.fromkeys(name for names in _gather(own_names) for name in names)
+        last_report = time.monotonic()
+        for name in all_names:
+            if self.rank == 0 and time.monotonic() > last_report + _REPORT_SECONDS:
+                print(f"gradcheck: {len(slopes)} of {len(all_names)} tensors", flush=True)  # noqa: T201
+                last_report = time.monotonic()
+            # A rank that lacks the parameter shifts nothing, but takes part in the passes.
             directions: list[Any] = [None] * _DIRECTIONS
             own = {}
-            if gradient is not None:
-                seeds = range(part * _DIRECTIONS, (part + 1) * _DIRECTIONS)
-                directions = [_random_like(gradient, 1 + seed) for seed in seeds]
-                own[part] = torch.stack([(gradient.conj() * x).real.sum() for x in directions])
+            if name in own_names:
+                part = record.part if name in record.local else 0
+                directions = self.draw_directions(name, part)
+                gradient = record.gradients[name].conj()
+                own[part] = torch.stack([(gradient * x).real.sum() for x in directions])
             by_part = {key: value for other in _gather(own) for key, value in other.items()}
             claimed = sum(by_part.values()).double()
-            record.slopes[name] = self.find_slope(name, directions, claimed)
+            slopes[name] = self.find_slope(name, directions, claimed)
+        return slopes
+
+    def draw_directions(self, name: str, part: int) -> list[Tensor]:
+        parameter = self.model.get_parameter(name)
+        directions = _random_like(parameter.expand(_DIRECTIONS, *parameter.shape), seed=1 + part)
+        for module in self.model.modules():
+            is_owner = isinstance(module, nn.Embedding) and module.weight is parameter
+            if is_owner and module.padding_idx is not None:
+                directions[:, module.padding_idx] = 0  # torch drops the gradient of this row.
+        return list(directions)
 
     def find_slope(self, name: str, directions: list[Any], claimed: Tensor) -> Slope:
         """Return the first measurement that confirms the claim, or else the most stable one."""
-        best = Slope(claimed, claimed, float("inf"))
+        candidates = []
         previous = torch.zeros_like(claimed)
         for step in _STEPS:
             measured = torch.zeros_like(claimed)
@@ -282,13 +319,14 @@ class _Rank:
                     shift = None if direction is None else sign * step * direction
                     measured[i] += sign * self.evaluate(name, shift) / (2 * step * self.size)
             dist.all_reduce(measured)
+            if not measured.any():
+                continue  # This may be due to rounding.
             if (claimed - measured).norm() <= SLOPE_TOLERANCE * measured.norm():
                 return Slope(claimed, measured, 0.0)
-            change = (measured - previous).norm().item()
-            if previous.any() and change < best.uncertainty:  # Zeros may be due to rounding.
-                best = Slope(claimed, measured, change)
+            candidates.append(Slope(claimed, measured, (measured - previous).norm().item()))
             previous = measured
-        return best
+        zero = Slope(claimed, torch.zeros_like(claimed), math.inf)
+        return min(candidates, key=lambda slope: slope.uncertainty, default=zero)
 
 
 class _ModelWithLoss(nn.Module):
@@ -315,7 +353,9 @@ def _random_like(x: Tensor, seed: int) -> Tensor:
 
 
 def _to_float64(x: Tensor) -> Tensor:
-    return x.double() if x.is_floating_point() else x
+    if not x.is_floating_point():
+        return x
+    return x.detach().double().requires_grad_(x.requires_grad)
 
 
 def _seed(seed: int) -> None:

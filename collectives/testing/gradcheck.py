@@ -25,18 +25,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _TOLERANCE = 1e-3  # This is far above the rounding of a loss that calls float().
-_GRACE_SECONDS = 2  # After one rank has ended, the others have this long to write their logs.
+_LARGEST_NOISE = 0.2  # A larger error of a slope is never put down to rounding or to kinks.
+_GRACE_SECONDS = 5  # After one rank has ended, the others have this long to write their logs.
+# The options of a trial that are turned off if a rank raises an error with this text.
+_FALLBACKS = {"in_float64": "Error: .*([Dd]ouble|float64|dtype)", "finds_unused": "ready only once"}
 _OTHER_CODE = (
-    r"(-packages.(torch|lightning|pytorch_lightning|_pytest|pluggy)|multiprocessing|threading)\W"
-    r"|\Wcollectives.(_|testing)"
+    r"-packages.(torch|lightning|pytorch_lightning|_pytest|pluggy)\W"
+    r"|\W(multiprocessing|threading)\W|\Wcollectives.(_|testing)"
 )
-# A frame of other code with its source lines, and the heading of a thread that has no frame left.
+# A frame of other code with its source lines.
 _OTHER_FRAME = re.compile(rf'  File "[^"]*({_OTHER_CODE}).*\n( {{4}}.*\n)*')
-_EMPTY_THREAD = re.compile(r"Thread 0x.*\n\n")
+# The heading of a thread that has no frame left, and DDP's warning about an option that we set.
+_CLUTTER = re.compile(r"Thread 0x.*\n\n|.*find_unused_parameters=True was specified.*\n")
 
 _TOO_LARGE = (
-    "the loss or the backward pass is multiplied by the number of ranks, although the gather"
-    " already sends gradients back. Remove that factor"
+    "the loss or the gradients are multiplied by the number of ranks. Remove that factor. If it"
+    " makes up for a gather without gradients, use collectives.functional.all_gather(x) instead"
 )
 _SUMMED = "the loss is a sum over rows, but DDP averages the ranks. Take the mean over the rows"
 _DROPPED = (
@@ -46,9 +50,14 @@ _DROPPED = (
 )
 _CUT = f"{_DROPPED}. If you stop gradients on purpose, pass stops_gradients=True"
 _OTHER_LOSS = (
-    "the ranks compute another loss. Offset the labels of gathered rows by the rows of the lower"
-    " ranks. Divide a sum over rows or tokens by functional.all_reduce(count, 'mean'), not by this"
-    " rank's count. If the loss is meant to depend on the ranks, pass one_process=False"
+    "the ranks compute another loss. Gather all rows that the loss compares or takes a statistic"
+    " of, and offset their labels by the rows of the lower ranks. Divide a sum over rows or tokens"
+    " by functional.all_reduce(count, 'mean'), not by this rank's count. Only if the loss is meant"
+    " to depend on the ranks, pass one_process=False"
+)
+_AVERAGED = (
+    "so the ranks hold different parts of the model. DDP overwrites them with that of rank 0, and"
+    " their gradients are averaged; name them in rank_local"
 )
 _RANDOM = (
     "the step draws random numbers, which differ in one process. Put the noise into the batch, or"
@@ -69,28 +78,32 @@ def gradcheck(
 ) -> None:
     """Check that a training step on several ranks gives the gradients of one process.
 
-    The step runs under DDP in new CPU processes, each with its rows of the batch, and then in one
-    process with all rows. There, finite differences find gradients that are dropped on any number
-    of ranks. The model need not use this library. Keep it small, because finite differences take
-    at least six forward passes for each parameter tensor.
+    The model need not use this library. The step runs under DDP in new CPU processes, each with its
+    rows of the batch, and the gradients before clipping are compared with two references:
+
+    1. One process with all rows. For this, batch norm and the modules that draw random numbers,
+       such as dropout, are in eval mode.
+    2. Finite differences of the mean of the ranks' losses, in training mode. They also find a
+       gradient that one process drops too. They take at least six forward passes for each
+       parameter tensor, so keep the model small.
 
     The step runs without ``torch.compile``, and in float64 unless that raises a dtype error.
-    Parameters that start as zeros are made random. For the comparison with one process, batch norm
-    and the modules that draw random numbers, such as dropout, are in eval mode.
+    Parameters that start as zeros are made random, since they would hide the layers before them.
 
     Args:
         build: A class or a function that returns the model. Each process calls it with the same
             seed, after it has created the default process group. It may be a lambda, or be defined
             in a notebook. A script must call ``gradcheck`` under ``if __name__ == "__main__":``.
         batch: The batch of all ranks together: a tensor of shape ``(rows, *)``, a list with a
-            string for each row, or dicts, tuples and lists of those. Scalars go to all ranks.
+            string or a number for each row, or dicts, tuples and lists of those. Scalars go to all
+            ranks.
         loss_fn: Returns one rank's scalar loss, as ``loss_fn(model, batch)``. Without it, the model
             must be a LightningModule with automatic optimization, and runs under a Trainer.
-        world_size: The number of ranks. It need not divide the number of rows.
-        one_process: Pass ``False`` if the loss is meant to depend on the number of ranks. The
-            reference is then the mean of the ranks' losses, by finite differences.
+        world_size: The number of ranks. If the rows do not divide evenly, lower ranks get more.
+        one_process: Pass ``False`` if the loss is meant to depend on the number of ranks, to
+            skip the first reference.
         stops_gradients: Pass ``True`` if the step stops gradients on purpose, as SimSiam does, to
-            skip the finite differences.
+            skip the second reference.
         start_method: See :mod:`multiprocessing`. ``"fork"`` saves the time for the imports, but
             can fail on a machine with a GPU if this process has run a backward pass.
         timeout: The seconds that a rank may take to start, and for each pass.
@@ -98,7 +111,7 @@ def gradcheck(
     Raises:
         AssertionError: A gradient is wrong by more than 0.1%, or by more than 2% and the noise of
             the finite differences. The message has the parameters, the factor and the likely cause.
-        ArgumentError: The batch cannot be divided, or the arguments leave nothing to compare.
+        ArgumentError: The batch cannot be divided, or a reference does not apply to this job.
         RuntimeError: A rank raised, crashed or timed out. The message has its traceback.
 
     Example:
@@ -116,38 +129,37 @@ def gradcheck(
             "gradcheck: one_process=False with stops_gradients=True leaves nothing to compare;"
             " remove the detach() for this check"
         )
-    batches = _divide(batch, world_size)
-    trial = Trial(build, loss_fn, batches, timeout, one_process, needs_slopes=not one_process)
-    try:
-        _check(trial, batch, start_method, stops_gradients=stops_gradients)
-        return
-    except RuntimeError as error:
-        if not re.search("Error: .*([Dd]ouble|float64|dtype)", str(error)):
-            raise
-    trial = trial._replace(in_float64=False)
-    _check(trial, batch, start_method, stops_gradients=stops_gradients)
+    trial = Trial(build, loss_fn, _divide(batch, world_size), timeout)
+    while True:
+        try:
+            if one_process:
+                _compare_with_one_process(trial, batch, start_method)
+            if not stops_gradients:
+                _compare_with_slopes(trial._replace(needs_slopes=True), start_method)
+            return
+        except RuntimeError as error:  # noqa: PERF203
+            found = [name for name, text in _FALLBACKS.items() if re.search(text, str(error))]
+            changes: dict[str, Any] = {name: False for name in found if getattr(trial, name)}
+            if not changes:
+                raise
+            trial = trial._replace(**changes)
 
 
-def _check(trial: Trial, batch: Any, start_method: str, *, stops_gradients: bool) -> None:
+def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> None:
     ranks = _launch(trial, start_method)
     size = len(ranks)
-    gradients = _collect(ranks, "gradients")
-    _check_is_informative(gradients)
-    if not trial.one_process:
-        heading = f"the gradients on {size} ranks are not those of the mean of their losses"
-        _report(heading, _wrong_slopes(ranks[0]), {size: _TOO_LARGE}, _DROPPED)
-        return
-
     weights = _collect(ranks, "weights")
-    trial = trial._replace(batches=[batch], weights=weights, needs_slopes=not stops_gradients)
-    (alone,) = _launch(trial, start_method)
-    wrong = _wrong_gradients(gradients, alone, local=set().union(*(rank.local for rank in ranks)))
+    (alone,) = _launch(trial._replace(batches=[batch], weights=weights), start_method)
+    wrong = _wrong_gradients(ranks, alone)
     loss = sum(rank.loss for rank in ranks) / size
     causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
     if math.isclose(loss, alone.loss, rel_tol=1e-6):
         otherwise = _DROPPED
+    elif math.isclose(loss / size, alone.loss, rel_tol=1e-6):
+        otherwise = _TOO_LARGE
     elif math.isclose(loss * size, alone.loss, rel_tol=1e-6):
-        otherwise = causes[1 / size] = _SUMMED
+        causes[1 / size] = _SUMMED
+        otherwise = _OTHER_LOSS
     else:
         otherwise = _RANDOM if alone.is_random else _OTHER_LOSS
     heading = (
@@ -155,15 +167,38 @@ def _check(trial: Trial, batch: Any, start_method: str, *, stops_gradients: bool
         f" losses is {loss:.6g}, and the loss of one process is {alone.loss:.6g}"
     )
     _report(heading, wrong, causes, otherwise)
-    _report("gradients are dropped even in one process", _wrong_slopes(alone), {}, _CUT)
+
+
+def _compare_with_slopes(trial: Trial, start_method: str) -> None:
+    ranks = _launch(trial, start_method)
+    slopes = ranks[0].slopes
+    norms = [slope.claimed.norm().item() for slope in slopes.values()]
+    scale = max([abs(ranks[0].loss), *norms])
+    wrong = {}
+    unclear = []
+    for name, (claimed, measured, uncertainty) in slopes.items():
+        error = (claimed - measured).norm()
+        # The multiples of the scale are the rounding of float32, for a gradient that is near zero.
+        if error > SLOPE_TOLERANCE * measured.norm() + 10 * uncertainty + 1e-5 * scale:
+            wrong[name] = (claimed, measured)
+        elif not error <= _LARGEST_NOISE * measured.norm() + 1e-3 * scale:  # This includes NaN.
+            unclear.append(name)
+    heading = f"the gradients on {len(ranks)} ranks are not those of the mean of their losses"
+    _report(heading, wrong, {len(ranks): _TOO_LARGE}, _CUT)
+    if unclear:
+        raise ArgumentError(
+            f"gradcheck: the loss is too noisy to confirm the gradients of {abbreviate(unclear)};"
+            " remove casts to lower precision, or skip finite differences with stops_gradients=True"
+        )
 
 
 def _divide(batch: Any, size: int) -> list[Any]:
-    """Return each rank's rows. The lower ranks get one more if they do not divide evenly."""
+    """Return each rank's rows."""
 
     def has_rows(node: object) -> bool:
         if isinstance(node, list | tuple):
-            return {type(item) for item in node} == {str}
+            kinds = str if isinstance(node, tuple) else str | int | float
+            return bool(node) and all(isinstance(item, kinds) for item in node)
         return isinstance(node, Tensor) and node.dim() > 0
 
     leaves, structure = pytree.tree_flatten(batch, is_leaf=has_rows)
@@ -171,7 +206,7 @@ def _divide(batch: Any, size: int) -> list[Any]:
         if not has_rows(leaf) and not isinstance(leaf, Tensor | str | int | float | None):
             raise ArgumentError(
                 f"gradcheck: cannot divide the {type(leaf).__name__} in the batch; pass tensors and"
-                " lists of strings, in plain dicts, tuples and lists"
+                " lists of strings or numbers, in plain dicts, tuples and lists"
             )
     lengths = {len(leaf) for leaf in leaves if has_rows(leaf)}
     if len(lengths) != 1 or not 1 < size <= min(lengths):
@@ -199,7 +234,10 @@ def _launch(trial: Trial, start_method: str) -> list[Record]:
                 process = context.Process(target=run_rank, args=(folder, rank, size))
                 process.start()
                 processes.append(process)
-            wait([process.sentinel for process in processes])
+            sentinels = [process.sentinel for process in processes]
+            wait(sentinels, trial.timeout)
+            if (folder / "store").exists():  # The ranks have started, and have their own timers.
+                wait(sentinels)
             for process in processes:
                 process.join(_GRACE_SECONDS)
         finally:
@@ -207,26 +245,31 @@ def _launch(trial: Trial, start_method: str) -> list[Record]:
                 process.kill()
                 process.join()
         paths = [folder / f"{rank}.pt" for rank in range(size)]
-        if all(path.exists() for path in paths):
-            return [torch.load(path, weights_only=False) for path in paths]
-        raise RuntimeError(_describe_failure(folder, [x.exitcode for x in processes]))
+        if not all(path.exists() for path in paths):
+            raise RuntimeError(_describe_failure(folder, [x.exitcode for x in processes]))
+        ranks = [torch.load(path, weights_only=False) for path in paths]
+    _check_gradients(ranks)
+    return ranks
 
 
 def _describe_failure(folder: Path, statuses: list[int]) -> str:
     logs = sorted(folder.glob("*.log"), key=lambda log: log.stat().st_mtime_ns)
-    if not logs:
+    if not (folder / "store").exists() and not any(log.stat().st_size for log in logs):
         return (
-            'gradcheck: no rank has started; in a script, call it under if __name__ == "__main__"'
+            "gradcheck: no rank has started within the timeout; in a script, call it under"
+            ' if __name__ == "__main__"'
         )
     message = f"gradcheck: the step failed with world_size={len(statuses)}."
     for log in logs:
         text = _OTHER_FRAME.sub("", log.read_text("utf-8", errors="replace"))
-        text = _EMPTY_THREAD.sub("", text).strip()
+        text = _CLUTTER.sub("", text).strip()
         message += f"\n\nRank {log.stem} ended with status {statuses[int(log.stem)]}:\n{text}"
     if "\nTimeout (" in message:
         message += (
             "\nMake the same calls on all ranks or, if the step is only slow, raise timeout=."
         )
+    elif len(statuses) == 1:
+        message += "\nIf the job needs several ranks, pass one_process=False."
     return message
 
 
@@ -235,59 +278,47 @@ def _collect(ranks: list[Record], field: str) -> dict[str, list[Tensor]]:
     parts: defaultdict[str, dict[int, Tensor]] = defaultdict(dict)
     for rank in ranks:
         for name, x in getattr(rank, field).items():
-            first = parts[name].setdefault(rank.part if name in rank.local else 0, x)
-            if field == "gradients" and not torch.allclose(first, x, equal_nan=True):
-                raise AssertionError(
-                    f"gradcheck: the ranks' copies of {name} get different gradients, so they would"
-                    " drift apart; do not change gradients after DDP has averaged them"
-                )
+            parts[name].setdefault(rank.part if name in rank.local else 0, x)
     return {name: list(by_part.values()) for name, by_part in parts.items()}
 
 
-def _check_is_informative(gradients: dict[str, list[Tensor]]) -> None:
+def _check_gradients(ranks: list[Record]) -> None:
+    """Raise for what is wrong without any reference, or would let a comparison pass."""
+    gradients = _collect(ranks, "gradients")
     norms = {name: sum(x.norm().item() for x in parts) for name, parts in gradients.items()}
+    where = f"with world_size={len(ranks)}"
     if names := [name for name, norm in norms.items() if not math.isfinite(norm)]:
-        raise AssertionError(f"gradcheck: the gradients of {abbreviate(names)} are not finite")
+        raise AssertionError(f"gradcheck: {where}, {abbreviate(names)} get NaN or inf as gradients")
     if not any(norms.values()):
-        raise AssertionError(
-            f"gradcheck: all gradients are zero. Unless the batch is too easy, {_DROPPED}."
-        )
+        raise AssertionError(f"gradcheck: {where}, all gradients are zero. Perhaps {_DROPPED}.")
+    local = set().union(*(rank.local for rank in ranks))
+    for name in [name for name in gradients if name not in local]:
+        if any(name not in rank.gradients for rank in ranks):
+            raise AssertionError(f"gradcheck: only some ranks have {name}, {_AVERAGED}")
+        if not all(torch.allclose(rank.gradients[name], gradients[name][0]) for rank in ranks):
+            raise AssertionError(
+                f"gradcheck: the ranks' copies of {name} get different gradients, so they would"
+                " drift apart; do not change gradients after DDP has averaged them"
+            )
 
 
-def _wrong_gradients(
-    gradients: dict[str, list[Tensor]], alone: Record, local: set[str]
-) -> dict[str, tuple[Tensor, Tensor]]:
+def _wrong_gradients(ranks: list[Record], alone: Record) -> dict[str, tuple[Tensor, Tensor]]:
     """Return the actual and the expected gradient of each parameter in which they differ."""
-    noise = 1e-6 * max((x.norm().item() for x in alone.gradients.values()), default=0)
+    gradients = _collect(ranks, "gradients")
+    rounding = 1e-6 * max(x.norm().item() for x in alone.gradients.values())
     wrong = {}
     for name in gradients | alone.gradients:
         expected = alone.gradients.get(name)
         actual = None if expected is None else assemble(gradients.get(name, []), expected.shape)
         if expected is None or actual is None:
-            if name in local or name not in gradients:
-                raise ArgumentError(
-                    f"gradcheck: the ranks' parts do not add up to the {name} of one process; if"
-                    " the model depends on the number of ranks, pass one_process=False"
-                )
-            raise AssertionError(
-                f"gradcheck: the ranks hold only a part of the model in {name}, but DDP overwrites"
-                " it with that of rank 0, and its gradients are averaged; name it in rank_local"
+            if not any(rank.local for rank in ranks):
+                raise AssertionError(f"gradcheck: one process has another {name}, {_AVERAGED}")
+            raise ArgumentError(
+                f"gradcheck: the ranks' parts do not add up to the {name} of one process; name all"
+                " parts in rank_local or, if the model depends on the ranks, pass one_process=False"
             )
-        if (actual - expected).norm() > _TOLERANCE * expected.norm() + noise:
+        if (actual - expected).norm() > _TOLERANCE * expected.norm() + rounding:
             wrong[name] = (actual, expected)
-    return wrong
-
-
-def _wrong_slopes(record: Record) -> dict[str, tuple[Tensor, Tensor]]:
-    """Return the actual and the expected slopes of each parameter in which they differ."""
-    norms = [slope.claimed.norm().item() for slope in record.slopes.values()]
-    noise = 1e-5 * max([abs(record.loss), *norms])
-    wrong = {}
-    for name, (claimed, measured, uncertainty) in record.slopes.items():
-        if (
-            claimed - measured
-        ).norm() > SLOPE_TOLERANCE * measured.norm() + 10 * uncertainty + noise:
-            wrong[name] = (claimed, measured)
     return wrong
 
 
@@ -306,7 +337,8 @@ def _report(
             names[f"{factor + 0:.3g} times the right gradient"].append(name)
             explanations.add(causes[known[0]] if known else otherwise)
         else:
-            largest_error = max(largest_error, (error / expected.norm()).item())
+            relative = error / max(actual.norm(), expected.norm())
+            largest_error = max(largest_error, relative.item())
             names["off by up to {error:.1%}, and by no single factor"].append(name)
             explanations.add(otherwise)
     if wrong:

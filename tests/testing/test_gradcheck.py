@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
@@ -119,7 +120,7 @@ def test_lightning_gather_without_sync_grads(check: Any) -> None:
         return loss
 
     message = failure(check, lambda: Step(partial(loss_fn, sync_grads=False), Towers), ROWS)
-    assert "dropped even in one process.\n  net.text.weight: 0 times the right gradient" in message
+    assert "the mean of their losses.\n  net.text.weight: 0 times the right gradient" in message
     assert "sync_grads=True" in message
     check(lambda: Step(partial(loss_fn, sync_grads=True), Towers), ROWS)
 
@@ -211,7 +212,7 @@ def test_split_head_under_ddp(check: Any) -> None:
         return model
 
     message = failure(check, SplitClasses, ROWS, lambda model, x: model(x))
-    assert re.search(r"head\.weight.* averaged; name it in rank_local", message)
+    assert re.search(r"head\.weight.* averaged; name them in rank_local", message)
     check(marked, ROWS, lambda model, x: model(x))
     check(marked, ROWS, lambda model, x: model(x), one_process=False)
 
@@ -224,7 +225,7 @@ def test_split_head_under_a_trainer(check: Any) -> None:
             rank_local(module, exchange, "net.head", samples="split")
         return module
 
-    assert "name it in rank_local" in failure(check, partial(build, is_marked=False), ROWS)
+    assert "name them in rank_local" in failure(check, partial(build, is_marked=False), ROWS)
     check(partial(build, is_marked=True), ROWS)
 
 
@@ -257,6 +258,51 @@ def test_a_gather_in_training_mode_is_checked(check: Any) -> None:
     assert "0.5 times" in failure(check, Towers, ROWS, loss_fn)
 
 
+def test_a_gather_in_a_module_with_dropout(check: Any) -> None:
+    class Noisy(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            y = nn.functional.dropout(super().forward(x), 0.1, self.training)
+            return gather_as_open_clip(y) if self.training else y
+
+    message = failure(check, lambda: Noisy(4, 3), ROWS, lambda model, x: model(x).square().mean())
+    assert "weight, bias: 0.5 times" in message
+
+
+@pytest.mark.parametrize(("dtype", "scale"), [(torch.float32, 0.01), (torch.bfloat16, 1.0)])
+def test_rounding_hides_no_dropped_gradient(check: Any, dtype: torch.dtype, scale: float) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Tensor:
+        keys = functional.all_gather(model.text(x).detach())
+        loss: Tensor = (scale * model.image(x) @ keys.T).to(dtype).logsumexp(1).mean()
+        return loss
+
+    with pytest.raises((AssertionError, ArgumentError), match=r"text\.weight(: 0 times|; remove)"):
+        check(Towers, ROWS, loss_fn)
+
+
+def test_nan_in_one_process_is_no_pass(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Tensor:
+        return clip_loss(gather_as_open_clip, model, x) / (dist.get_world_size() - 1)
+
+    assert "with world_size=1" in failure(check, Towers, ROWS, loss_fn, stops_gradients=True)
+
+
+def test_second_sum_before_the_optimizer_step(check: Any) -> None:
+    class Summing(Step):
+        def on_before_optimizer_step(self, *_: object) -> None:
+            for parameter in self.parameters():
+                dist.all_reduce(parameter.grad)
+
+    assert "2 times the right" in failure(check, lambda: Summing(similarity_loss), ROWS)
+
+
+def test_experts_without_the_mark(check: Any) -> None:
+    def build() -> nn.Module:
+        return nn.ModuleDict({str(dist.get_rank()): linear()})
+
+    message = failure(check, build, ROWS, lambda model, x: model[str(dist.get_rank())](x).mean())
+    assert re.search(r"only some ranks have 0\.weight.* rank_local", message)
+
+
 def test_float32_finds_a_dropped_gradient(check: Any) -> None:
     def loss_fn(model: Towers, x: Tensor) -> Tensor:
         x = x.float()  # This raises in a model of float64.
@@ -277,7 +323,7 @@ def test_copies_that_drift_apart(check: Any) -> None:
     assert "drift apart" in failure(check, lambda: Rescaling(similarity_loss), ROWS)
 
 
-@pytest.mark.parametrize(("factor", "finding"), [(0, "are zero"), (torch.nan, "are not finite")])
+@pytest.mark.parametrize(("factor", "finding"), [(0, "are zero"), (torch.nan, "get NaN or inf")])
 def test_gradients_that_tell_nothing(check: Any, factor: float, finding: str) -> None:
     assert finding in failure(check, linear, ROWS, lambda model, x: factor * model(x).sum())
 
@@ -322,6 +368,14 @@ HEALTHY: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
     "float loss": (noisy, lambda model, x: similarity_loss(lambda x: model(x).float(), x)),  # type: ignore[arg-type]
     "float input": (noisy, lambda model, x: similarity_loss(model, x.float())),
     "queue": (Queue, similarity_loss),
+    "padding": (
+        partial(nn.Embedding, 3, 4, padding_idx=0),
+        lambda model, x: similarity_loss(model, x[:, 0].long().abs()),
+    ),
+    "reentrant checkpoint": (
+        lambda: nn.Sequential(linear(), nn.Linear(3, 3)),
+        lambda model, x: checkpoint(model[1], model[0](x), use_reentrant=True).square().mean(),
+    ),
     "gradient penalty": (linear, penalized),
     "complex": (partial(nn.Linear, 4, 3, dtype=torch.cfloat), lambda m, x: m(x + 1j).abs().mean()),
 }
@@ -339,15 +393,27 @@ def test_no_false_alarm_under_a_trainer(check: Any, one_process: bool) -> None:
     check(lambda: Step(similarity_loss, noisy), ROWS, one_process=one_process)
 
 
+def test_a_hook_that_changes_weights(check: Any) -> None:
+    class Clamping(Step):
+        def on_train_batch_start(self, *_: object) -> None:
+            assert self.logger is not None
+            self.net.get_parameter("weight").data.clamp_(max=0.1)
+
+    check(lambda: Clamping(similarity_loss), ROWS)
+
+
 def test_uneven_batches_with_strings(check: Any) -> None:
     def loss_fn(model: Towers, batch: dict[str, Any]) -> Tensor:
         x = batch.pop("x")
         lengths = torch.tensor([[len(caption)] for caption in batch["captions"]])
-        loss: Tensor = ClipLoss()(model.image(x), model.text(x.cos() * lengths), batch["scale"])
+        offsets = torch.tensor(batch["ids"]).unsqueeze(1)
+        loss: Tensor = ClipLoss()(
+            model.image(x), model.text(x.cos() * lengths + offsets), batch["scale"]
+        )
         return loss
 
     batch = {"x": ROWS[:5], "captions": ["a" * i for i in range(5)], "scale": 2.0}
-    check(Towers, batch, loss_fn, world_size=3)
+    check(Towers, {**batch, "ids": [3, 1, 4, 1, 5]}, loss_fn, world_size=3)
 
 
 def test_readme_example(check: Any) -> None:
@@ -371,6 +437,22 @@ def test_parts_with_copies(check: Any) -> None:
         return model.exchange.join(y.cos().mean() * (1 + dist.get_rank()))  # type: ignore[no-any-return]
 
     check(build, ROWS, loss_fn, world_size=4, one_process=False)
+
+
+def test_same_rows_on_all_ranks(check: Any) -> None:
+    def build() -> nn.Module:
+        module = Step(lambda module, x: module(x).square().mean(), Columns)
+        rank_local(module, Exchange(Ring, LightningAdapter(module)), "net", samples="same")
+        return module
+
+    class Columns(nn.Linear):
+        def __init__(self) -> None:
+            super().__init__(4, 6 // dist.get_world_size())
+
+        def forward(self, x: Tensor) -> Tensor:
+            return functional.all_gather(super().forward(x), 1)
+
+    check(build, torch.cat([ROWS, ROWS]))
 
 
 def test_independent_replicas(check: Any) -> None:
@@ -482,6 +564,9 @@ def test_bad_arguments(options: dict[str, Any], problem: str) -> None:
 
 # ---- start methods -------------------------------------------------------------------------------
 
+START_METHODS = pytest.mark.parametrize(
+    "method", ["spawn", pytest.param("fork", marks=needs_linux("a safe fork"))]
+)
 SCRIPT = """
 import torch
 import torch.distributed as dist
@@ -513,9 +598,7 @@ def run_python(*arguments: str | Path) -> str:
 
 
 @pytest.mark.timeout(900)  # Under Wine, importing torch takes long.
-@pytest.mark.parametrize(
-    "method", ["spawn", pytest.param("fork", marks=needs_linux("a safe fork"))]
-)
+@START_METHODS
 def test_code_that_has_no_file(method: str) -> None:
     """As in a notebook, the new processes cannot import what the job defines."""
     output = run_python("-c", f"{SCRIPT}\nmain(start_method={method!r})")
@@ -523,11 +606,18 @@ def test_code_that_has_no_file(method: str) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_spawn_with_a_trainer_and_an_exchange() -> None:
+@START_METHODS
+def test_a_trainer_and_an_exchange_in_a_notebook(method: str) -> None:
     _, script = blocks("README.md")[0]
-    call = "gradcheck(Model, torch.randn(6, 8), one_process=False, timeout=600)"
-    output = run_python("-c", f"{script.partition('loader =')[0]}{SCRIPT}\n{call}")
-    assert "Traceback" not in output
+    output = run_python(
+        "-c",
+        f"""import sys; sys.ps1 = ">>>"  # By this, Lightning recognizes a notebook.
+{script.partition("loader =")[0]}
+from collectives.testing import gradcheck
+gradcheck(Model, torch.randn(6, 8), one_process=False, timeout=600, start_method={method!r})
+sys.exit("The check has passed.")""",
+    )
+    assert output.endswith("The check has passed.\n"), output
 
 
 @pytest.mark.timeout(900)
