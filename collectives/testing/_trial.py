@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch import distributed as dist
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -200,6 +201,9 @@ class _Rank:
         states: list[Tensor] = []
         noisy: list[nn.Module] = []
 
+        def enter(*_: object) -> None:
+            states.append(torch.get_rng_state())
+
         def leave(module: nn.Module, *_: object) -> None:
             state = states.pop()
             is_random = not torch.equal(state, torch.get_rng_state())
@@ -208,11 +212,7 @@ class _Rank:
                 noisy.append(module)
 
         # eval() for the whole model would skip a gather under `if self.training`.
-        hooks = nn.modules.module
-        enter = hooks.register_module_forward_pre_hook(
-            lambda *_: states.append(torch.get_rng_state())
-        )
-        with enter, hooks.register_module_forward_hook(leave):
+        with register_module_forward_pre_hook(enter), register_module_forward_hook(leave):
             self.evaluate()
         for module in noisy:
             module.training = False

@@ -33,8 +33,8 @@ _OTHER_CODE = (
     r"-packages.(torch|lightning|pytorch_lightning|_pytest|pluggy)\W"
     r"|\W(multiprocessing|threading)\W|\Wcollectives.(_|testing)"
 )
-# A frame of other code with its source lines.
-_OTHER_FRAME = re.compile(rf'  File "[^"]*({_OTHER_CODE}).*\n( {{4}}.*\n)*')
+# A frame of other code with its source lines, unless it is the one that has raised.
+_OTHER_FRAME = re.compile(rf'  File "[^"]*({_OTHER_CODE}).*\n( {{4}}.*\n)*(?=  File|\n|\Z)')
 # The heading of a thread that has no frame left, and DDP's warning about an option that we set.
 _CLUTTER = re.compile(r"Thread 0x.*\n\n|.*find_unused_parameters=True was specified.*\n")
 
@@ -56,7 +56,7 @@ _OTHER_LOSS = (
     " to depend on the ranks, pass one_process=False"
 )
 _AVERAGED = (
-    "so the ranks hold different parts of the model. DDP overwrites them with that of rank 0, and"
+    "so the ranks hold different parts of the model. DDP overwrites them with those of rank 0, and"
     " their gradients are averaged; name them in rank_local"
 )
 _RANDOM = (
@@ -83,9 +83,9 @@ def gradcheck(
 
     1. One process with all rows. For this, batch norm and the modules that draw random numbers,
        such as dropout, are in eval mode.
-    2. Finite differences of the mean of the ranks' losses, in training mode. They also find a
-       gradient that one process drops too. They take at least six forward passes for each
-       parameter tensor, so keep the model small.
+    2. Finite differences of the loss, in training mode. They find a gradient that one process
+       drops too. They take at least six forward passes for each parameter tensor, so keep the
+       model small.
 
     The step runs without ``torch.compile``, and in float64 unless that raises a dtype error.
     Parameters that start as zeros are made random, since they would hide the layers before them.
@@ -132,10 +132,11 @@ def gradcheck(
     trial = Trial(build, loss_fn, _divide(batch, world_size), timeout)
     while True:
         try:
-            if one_process:
-                _compare_with_one_process(trial, batch, start_method)
+            is_same_loss = not one_process or _compare_with_one_process(trial, batch, start_method)
             if not stops_gradients:
-                _compare_with_slopes(trial._replace(needs_slopes=True), start_method)
+                # A loss that is scaled to make up for its gather has the right slopes only alone.
+                batches = trial.batches if is_same_loss else [batch]
+                _compare_with_slopes(trial, batches, start_method)
             return
         except RuntimeError as error:  # noqa: PERF203
             found = [name for name, text in _FALLBACKS.items() if re.search(text, str(error))]
@@ -145,7 +146,8 @@ def gradcheck(
             trial = trial._replace(**changes)
 
 
-def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> None:
+def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> bool:
+    """Raise if the gradients differ, and return whether the losses agree too."""
     ranks = _launch(trial, start_method)
     size = len(ranks)
     weights = _collect(ranks, "weights")
@@ -153,7 +155,8 @@ def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> No
     wrong = _wrong_gradients(ranks, alone)
     loss = sum(rank.loss for rank in ranks) / size
     causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
-    if math.isclose(loss, alone.loss, rel_tol=1e-6):
+    is_same_loss = math.isclose(loss, alone.loss, rel_tol=1e-6)
+    if is_same_loss:
         otherwise = _DROPPED
     elif math.isclose(loss / size, alone.loss, rel_tol=1e-6):
         otherwise = _TOO_LARGE
@@ -167,10 +170,11 @@ def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> No
         f" losses is {loss:.6g}, and the loss of one process is {alone.loss:.6g}"
     )
     _report(heading, wrong, causes, otherwise)
+    return is_same_loss
 
 
-def _compare_with_slopes(trial: Trial, start_method: str) -> None:
-    ranks = _launch(trial, start_method)
+def _compare_with_slopes(trial: Trial, batches: list[Any], start_method: str) -> None:
+    ranks = _launch(trial._replace(batches=batches, needs_slopes=True), start_method)
     slopes = ranks[0].slopes
     norms = [slope.claimed.norm().item() for slope in slopes.values()]
     scale = max([abs(ranks[0].loss), *norms])
@@ -183,8 +187,9 @@ def _compare_with_slopes(trial: Trial, start_method: str) -> None:
             wrong[name] = (claimed, measured)
         elif not error <= _LARGEST_NOISE * measured.norm() + 1e-3 * scale:  # This includes NaN.
             unclear.append(name)
-    heading = f"the gradients on {len(ranks)} ranks are not those of the mean of their losses"
-    _report(heading, wrong, {len(ranks): _TOO_LARGE}, _CUT)
+    size = len(ranks)
+    heading = f"with world_size={size}, the gradients are not those of the mean loss"
+    _report(heading, wrong, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
     if unclear:
         raise ArgumentError(
             f"gradcheck: the loss is too noisy to confirm the gradients of {abbreviate(unclear)};"
@@ -265,9 +270,7 @@ def _describe_failure(folder: Path, statuses: list[int]) -> str:
         text = _CLUTTER.sub("", text).strip()
         message += f"\n\nRank {log.stem} ended with status {statuses[int(log.stem)]}:\n{text}"
     if "\nTimeout (" in message:
-        message += (
-            "\nMake the same calls on all ranks or, if the step is only slow, raise timeout=."
-        )
+        message += "\nMake the same calls on all ranks or, if the step is slow, raise timeout=."
     elif len(statuses) == 1:
         message += "\nIf the job needs several ranks, pass one_process=False."
     return message
@@ -333,9 +336,11 @@ def _report(
         error = (actual - expected).norm()
         factor = ((expected.conj() * actual).real.sum() / expected.norm() ** 2).item()
         if (actual - factor * expected).norm() <= SLOPE_TOLERANCE * error:
-            known = [x for x in causes if math.isclose(x, factor, rel_tol=SLOPE_TOLERANCE)]
-            names[f"{factor + 0:.3g} times the right gradient"].append(name)
-            explanations.add(causes[known[0]] if known else otherwise)
+            for known in causes:
+                if math.isclose(known, factor, rel_tol=SLOPE_TOLERANCE):
+                    factor = known
+            names[f"{factor + 0:.3g} times the right gradient"].append(name)  # -0.0 + 0 is 0.0.
+            explanations.add(causes.get(factor, otherwise))
         else:
             relative = error / max(actual.norm(), expected.norm())
             largest_error = max(largest_error, relative.item())

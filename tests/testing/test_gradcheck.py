@@ -32,6 +32,10 @@ from collectives.testing import gradcheck
 from tests.support.docs import ROOT, blocks
 from tests.support.systems import needs_linux
 
+pytestmark = pytest.mark.slow_except(
+    "test_own_rows_put_back", "test_readme_example", "test_bad_arguments"
+)
+
 LossFunction = Callable[[Any, Any], Tensor]
 DROPPED = "Likely cause: a gather or an exchange sends no gradients back"
 OTHER_LOSS = "Likely cause: the ranks compute another loss"
@@ -120,7 +124,7 @@ def test_lightning_gather_without_sync_grads(check: Any) -> None:
         return loss
 
     message = failure(check, lambda: Step(partial(loss_fn, sync_grads=False), Towers), ROWS)
-    assert "the mean of their losses.\n  net.text.weight: 0 times the right gradient" in message
+    assert "those of the mean loss.\n  net.text.weight: 0 times the right gradient" in message
     assert "sync_grads=True" in message
     check(lambda: Step(partial(loss_fn, sync_grads=True), Towers), ROWS)
 
@@ -384,6 +388,8 @@ HEALTHY: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
 @pytest.mark.parametrize("one_process", [True, False])
 @pytest.mark.parametrize("job", HEALTHY)
 def test_no_false_alarm(check: Any, job: str, one_process: bool) -> None:
+    if job == "complex" and torch.__version__ < "2.9":
+        pytest.skip("DDP cannot broadcast complex parameters over gloo.")
     build, loss_fn = HEALTHY[job]
     check(build, ROWS, loss_fn, one_process=one_process)
 
@@ -391,6 +397,18 @@ def test_no_false_alarm(check: Any, job: str, one_process: bool) -> None:
 @pytest.mark.parametrize("one_process", [True, False])
 def test_no_false_alarm_under_a_trainer(check: Any, one_process: bool) -> None:
     check(lambda: Step(similarity_loss, noisy), ROWS, one_process=one_process)
+
+
+def test_a_factor_that_makes_up_for_the_gather(check: Any) -> None:
+    """The wrapper of pytorch-metric-learning does this. Its loss is too large, but harmless."""
+
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        features = gather_as_open_clip(model(x))
+        contrastive = (features @ features.T).logsumexp(1).mean()
+        loss: Tensor = contrastive * dist.get_world_size() + model(x).square().mean()
+        return loss
+
+    check(linear, ROWS, loss_fn)
 
 
 def test_a_hook_that_changes_weights(check: Any) -> None:
