@@ -291,7 +291,10 @@ def _check_gradients(ranks: list[Record]) -> None:
     norms = {name: sum(x.norm().item() for x in parts) for name, parts in gradients.items()}
     where = f"with world_size={len(ranks)}"
     if names := [name for name, norm in norms.items() if not math.isfinite(norm)]:
-        raise AssertionError(f"gradcheck: {where}, {abbreviate(names)} get NaN or inf as gradients")
+        raise AssertionError(
+            f"gradcheck: {where}, {abbreviate(names)} get NaN or inf as gradients; to find the"
+            " source of a NaN, call torch.autograd.set_detect_anomaly(True) in the model's __init__"
+        )
     if not any(norms.values()):
         raise AssertionError(f"gradcheck: {where}, all gradients are zero. Perhaps {_DROPPED}.")
     local = set().union(*(rank.local for rank in ranks))

@@ -332,6 +332,22 @@ def test_gradients_that_tell_nothing(check: Any, factor: float, finding: str) ->
     assert finding in failure(check, linear, ROWS, lambda model, x: factor * model(x).sum())
 
 
+def test_nan_from_an_unused_result(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
+        exchange.shift((0 * model(x)).sqrt())
+        loss: Tensor = exchange.join(model(x).mean())
+        return loss
+
+    def with_remedy() -> nn.Module:
+        torch.autograd.set_detect_anomaly(True)
+        return linear()
+
+    assert "weight, bias get NaN" in failure(check, linear, ROWS, loss_fn)
+    with pytest.raises(RuntimeError, match=r"SqrtBackward0. returned nan"):
+        check(with_remedy, ROWS, loss_fn)
+
+
 # ---- healthy jobs --------------------------------------------------------------------------------
 
 
