@@ -86,3 +86,13 @@ def leaves(value: object) -> Iterator[object]:
             yield from leaves(getattr(value, field.name, None))
     else:
         yield value
+
+
+def random_like(tensors: Sequence[Tensor], seed: int) -> list[Tensor]:
+    """Return normal noise for each tensor. It is drawn on the CPU, so all devices get the same."""
+    generator = torch.Generator().manual_seed(seed)
+    results = []
+    for tensor in tensors:
+        values = torch.randn(tensor.shape, dtype=tensor.dtype, generator=generator, device="cpu")
+        results.append(values.to(tensor.device))
+    return results

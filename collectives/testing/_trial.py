@@ -31,6 +31,7 @@ from .._training.agreement import world_exchange
 from .._training.parts.ddp import named_tensors, needs_ddp
 from .._training.parts.state import find_parts
 from .._utils.torch_internals import ignored_by_ddp, pytree, set_ignored_by_ddp
+from .._utils.values import random_like
 from ..errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -190,7 +191,8 @@ class _Rank:
             if given is not None:
                 x.data = given
             elif x.requires_grad and not x.any():  # A layer of zeros would hide those before it.
-                x.data.copy_(0.1 * _random_like(x, seed=0))
+                (noise,) = random_like([x], seed=0)
+                x.data.copy_(0.1 * noise)
         self.weights = {name: x.detach().clone() for name, x in named_tensors(self.model)}
         if not self.trial.needs_slopes:
             self.disable_noise()
@@ -301,7 +303,7 @@ class _Rank:
 
     def draw_directions(self, name: str, part: int) -> list[Tensor]:
         parameter = self.model.get_parameter(name)
-        directions = _random_like(parameter.expand(_DIRECTIONS, *parameter.shape), seed=1 + part)
+        directions = torch.stack(random_like([parameter] * _DIRECTIONS, seed=1 + part))
         for module in self.model.modules():
             is_owner = isinstance(module, nn.Embedding) and module.weight is parameter
             if is_owner and module.padding_idx is not None:
@@ -346,10 +348,6 @@ def _gather(value: object) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
-
-
-def _random_like(x: Tensor, seed: int) -> Tensor:
-    return torch.randn(x.shape, dtype=x.dtype, generator=torch.Generator().manual_seed(seed))
 
 
 def _to_float64(x: Tensor) -> Tensor:

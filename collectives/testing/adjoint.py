@@ -13,6 +13,7 @@ from torch import Tensor
 from .._operations.pytrees.flatten import flatten, unflatten
 from .._protocol.messages import differentiable
 from .._utils.reporting import at_rank, rank_error
+from .._utils.values import random_like
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,7 +64,7 @@ def check_adjoint(
         result = operation(*arguments)
         results = flatten(result, exchange, "check_adjoint").tensors
         outputs = [y for y in results if differentiable(y.dtype)]  # These are Ax.
-        cotangents = _random_like(outputs, seed=seed * 1009 + exchange.rank)  # These are v.
+        cotangents = random_like(outputs, seed=seed * 1009 + exchange.rank)  # These are v.
         forward_product = _dot(outputs, cotangents)
         gradients = _gradients(exchange, forward_product, variables)  # These are A*v.
 
@@ -106,16 +107,6 @@ def _new_leaf(tensor: Tensor) -> Tensor:
     """Return a copy without a history, which requires grad if its dtype allows that."""
     leaf = tensor.detach().clone()
     return leaf.requires_grad_(differentiable(tensor.dtype))
-
-
-def _random_like(tensors: Sequence[Tensor], seed: int) -> list[Tensor]:
-    """Draw the values on the CPU, so that they do not depend on the device."""
-    generator = torch.Generator().manual_seed(seed)
-    results = []
-    for tensor in tensors:
-        values = torch.randn(tensor.shape, dtype=tensor.dtype, generator=generator, device="cpu")
-        results.append(values.to(tensor.device))
-    return results
 
 
 def _gradients(exchange: Exchange, output: Tensor, variables: Sequence[Tensor]) -> list[Tensor]:
