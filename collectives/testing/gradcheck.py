@@ -338,10 +338,11 @@ def _report(
     for name, (actual, expected) in wrong.items():
         error = (actual - expected).norm()
         factor = ((expected.conj() * actual).real.sum() / expected.norm() ** 2).item()
-        if (actual - factor * expected).norm() <= SLOPE_TOLERANCE * error:
-            for known in causes:
-                if math.isclose(known, factor, rel_tol=SLOPE_TOLERANCE):
-                    factor = known
+        # Noise may blur a factor that has a known cause. Any other could fit by chance.
+        known = [x for x in causes if (actual - x * expected).norm() <= SLOPE_TOLERANCE * error]
+        if known:
+            factor = known[0]
+        if known or (actual - factor * expected).norm() <= _TOLERANCE * error:
             names[f"{factor + 0:.3g} times the right gradient"].append(name)  # -0.0 + 0 is 0.0.
             explanations.add(causes.get(factor, otherwise))
         else:
