@@ -333,9 +333,18 @@ def test_gradients_that_tell_nothing(check: Any, factor: float, finding: str) ->
 
 
 def test_nan_from_an_unused_result(check: Any) -> None:
+    class Copy(torch.autograd.Function):
+        @staticmethod
+        def forward(_ctx: Any, x: Tensor) -> Tensor:
+            return x.clone()
+
+        @staticmethod
+        def backward(_ctx: Any, gradient: Tensor) -> Tensor:
+            return gradient  # torch has replaced None with zeros.
+
     def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
-        exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
-        exchange.shift((0 * model(x)).sqrt())
+        exchange = Exchange(Ring, RawDDPAdapter())
+        exchange.shift(Copy.apply((0 * model(x)).sqrt()))  # type: ignore[no-untyped-call]
         loss: Tensor = exchange.join(model(x).mean())
         return loss
 
