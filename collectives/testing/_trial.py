@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 # The small steps avoid the kinks of a ReLU, and the large ones the rounding of float32.
-_STEPS = (1e-6, 1e-5, 1e-4, 1e-3, 1e-2)
+_STEPS = (1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2)
 _DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
 _REPORT_SECONDS = 10
 SLOPE_TOLERANCE = 0.02

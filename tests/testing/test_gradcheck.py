@@ -396,6 +396,7 @@ HEALTHY: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
     "dropout and batch norm": (noisy, similarity_loss),
     "float loss": (noisy, lambda model, x: similarity_loss(lambda x: model(x).float(), x)),  # type: ignore[arg-type]
     "float input": (noisy, lambda model, x: similarity_loss(model, x.float())),
+    "steep, like a deep ResNet": (linear, lambda model, x: (1e6 * model(x)).sin().mean()),
     "queue": (Queue, similarity_loss),
     "padding": (
         partial(nn.Embedding, 3, 4, padding_idx=0),
