@@ -1,6 +1,7 @@
 """The adapters, for a project whose own ``adapters`` hides ours.
 
-``from collectives.adapters import LightningAdapter`` works in every project.
+``from collectives.adapters import LightningAdapter`` works in every project. So do the strategy
+and the callbacks of a Trainer. Fabric's strategy is in ``collectives.adapters.fabric``.
 """
 
 import sys
@@ -20,8 +21,22 @@ if TYPE_CHECKING or find_name_clash() is None:
             sys.modules[f"collectives.{_name}"] = _module
 else:
     __path__ = [str(ADAPTERS)]  # This module becomes a package with the files of that directory.
+    from collectives.adapters import lightning
     from collectives.adapters.fabric import FabricAdapter
     from collectives.adapters.lightning import LightningAdapter
     from collectives.adapters.raw_ddp import RawDDPAdapter
 
-__all__ = ["FabricAdapter", "LightningAdapter", "RawDDPAdapter"]
+if TYPE_CHECKING:
+    from adapters.lightning import Preemption, RankLocalMixin, RankLocalStrategy, TrafficMonitor
+else:
+    __getattr__ = lightning.__getattr__
+
+__all__ = [
+    "FabricAdapter",
+    "LightningAdapter",
+    "Preemption",
+    "RankLocalMixin",
+    "RankLocalStrategy",
+    "RawDDPAdapter",
+    "TrafficMonitor",
+]

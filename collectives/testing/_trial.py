@@ -27,6 +27,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
+from .. import adapters
 from .._training.agreement import world_exchange
 from .._training.parts.ddp import named_tensors, needs_ddp
 from .._training.parts.state import find_parts
@@ -156,7 +157,7 @@ class _Rank:
         lightning = sys.modules[bases[-1].__module__.removesuffix(".core.module")]
         losses: list[float] = []
 
-        class RunningDDP(lightning.strategies.DDPStrategy):  # type: ignore[misc,name-defined]
+        class RunningDDP(adapters.RankLocalMixin, lightning.strategies.DDPStrategy):  # type: ignore[misc,name-defined]
             launcher = None  # The ranks exist already, and Lightning refuses its own in a notebook.
 
         def finish(_trainer: object, module: Any, optimizer: object) -> None:

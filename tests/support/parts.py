@@ -16,7 +16,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
-from adapters.lightning import LightningAdapter
+from adapters.fabric import RankLocalStrategy as FabricRankLocal
+from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Graph, LocalParts, Mesh, Ring, independent_replicas, rank_local
 from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
@@ -57,7 +58,11 @@ def assert_same(actual: Any, expected: Any) -> None:
 
 
 def make_trainer(**options: Any) -> Any:
-    return make_runtime("Trainer", **{"max_epochs": 1, **options})
+    return make_runtime("Trainer", **{"max_epochs": 1, "strategy": RankLocalStrategy(), **options})
+
+
+def make_fabric(namespace: str = "lightning.pytorch", **options: Any) -> Any:
+    return make_runtime("Fabric", namespace, strategy=FabricRankLocal(), **options)
 
 
 @contextmanager

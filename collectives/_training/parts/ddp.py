@@ -111,8 +111,8 @@ class DDPGuard:
 
     DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches none of
     them, this class starts it instead. If it reaches only some, DDP can never finish without
-    ``find_unused_parameters``, so this class raises. All ranks must construct it together. A loop
-    uses it like this::
+    ``find_unused_parameters``, so this class raises. Construct it right after DDP, and call
+    :meth:`start` on all ranks. A loop then uses it like this::
 
         guard.start_backward()
         loss.backward()
@@ -121,16 +121,14 @@ class DDPGuard:
         optimizer.step()
     """
 
-    def __init__(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
+    def __init__(self, ddp: DistributedDataParallel) -> None:
         self._has_seen_gradient = False
         self._ddp = ddp
-        self._where = RankAndSize(exchange.rank, exchange.size)
+        self._where = RankAndSize(ddp.process_group.rank(), ddp.process_group.size())
         shared = shared_parameters(ddp.module)
         self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
         self._reached: set[str] = set()
-        # The keys in the store start with rank 0's token, so those of earlier runs do not count.
-        tokens = gather_json(exchange, "start_training", secrets.token_hex(8), str)
-        self._run = tokens[0]
+        self._run = ""
         self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
         self._splits_backward = False  # Gradients have come after such a reduction.
         self._must_complete = False  # DDP expects a gradient for each parameter in this step.
@@ -140,6 +138,10 @@ class DDPGuard:
         for name, parameter in self._parameters.items():
             accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
             self._handles.append(accumulator.register_prehook(partial(self._record, name)))
+
+    def start(self, exchange: Exchange) -> None:
+        """Agree on a prefix for the keys in the store, so that earlier runs do not count."""
+        self._run = gather_json(exchange, "start_training", secrets.token_hex(8), str)[0]
 
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)
@@ -199,7 +201,8 @@ class DDPGuard:
             "backward",
             f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
             " gradients",
-            'pass strategy="ddp_find_unused_parameters_true" to the Trainer',
+            'pass strategy="ddp_find_unused_parameters_true" to the Trainer, or'
+            " find_unused_parameters=True to its strategy",
             kind=ContextError,
         )
 

@@ -1,0 +1,95 @@
+"""The private names of Lightning. Only the strategies and callbacks that a user asks for need any.
+
+A name that is read with a default is one that a release can lack without harm.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from collectives._utils.classes import is_instance
+
+BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Older releases have no such broadcast to skip.
+
+# ---- loops ---------------------------------------------------------------------------------------
+
+
+def logger_step(trainer: Any) -> int:
+    """Return the step at which Lightning logs the metrics of the current training batch."""
+    step: int = trainer.fit_loop.epoch_loop._batches_that_stepped  # private Lightning API
+    return step
+
+
+def validates_now(loop: Any) -> bool:
+    """Return whether the loop over the training batches validates after its current batch."""
+    fetcher = loop.trainer.fit_loop._data_fetcher  # private Lightning API
+    return bool(loop._should_check_val_fx(fetcher))  # private Lightning API
+
+
+def has_no_batch_left(loop: Any) -> bool:
+    """Return whether the loop over the training batches has reached its end or ``max_steps``."""
+    return bool(loop._is_training_done)  # private Lightning API
+
+
+def next_validation_loaders(val_loop: Any) -> Any:
+    """Return the ``CombinedLoader`` of the next validation, or ``None`` if it is yet to be made."""
+    if val_loop._should_reload_val_dl:  # private Lightning API
+        return None
+    return val_loop._combined_loader  # private Lightning API
+
+
+def combination_mode(loaders: Any) -> str | None:
+    """Return the mode of a ``CombinedLoader``, such as ``"sequential"``."""
+    return getattr(loaders, "_mode", None)  # private Lightning API
+
+
+# ---- signals -------------------------------------------------------------------------------------
+
+
+def signal_connector(trainer: Any) -> Any:
+    """Return the object that installs the Trainer's signal handlers."""
+    return trainer._signal_connector  # private Lightning API
+
+
+def is_composed_handler(handler: object) -> bool:
+    """Return whether a signal handler is one of Lightning, which calls its ``signal_handlers``."""
+    return is_instance(handler, "_HandlersCompose")
+
+
+def signal_handlers(connector: Any) -> tuple[object, object]:
+    """Return the handler that passes SIGTERM on to the other ranks, and the one that requeues."""
+    notify = connector._sigterm_notifier_fn  # private Lightning API
+    return notify, connector._slurm_sigusr_handler_fn  # private Lightning API
+
+
+# ---- strategies and rank-local parts -------------------------------------------------------------
+
+
+def convert_batch_norms(strategy: Any) -> None:
+    """Apply ``sync_batchnorm=True`` now. Lightning does so in ``fit``, and may do it again."""
+    layer_sync = getattr(strategy, "_layer_sync", None)  # private Lightning API
+    module = strategy.lightning_module
+    if layer_sync is not None and module.trainer.state.fn == "fit":
+        layer_sync.apply(module)
+
+
+def is_spawned(strategy: Any) -> bool:
+    """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
+    return is_instance(strategy.launcher, "_MultiProcessingLauncher")
+
+
+def averaged_model(callback: object) -> Any:
+    """Return the copy of the module that a callback for weight averaging has made, or ``None``."""
+    return getattr(callback, "_average_model", None)  # private Lightning API
+
+
+def convert_state(strategy: Any, state: dict[str, Any], filters: object) -> dict[str, Any]:
+    """Return the checkpoint that Fabric's strategy would save for modules and optimizers."""
+    convert = strategy._convert_stateful_objects_in_state  # private Lightning API
+    checkpoint: dict[str, Any] = convert(state, filters)
+    return checkpoint
+
+
+def backward_sync_control(strategy: Any) -> Any:
+    """Return the object to which Fabric passes ``no_backward_sync`` on, or ``None``."""
+    return strategy._backward_sync_control  # private Lightning API

@@ -1,0 +1,65 @@
+"""What the strategies for rank-local parts share, and the check that a run has one of them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from collectives._training.parts.checkpoint import write_file
+from collectives._training.parts.gradients import share_overflows
+from collectives._utils.classes import is_instance
+from collectives.errors import ContextError
+
+from .state import is_plain_ddp
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from collectives import Exchange
+    from collectives._training.parts.state import PartsState
+
+_Strategy: Any = object  # This stands for the class that a mixin is combined with.
+
+
+class PartsMixin(_Strategy):  # type: ignore[misc]
+    """The base of the mixins for a Trainer and for Fabric."""
+
+    def _find_writer(self, storage_options: object) -> Callable[..., object]:
+        """Return the function that writes a file: that of the user's plugin, or else ours.
+
+        Lightning's own holds the whole file in memory once more, and is not always atomic.
+        """
+        plugin = self.checkpoint_io
+        if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
+            return write_file
+        return partial(plugin.save_checkpoint, storage_options=storage_options)
+
+
+def sync_scaler(precision: object, exchange: Exchange | None) -> None:
+    """Make the scaler of a precision plugin skip a step on all ranks. ``None`` undoes that."""
+    scaler = getattr(precision, "scaler", None)
+    if scaler is not None:
+        share_overflows(scaler, exchange)
+
+
+def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> None:
+    """Raise unless a strategy keeps the parts apart. ``exporter`` is the module that has one."""
+    start = f"{parts.operation}: {type(strategy).__name__} takes the parts for replicas;"
+    line = f"pass strategy=RankLocalStrategy(), after `from {exporter} import RankLocalStrategy`"
+    if not is_plain_ddp(strategy) and not is_instance(strategy, "SingleDeviceStrategy"):
+        raise ContextError(
+            f"{start} {line}, or store the parts as DTensors under ModelParallelStrategy and read"
+            " them with collectives.nn.local_shard instead"
+        )
+    bases = [base.__name__ for base in type(strategy).__mro__]
+    if PartsMixin.__name__ not in bases[: bases.index("Strategy")]:
+        raise ContextError(
+            f"{start} {line}. It takes the arguments of DDPStrategy. A strategy of your own needs"
+            " RankLocalMixin as its first base class"
+        )
+
+
+def check_trainer(trainer: Any, parts: PartsState) -> None:
+    """Raise if a Trainer would take parts for replicas. Any may evaluate on one device."""
+    if trainer.world_size > 1 or trainer.state.fn == "fit":
+        check_strategy(trainer.strategy, parts, exporter="adapters.lightning")
