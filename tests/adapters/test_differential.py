@@ -2,7 +2,7 @@
 
 Every scenario runs twice. The second run wraps its loaders in ``even_steps`` and sends its
 activations to the next rank and back, which changes neither values nor gradients. Everything that
-a user can observe must then be identical, except for the additional ``exchange/`` metrics.
+a user can observe must then be identical.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ class ListLogger(Logger):
         return str(self.folder)
 
     def log_metrics(self, metrics: Mapping[str, float], step: int | None = None) -> None:
-        self.events += [(step, *item) for item in metrics.items() if "exchange/" not in item[0]]
+        self.events += [(step, *item) for item in metrics.items()]
 
     def log_hyperparams(self, *_: Any, **__: Any) -> None:
         pass

@@ -32,7 +32,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.fabric import FabricAdapter
-from adapters.lightning import LightningAdapter
+from adapters.lightning import LightningAdapter, TrafficMonitor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, even_steps
 from collectives.errors import (
@@ -154,7 +154,9 @@ def test_loggers_receive_increments_in_each_stage_and_after_tuning(
     for version in range(2):
         csv_logger = importlib.import_module(f"{namespace}.loggers").CSVLogger
         logger = csv_logger(tmp_path / str(rank), name="", version=version)
-        trainer = make_runtime("Trainer", namespace, logger=logger, log_every_n_steps=2)
+        trainer = make_runtime(
+            "Trainer", namespace, callbacks=TrafficMonitor(), logger=logger, log_every_n_steps=2
+        )
         if version == 0:
             tuner = importlib.import_module(f"{namespace}.tuner").Tuner(trainer)
             tuner.lr_find(net, batches(), num_training=3, update_attr=False)
@@ -430,7 +432,9 @@ def test_new_exchange_in_every_step_is_joined_logged_and_freed(
     shared = LightningAdapter(net)
     steps = ShortLivedExchanges(lambda: shared if share_adapter else LightningAdapter(net))
     logger = CSVLogger(tmp_path / str(rank), name="", version=0)
-    make_runtime("Trainer", logger=logger, log_every_n_steps=4).fit(net, batches())
+    make_runtime("Trainer", callbacks=TrafficMonitor(), logger=logger, log_every_n_steps=4).fit(
+        net, batches()
+    )
     assert steps.count_alive() == [0, share_adapter]
     expected = train_single_process(world_size, 1)
     torch.testing.assert_close(net.nets.state_dict(), expected.state_dict())
@@ -646,6 +650,22 @@ def test_exchange_in_an_earlier_callback_is_joined(rank: int) -> None:
     callback = LambdaCallback(on_train_batch_start=shift)
     make_runtime("Trainer", max_epochs=1, callbacks=[callback]).fit(model, batches())
     assert model.weight == 1 - len(batches()) * (1 + 1 + 4) / 2
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_exchanges_between_batches_stay_out_of_the_next_loss() -> None:
+    """The graph of the previous loss has been freed, so a backward pass through it would raise."""
+
+    def on_before_backward(self: Any, loss: Tensor) -> None:
+        self.loss = loss
+
+    def report(self: Any, *_: object) -> None:
+        self.exchange.all_reduce(self.loss)
+
+    hooks = {"on_train_batch_end": report, "on_train_epoch_end": report}
+    net = make_net("lightning.pytorch", on_before_backward=on_before_backward, **hooks)
+    make_runtime("Trainer").fit(net, batches())
+    torch.testing.assert_close(net.nets.state_dict(), train_single_process(2, 1).state_dict())
 
 
 @pytest.mark.ranks(2, timeout=60)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +25,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from adapters.lightning import LightningAdapter
+from adapters.lightning import LightningAdapter, Preemption, RankLocalStrategy
 from collectives import Exchange, Ring, even_steps, rank_local
 from collectives.errors import (
     CollectivesError,
@@ -33,6 +35,7 @@ from collectives.errors import (
     PeerLost,
 )
 from tests.support import accelerator
+from tests.support.lightnings import make_runtime
 from tests.support.parts import (
     CLIPPED,
     EXPERTS,
@@ -47,7 +50,6 @@ from tests.support.parts import (
     clipped_reference,
     linear,
     loader,
-    make_trainer,
     own_warnings,
 )
 from tests.support.releases import needs_save_on_exception
@@ -66,6 +68,9 @@ pytestmark = [
         "test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers",
     ),
 ]
+
+
+make_trainer = partial(make_runtime, "Trainer", max_epochs=1)
 
 
 class Stream(IterableDataset[Tensor]):
@@ -110,17 +115,11 @@ def fit(
     even: bool = False,
     validate: bool = False,
     ckpt_path: str | None = None,
-    steps: list[int] | None = None,
     **options: Any,
 ) -> int:
-    """Give rank 0 ``first`` batches and the others ``extra`` more, and return the steps taken.
-
-    The index of each step is appended to ``steps``.
-    """
+    """Give rank 0 ``first`` batches and the others ``extra`` more, and return the steps taken."""
     count = first + extra * (dist.get_rank() > 0)
     model = Model()
-    if steps is not None:
-        vars(model)["on_after_backward"] = lambda: steps.append(model.global_step)
     dataset: Any = Stream(count) if stream else list(Stream(count))
     data = DataLoader(dataset)
     if even:
@@ -132,62 +131,54 @@ def fit(
     return taken
 
 
-UNEVEN: list[dict[str, Any]] = [
+CERTAIN_TO_HANG: list[dict[str, Any]] = [
     {},
-    {"validate": True},
     {"max_steps": 5},
-    {"max_steps": 2, "accumulate_grad_batches": 3},
-    {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
+    {"accumulate_grad_batches": 2},
     {"max_time": "00:01:00:00"},
     {"limit_train_batches": 5},
     {"limit_train_batches": 0.5, "extra": 2},
     {"extra": -1},
     {"stream": True},
+]
+
+
+@pytest.mark.ranks(2, 3, timeout=200)
+@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
+def test_uneven_batches_raise_on_all_ranks(tmp_path: Path) -> None:
+    """The shorter rank would end its last epoch, or save the checkpoint of the default Trainer."""
+    saves = {"validate": True, "enable_checkpointing": True, "default_root_dir": tmp_path}
+    endings: list[dict[str, Any]] = [{"max_epochs": 1}, saves]
+    for case, ending in product(CERTAIN_TO_HANG, endings):
+        with pytest.raises(ExchangeError, match=r"training batches.*return even_steps\(loader"):
+            fit(**case, **ending)
+
+
+UNCERTAIN: list[dict[str, Any]] = [
+    {},
+    {"max_steps": 2, "accumulate_grad_batches": 3},
+    {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
+    {"stream": True},
     {"stream": True, "first": 0},
-    {"stream": True, "validate": True},
     {"stream": True, "limit_train_batches": 9},
     {"stream": True, "accumulate_grad_batches": 3},
 ]
 
 
-@pytest.mark.ranks(2, 3, timeout=200)
-@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
-def test_uneven_batches_raise_on_all_ranks(tmp_path: Path) -> None:
-    """By default, a Trainer saves a checkpoint after each epoch or validation."""
-    for case in UNEVEN:
-        with pytest.raises(ExchangeError, match=r"training batches.*return even_steps\(loader"):
-            fit(enable_checkpointing=True, default_root_dir=tmp_path, **case)
-
-
-@pytest.mark.ranks(2, 3, timeout=100)
-@pytest.mark.parametrize("stream", [False, True])
-def test_uneven_batches_raise_once_a_hang_is_certain(
-    stream: bool, rank: int, tmp_path: Path
-) -> None:
-    saver = ModelCheckpoint(tmp_path, every_n_epochs=2)
-    cases: list[dict[str, Any]] = [
-        {"max_epochs": 2},
-        {"max_epochs": 9, "callbacks": saver, "enable_checkpointing": True},
-    ]
-    for case in cases:
-        steps: list[int] = []
-        with own_warnings() as messages, pytest.raises(ExchangeError, match="even_steps"):
-            fit(stream=stream, steps=steps, **case)
-        assert steps == list(range(8))
-        assert len(messages) == (rank == 0)
-
-
 @pytest.mark.ranks(2, timeout=100)
-def test_step_that_only_some_ranks_take_raises_if_the_batches_exchange() -> None:
-    with pytest.raises(ExchangeError, match="even_steps"):
-        fit(stream=True, accumulate_grad_batches=3, max_epochs=1000, max_steps=12)
+@pytest.mark.parametrize("case", UNCERTAIN, ids=range(len(UNCERTAIN)))
+def test_uneven_batches_warn_before_they_hang(case: dict[str, Any], tmp_path: Path) -> None:
+    """The warning is an error here, and so ends each of these runs."""
+    with pytest.raises((UserWarning, PeerLost), match=r"will hang unless.*even_steps\(loader"):
+        fit(enable_checkpointing=True, default_root_dir=tmp_path, **case)
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("max_steps", [4, 12])
 def test_validation_that_exchanges_on_only_some_ranks_raises(max_steps: int, rank: int) -> None:
     with own_warnings() as messages, pytest.raises(ExchangeError):
-        fit(validate=True, max_steps=max_steps)
+        # Without the callback, a rank that goes on would wait in Lightning's broadcast.
+        fit(validate=True, max_steps=max_steps, callbacks=[Preemption()] * (max_steps > 4))
     assert any("even_steps" in message for message in messages) == (rank == 0)
 
 
@@ -243,7 +234,8 @@ def test_uneven_streams_train_as_without_the_library(case: str, rank: int, tmp_p
 
 
 @pytest.mark.ranks(2, timeout=100)
-def test_ranks_may_accumulate_different_numbers_of_batches(rank: int) -> None:
+@pytest.mark.parametrize("defers", [False, True])
+def test_ranks_may_accumulate_different_numbers_of_batches(defers: bool, rank: int) -> None:
     """The rank with five batches takes every third step after a single batch."""
     models = [Local(has_adapter=False), Local(has_adapter=True)]
     models[1].send = torch.clone
@@ -251,7 +243,9 @@ def test_ranks_may_accumulate_different_numbers_of_batches(rank: int) -> None:
     with own_warnings() as messages:
         for model in models:
             trainer = make_trainer(max_epochs=1000, max_steps=12, accumulate_grad_batches=2)
-            if model is models[0]:
+            if model is models[1] and defers:
+                trainer.callbacks.append(Preemption())
+            else:
                 # Lightning 2.6 broadcasts before each batch, which such ranks would not survive.
                 trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
             trainer.fit(model, DataLoader(Stream(4 + rank)))
@@ -264,7 +258,7 @@ def test_ranks_resume_their_own_parts_in_different_epochs(rank: int, tmp_path: P
     rows: Any = batches(rank)[: 3 + rank]
 
     def train(steps: int, ckpt_path: Path | None = None) -> Any:
-        trainer = make_trainer(max_epochs=1000, max_steps=steps)
+        trainer = make_trainer(strategy=RankLocalStrategy(), max_epochs=1000, max_steps=steps)
         trainer.fit(Module(EXPERTS), DataLoader(rows, None), ckpt_path=ckpt_path)
         return trainer
 
@@ -277,7 +271,7 @@ def test_ranks_resume_their_own_parts_in_different_epochs(rank: int, tmp_path: P
 def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
     with own_warnings() as messages, pytest.raises(ExchangeError):
         fit(max_epochs=1)
-    expected = "fit: rank 0 has 4 training batches, but rank 1 has 5, so it will fail after 4; "
+    expected = "fit: the ranks have 4 to 5 training batches. "
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
 
@@ -301,7 +295,7 @@ def stop_after(steps: int) -> LambdaCallback:
 
 
 @pytest.mark.ranks(2, 3, timeout=200)
-def test_runs_that_stop_in_time_raise_no_alarm() -> None:
+def test_runs_that_stop_in_time_are_not_refused() -> None:
     def stopping(patience: int) -> dict[str, Any]:
         callback = EarlyStopping("constant", patience=patience, check_on_train_epoch_end=False)
         return {"callbacks": callback, "validate": True, "val_check_interval": 1}
@@ -317,6 +311,7 @@ def test_runs_that_stop_in_time_raise_no_alarm() -> None:
         (4, stopping(patience=3)),
         (8, {"limit_train_batches": 4}),
         (4, {"limit_train_batches": 0.5}),
+        (4, {"callbacks": stop_after(4)}),
         (1, {"fast_dev_run": True}),
         (8, {"even": True, "validate": True}),
         (8, {"stream": True, "even": True}),
@@ -328,14 +323,31 @@ def test_runs_that_stop_in_time_raise_no_alarm() -> None:
         (8, {"stream": True, "limit_train_batches": 4}),
     ]
     for steps, case in cases:
-        assert fit(**case) == steps, case
-    with own_warnings():  # Nothing tells beforehand that a user's callback will stop the run.
-        assert fit(callbacks=stop_after(4)) == 4
+        stops = steps <= 4 and "limit_train_batches" not in case
+        with own_warnings() as messages:  # The last epoch is where a refusal is most likely.
+            assert fit(max_epochs=1 if stops else 2, **case) == steps, case
+        is_even = case.get("extra") == 0 or {"even", "limit_train_batches"} & case.keys()
+        assert len(messages) <= (not is_even), case
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
+def test_late_hook_may_stop_the_run_where_the_ranks_part(rank: int, tmp_path: Path) -> None:
+    def stop(self: Any, *_: object) -> None:
+        self.trainer.should_stop = self.global_step == 4
+
+    dataset: Any = list(Stream(4 + rank))
+    trainer = make_trainer()
+    trainer.fit(make_model(on_train_batch_end=stop), DataLoader(dataset))
+    assert trainer.global_step == 4
+    assert fit(max_epochs=1, callbacks=[SavesOnException(tmp_path / "a"), stop_after(4)]) == 4
+    never_saves = ModelCheckpoint(tmp_path, save_on_train_epoch_end=False)
+    assert fit(max_steps=7, callbacks=never_saves, enable_checkpointing=True) == 7
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
 def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path: Path) -> None:
     saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2)
     fit(stream=stream, max_steps=2, callbacks=saver, enable_checkpointing=True)
@@ -348,23 +360,19 @@ def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path
 def test_trainer_that_counts_only_steps_may_have_uneven_epochs(tmp_path: Path) -> None:
     saver = ModelCheckpoint(tmp_path, every_n_train_steps=3)
     options: dict[str, Any] = {"max_epochs": None, "max_steps": 12, "enable_checkpointing": True}
-    assert fit(stream=True, callbacks=saver, **options) == 12
-    with pytest.raises(ExchangeError, match="even_steps"):  # By default, it saves after each epoch.
-        fit(stream=True, default_root_dir=tmp_path, **options)
+    with own_warnings():
+        assert fit(stream=True, callbacks=saver, **options) == 12
     options["enable_checkpointing"] = False
     stopping = EarlyStopping("constant", check_on_train_epoch_end=True, strict=False)
     for callback in (GradientAccumulationScheduler({0: 2}), stopping):  # These follow the epochs.
         with own_warnings() as messages:
             assert fit(stream=True, extra=2, callbacks=callback, **options) == 12
         assert len(messages) == (dist.get_rank() == 0)
-    with pytest.raises(CollectivesError, match="this rank has no training batch"):
-        fit(stream=True, first=0, **options)
 
 
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
 @pytest.mark.parametrize("setup", ["adapter of the Trainer", "dataloader_iter"])
-def test_uneven_batches_raise_in_other_setups(setup: str, rank: int) -> None:
+def test_uneven_batches_warn_in_other_setups(setup: str, rank: int) -> None:
     def initialize(self: Any) -> None:
         pl.LightningModule.__init__(self)
         self.layer = linear(0)
@@ -379,12 +387,12 @@ def test_uneven_batches_raise_in_other_setups(setup: str, rank: int) -> None:
         model = make_model(__init__=initialize)
         model.exchange = Exchange(Ring, LightningAdapter(trainer))
     dataset: Any = list(Stream(4 + rank))
-    with pytest.raises(ExchangeError, match="even_steps"):
+    with pytest.raises((UserWarning, PeerLost), match="even_steps"):
         trainer.fit(model, DataLoader(dataset), DataLoader(Stream(1)))
 
 
 @pytest.mark.ranks(3, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. rank . has . training batches")
+@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
 def test_adapter_may_be_created_in_setup_and_on_only_some_ranks(rank: int) -> None:
     def make(members: list[int]) -> Any:
         def initialize(self: Any) -> None:
@@ -432,12 +440,13 @@ class Critic(Experts):
 
 
 def check_idle_rank(rank: int, size: int, **options: Any) -> None:
-    for strategy in ("ddp", "ddp_find_unused_parameters_true"):
+    for finds_unused in (False, True):
+        strategy = partial(RankLocalStrategy, find_unused_parameters=finds_unused)
         module = Module(Critic())
-        make_trainer(strategy=strategy, **options).fit(module, loader(rank))
+        make_trainer(strategy=strategy(), **options).fit(module, loader(rank))
         assert_same(module.state_dict(), Reference(Critic(), size).fit().state(rank))
         module = Module(Critic())
-        make_trainer(strategy=strategy, **CLIPPED, **options).fit(module, loader(rank))
+        make_trainer(strategy=strategy(), **CLIPPED, **options).fit(module, loader(rank))
         assert_same(module.state_dict(), clipped_reference(Critic(), size).fit().state(rank))
 
 
@@ -534,11 +543,11 @@ def test_ranks_may_differ_where_the_strategy_allows_it(rank: int) -> None:
 @pytest.mark.ranks(2, timeout=100)
 def test_model_that_is_frozen_by_accident_is_noticed(rank: int) -> None:
     with own_warnings() as messages:
-        make_trainer().fit(Model().requires_grad_(False), loader(rank))
+        make_trainer(strategy=RankLocalStrategy()).fit(Model().requires_grad_(False), loader(rank))
     assert ["not frozen" in message for message in messages] == [True] * (rank == 0)
     model = make_model(training_step=lambda self, x: self.layer(x).sum())
     with pytest.raises(RuntimeError, match="does not require grad"):
-        make_trainer().fit(model.requires_grad_(False), loader(rank))
+        make_trainer(strategy=RankLocalStrategy()).fit(model.requires_grad_(False), loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -571,7 +580,7 @@ def test_unused_parameter_is_reported_before_the_parts_are_averaged(rank: int) -
     module = Module(Partial(), part=(rank, 4))
     module.extra = nn.Parameter(torch.zeros(1).double())
     with pytest.raises(CollectivesError, match="did not use the parameters extra"):
-        make_trainer(gradient_clip_val=1.0).fit(module, loader(rank))
+        make_trainer(strategy=RankLocalStrategy(), gradient_clip_val=1.0).fit(module, loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -604,7 +613,7 @@ def test_head_that_is_split_without_rank_local_warns_once(rank: int) -> None:
 
     model = SplitHead()
     rank_local(model, model.exchange, "head", samples="split")
-    make_trainer().fit(model, loader(rank))
+    make_trainer(strategy=RankLocalStrategy()).fit(model, loader(rank))
     assert not torch.equal(*model.exchange.all_gather(model.head.detach()).chunk(2))
 
 
@@ -658,32 +667,12 @@ def test_module_without_parameters_accumulates_statistics(
             return None
 
     module = Statistics()
-    make_trainer().fit(module, loader(rank))
+    make_trainer(strategy=RankLocalStrategy()).fit(module, loader(rank))
     rows = torch.cat([x for other in range(world_size) for x in batches(other)])
     assert_same(module.total, rows.sum(0))
 
 
 # ---- other safeguards ----------------------------------------------------------------------------
-
-
-@pytest.mark.ranks(2, 3, timeout=100)
-def test_only_rank_0_steps_its_optimizer(rank: int, tmp_path: Path) -> None:
-    def training_step(self: Any, x: Tensor) -> None:
-        optimizer = self.optimizers()
-        optimizer.zero_grad()
-        self.manual_backward(self.layer(x).square().mean())
-        if rank == 0:
-            optimizer.step()
-        with torch.no_grad():
-            self.layer.load_state_dict(self.exchange.broadcast(dict(self.layer.state_dict()), 0))
-
-    model = make_model(training_step=training_step)
-    model.automatic_optimization = False
-    options = {"enable_checkpointing": True, "default_root_dir": tmp_path}
-    trainer = make_trainer(max_epochs=3, max_steps=6, **options)
-    trainer.fit(model, loader(rank))
-    assert trainer.global_step == 6
-    assert trainer.checkpoint_callback.best_model_path.endswith("epoch=1-step=6.ckpt")
 
 
 @pytest.mark.ranks(2, timeout=100)
@@ -713,7 +702,7 @@ def test_exception_after_the_last_exchange_of_a_batch_reaches_the_peers(
             raise ValueError("bad batch")
 
     saver = OnExceptionCheckpoint(tmp_path)
-    trainer = make_trainer(callbacks=saver, enable_checkpointing=True)
+    trainer = make_trainer(callbacks=[Preemption(), saver], enable_checkpointing=True)
     with pytest.raises(ValueError if rank else PeerLost, match="bad batch"):
         trainer.fit(make_model(on_train_batch_end=on_train_batch_end), loader(rank))
 
@@ -749,7 +738,9 @@ def test_callback_of_the_user_sees_complete_gradients(rank: int) -> None:
             gradients = module.exchange.all_gather(module.trunk.weight.grad[None])
             assert_same(gradients[0], gradients[1])
 
-    make_trainer(callbacks=[Watcher()]).fit(Module(Critic()), loader(rank))
+    make_trainer(strategy=RankLocalStrategy(), callbacks=[Watcher()]).fit(
+        Module(Critic()), loader(rank)
+    )
 
 
 @pytest.mark.ranks(1, 2, timeout=100)
@@ -810,7 +801,7 @@ def test_step_that_trains_nothing_warns_once(epochs: int, rank: int) -> None:
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("marked", [False, True])
 def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
-    """Lightning alone synchronizes in every batch, to broadcast whether it has received SIGTERM."""
+    """Lightning's broadcast before each batch would synchronize, but Preemption replaces it."""
 
     def count_syncs(module: pl.LightningModule) -> int:
         """Count over two epochs of a stream, in which the ranks compare every batch."""
@@ -824,7 +815,8 @@ def test_safeguards_and_parts_add_no_host_sync(marked: bool, rank: int) -> None:
                 stack.close()
 
         callback = LambdaCallback(on_train_epoch_start=on_train_epoch_start)
-        options = {"max_epochs": 6, "gradient_clip_val": 1.0, "callbacks": callback}
+        options = {"max_epochs": 6, "gradient_clip_val": 1.0, "callbacks": [callback, Preemption()]}
+        options["strategy"] = RankLocalStrategy() if marked else "ddp"
         share = DataLoader(Stream(4, value=1.0 + rank))
         make_trainer(accelerator="gpu", **options).fit(module, share)
         return len(found[0])

@@ -20,8 +20,10 @@ from tests.support.reference import documented_objects
 from tests.support.systems import needs_hash_store
 
 PUBLIC_NAMES = {
-    "adapters.fabric": "FabricAdapter",
-    "adapters.lightning": "LightningAdapter",
+    "adapters.fabric": "FabricAdapter RankLocalMixin RankLocalStrategy",
+    "adapters.lightning": """
+        LightningAdapter Preemption RankLocalMixin RankLocalStrategy TrafficMonitor
+    """,
     "adapters.raw_ddp": "RawDDPAdapter",
     "collectives": """
         Adapter Context Exchange Graph LocalParts Mesh Pending Received Ring Schedule Tracker

@@ -19,9 +19,10 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
 
+from adapters.lightning import Preemption
 from collectives import read_checkpoint
 from tests.support.hosts import Cluster, Job
-from tests.support.preemption import LARGE, SMALL, Preemptible, fake_scontrol, loader
+from tests.support.preemption import LARGE, SMALL, Preemptible, fake_scontrol, loader, strategy_for
 
 pytestmark = pytest.mark.hosts
 
@@ -32,15 +33,17 @@ def train(make: Callable[[], Any], *, epochs: int, ranks_per_host: int, folder: 
     """Resume from the checkpoint in the folder, if there is one, and save the final weights."""
     warnings.simplefilter("ignore")
     callbacks: list[Any] = [
-        LambdaCallback(on_train_start=lambda trainer, _: print(f"FROM {trainer.global_step}."))
+        Preemption(),
+        LambdaCallback(on_train_start=lambda trainer, _: print(f"FROM {trainer.global_step}.")),
     ]
     path = Path(folder, "on_exception.ckpt")
     is_slurm = "SLURM_NTASKS" in os.environ  # Lightning then finds the checkpoint by itself.
     if not is_slurm:
         callbacks.append(OnExceptionCheckpoint(folder))
+    model = make()
     trainer = pl.Trainer(
         accelerator="cpu",
-        strategy="ddp",
+        strategy=strategy_for(model),
         num_nodes=2,
         devices=ranks_per_host,
         max_epochs=epochs,
@@ -52,7 +55,6 @@ def train(make: Callable[[], Any], *, epochs: int, ranks_per_host: int, folder: 
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    model = make()
     trainer.fit(model, loader(), loader(), ckpt_path=path if path.exists() else None)
     torch.save(model.state_dict(), f"{folder}-{trainer.global_rank}.pt")
 

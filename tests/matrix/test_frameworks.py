@@ -26,6 +26,7 @@ from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.profiler import ProfilerActivity, profile
 
+from adapters.lightning import TrafficMonitor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange
 from collectives.errors import ContextError
@@ -257,8 +258,8 @@ def test_loggers_receive_statistics(runtime: str, rank: int, tmp_path: Path) -> 
         assert isinstance(net.exchange, Exchange)
         rows.append({f"exchange/{name}": value for name, value in net.exchange.stats().items()})
 
-    if runtime == "lightning":  # The adapter logs automatically.
-        train(runtime, Recipe(), logger=logger, log_every_n_steps=1)
+    if runtime == "lightning":
+        train(runtime, Recipe(), callbacks=TrafficMonitor(), logger=logger, log_every_n_steps=1)
     else:
         train(runtime, Recipe(after_step=stats))
     if runtime == "fabric":

@@ -18,7 +18,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from adapters.fabric import FabricAdapter
-from adapters.lightning import LightningAdapter
+from adapters.fabric import RankLocalStrategy as FabricRankLocal
+from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, independent_replicas
 
 from .recipe import (
@@ -157,7 +158,8 @@ def make_trainer(recipe: Recipe, **overrides: Any) -> pl.Trainer:
         "accumulate_grad_batches": recipe.accumulate,
         "gradient_clip_val": recipe.clip,
     }
-    trainer = pl.Trainer(**{**defaults, **device_options(DDPStrategy, recipe, overrides)})
+    ddp = RankLocalStrategy if recipe.kind == "gossip" else DDPStrategy
+    trainer = pl.Trainer(**{**defaults, **device_options(ddp, recipe, overrides)})
     use_scaler_of(recipe, trainer.precision_plugin)
     return trainer
 
@@ -177,7 +179,8 @@ def make_fabric(recipe: Recipe, **overrides: Any) -> Fabric:
     """Return a Fabric that has not been launched yet."""
     # Fabric's "64-true" would cast the outputs to the default dtype, float32.
     precision = "32-true" if recipe.precision == "64-true" else recipe.precision
-    fabric = Fabric(precision=precision, **device_options(FabricDDP, recipe, overrides))  # type: ignore[arg-type]
+    ddp = FabricRankLocal if recipe.kind == "gossip" else FabricDDP
+    fabric = Fabric(precision=precision, **device_options(ddp, recipe, overrides))  # type: ignore[arg-type]
     use_scaler_of(recipe, fabric.strategy.precision)
     return fabric
 

@@ -10,6 +10,8 @@ from typing import Any
 
 import lightning.pytorch as pl
 
+from adapters.lightning import RankLocalStrategy
+
 from .parts import MeshExperts, check_life_cycle
 
 
@@ -18,7 +20,7 @@ def make_trainer(max_epochs: int = 1, **options: Any) -> pl.Trainer:
         accelerator="cpu",
         devices=2,
         num_nodes=2,
-        strategy="ddp",
+        strategy=RankLocalStrategy(),
         max_epochs=max_epochs,
         use_distributed_sampler=False,
         num_sanity_val_steps=0,

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from adapters.lightning import LightningAdapter
+from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, rank_local
 
 SMALL = 2
@@ -110,6 +110,10 @@ class PreemptibleHooks(nn.Module):
 
 class Preemptible(PreemptibleHooks, pl.LightningModule):
     """The module for the ``lightning`` package."""
+
+
+def strategy_for(model: nn.Module) -> RankLocalStrategy | str:
+    return RankLocalStrategy() if hasattr(model, "local_parts") else "ddp"
 
 
 def loader(batches: int = BATCHES, **options: Any) -> DataLoader[Tensor]:

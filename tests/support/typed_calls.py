@@ -16,7 +16,14 @@ from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import assert_type
 
 from adapters.fabric import FabricAdapter
-from adapters.lightning import LightningAdapter
+from adapters.fabric import RankLocalStrategy as FabricRankLocal
+from adapters.lightning import (
+    LightningAdapter,
+    Preemption,
+    RankLocalMixin,
+    RankLocalStrategy,
+    TrafficMonitor,
+)
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Adapter,
@@ -109,3 +116,20 @@ def callbacks_match_their_arguments(exchange: Exchange, x: Tensor) -> None:
 
     check_adjoint(exchange, lambda: x, x)  # type: ignore[arg-type, misc]
     simulate(2, lambda: x)  # type: ignore[arg-type, misc]
+
+
+class OwnStrategy(RankLocalMixin, pytorch_lightning.strategies.DDPStrategy):
+    """The mixin fits the strategy of either package."""
+
+
+def plugins() -> None:
+    strategy = RankLocalStrategy(start_method="spawn", find_unused_parameters=True)
+    lightning.pytorch.Trainer(strategy=strategy, callbacks=[Preemption(), TrafficMonitor()])
+    pytorch_lightning.Trainer(strategy=strategy, callbacks=[Preemption(), TrafficMonitor()])
+    lightning.fabric.Fabric(strategy=FabricRankLocal())
+    lightning_fabric.Fabric(strategy=FabricRankLocal())
+    assert_type(strategy.world_size, int)
+    RankLocalStrategy(start_method="thread")  # type: ignore[arg-type]
+    lightning.fabric.Fabric(strategy=strategy)  # type: ignore[arg-type]
+    lightning.pytorch.Trainer(strategy=Preemption())  # type: ignore[arg-type]
+    TrafficMonitor(10)  # type: ignore[call-arg]

@@ -18,12 +18,13 @@ import torch.distributed as dist
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers.utilities import _scan_checkpoints  # W&B and MLflow upload these.
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
+from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.data import DataLoader
 
 from adapters.fabric import FabricAdapter
-from adapters.lightning import LightningAdapter
+from adapters.lightning import LightningAdapter, RankLocalMixin
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Adapter,
@@ -40,7 +41,6 @@ from collectives._training.parts import entries
 from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.lightnings import make_runtime
 from tests.support.parts import (
     CLIP,
     EXPERTS,
@@ -51,6 +51,7 @@ from tests.support.parts import (
     assert_same,
     linear,
     loader,
+    make_fabric,
     make_trainer,
     own_warnings,
     random,
@@ -210,7 +211,7 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
 
 def train_in_a_loop(kind: str, runtime: str, path: Path, layout: Any, epoch: int) -> None:
     rank = dist.get_rank()
-    fabric = make_runtime("Fabric") if runtime == "Fabric" else None
+    fabric = make_fabric() if runtime == "Fabric" else None
     model = PlainMixture(kind, rank % layout[1], layout[1])
     adapter: Any = RawDDPAdapter()
     if fabric is not None:
@@ -662,8 +663,11 @@ def test_trainer_resumes_named_experts_in_one_process(rank: int, tmp_path: Path)
     dist.barrier()
     dist.destroy_process_group()
 
+    class OneDevice(RankLocalMixin, SingleDeviceStrategy):
+        pass
+
     def resume(module: NamedExperts) -> dict[str, Any]:
-        alone = pl.Trainer(accelerator="cpu", devices=1, barebones=True, max_epochs=1)
+        alone = pl.Trainer(accelerator="cpu", strategy=OneDevice(), barebones=True, max_epochs=1)
         alone.fit(module, loader(0), ckpt_path=path)
         return {name: alone.optimizers[0].state[x] for name, x in module.named_parameters()}
 

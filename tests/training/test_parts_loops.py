@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from adapters.fabric import FabricAdapter
+from adapters.fabric import RankLocalStrategy as FabricRankLocal
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Adapter,
@@ -47,6 +48,7 @@ from tests.support.parts import (
     clipped_reference,
     jobs_for,
     linear,
+    make_fabric,
     random,
 )
 from tests.support.releases import FabricModelParallel, needs_model_parallel
@@ -56,7 +58,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightnin
 
 def launch(job: Experts, namespace: str = "lightning.pytorch", **options: Any) -> tuple[Any, Net]:
     """Return a Fabric and a model that is not yet marked."""
-    fabric = make_runtime("Fabric", namespace, **options)
+    fabric = make_fabric(namespace, **options)
     fabric.launch()
     return fabric, Net(job, Exchange(job.topology, FabricAdapter(fabric), timeout=60))
 
@@ -213,7 +215,7 @@ def test_refusals_under_fabric(rank: int) -> None:
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_refused_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
-    with pytest.raises(ContextError, match="ModelParallelStrategy is not supported"):
+    with pytest.raises(ContextError, match="ModelParallelStrategy takes the parts.*DTensors"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
 
 
@@ -433,7 +435,7 @@ def _gradient_after_launch(fabric: Any, model: nn.Linear) -> Any:
 
 @pytest.mark.ranks(1, backend=None, timeout=100)
 def test_model_may_be_marked_before_fabric_is_launched() -> None:
-    fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp_fork")
+    fabric = Fabric(accelerator="cpu", devices=2, strategy=FabricRankLocal(start_method="fork"))
     model = nn.Linear(1, 1)
     rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples="own")
     gradient: Any = fabric.launch(_gradient_after_launch, model)  # type: ignore[arg-type]

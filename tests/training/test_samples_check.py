@@ -22,8 +22,15 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
 from collectives.testing import simulate
-from tests.support.lightnings import make_runtime
-from tests.support.parts import adam, assert_same, linear, make_trainer, own_warnings, random
+from tests.support.parts import (
+    adam,
+    assert_same,
+    linear,
+    make_fabric,
+    make_trainer,
+    own_warnings,
+    random,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
 
@@ -146,7 +153,7 @@ def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: in
         if runtime == "DDP":
             rank_local(model, Exchange(Ring, RawDDPAdapter()), "bias", samples=samples)
             return DistributedDataParallel(model)
-        fabric = make_runtime("Fabric", precision="64-true")
+        fabric = make_fabric(precision="64-true")
         fabric.launch()
         rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples=samples)
         return fabric.setup(model)
