@@ -134,7 +134,6 @@ class RawDDPAdapter:
             ContextError: If the launcher's variables are invalid, or if a multi-process job has no
                 usable process group.
         """
-        check_not_in_dataloader_worker()
         rank_and_size = self._rank_and_size
         if self._lacks_group():
             if self._last_group is not None:  # The job has ended.

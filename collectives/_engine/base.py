@@ -6,12 +6,14 @@ import operator
 from typing import TYPE_CHECKING, Generic
 
 import torch
+from torch.utils.data import get_worker_info
 from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
 
 from .._utils.call_site import find_direct_caller
 from ..topology import Topology
 
 if TYPE_CHECKING:
+    from .._runtime.context import Context
     from .communicator import Communicator
     from .endpoint import Endpoint
 
@@ -46,10 +48,14 @@ class ExchangeBase(Generic[TopologyT_co]):
         self._read_ranks()
         return self._endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
 
-    def _read_ranks(self) -> Communicator:
+    def _read_ranks(self) -> Communicator | Context:
         """Bind for one of the properties. User code may keep their values, unlike the library."""
+        if torch.compiler.is_dynamo_compiling():
+            return self._endpoint.communicator
+        if get_worker_info() is not None:  # A DataLoader worker cannot bind.
+            return self._endpoint.find_ranks()
         communicator = self._endpoint.communicator
-        if communicator.is_alone and not torch.compiler.is_dynamo_compiling():
+        if communicator.is_alone:
             line = find_direct_caller(depth=2)
             if line is not None:
                 self._endpoint.note_read(line)

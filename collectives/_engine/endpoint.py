@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from .._protocol.description import Description
+from .._runtime.bind import check_not_in_dataloader_worker
 from .._runtime.settings import check_settings
 from .._utils.reporting import at_rank
 from .._utils.torch_internals import assume_constant_result
@@ -128,15 +129,12 @@ class Endpoint:
                 " this one, such as rank_local"
             )
         check_settings()
+        check_not_in_dataloader_worker()
         self._bound = None
         self.calls = {}
         self.sequence_numbers = {}
 
-        adapter = self.settings.adapter
-        context = adapter.context()
-        self.topology = _resolve_topology(self.settings.topology, context)
-        topology_text = _describe_topology(self.topology)
-        self.description = self.description._replace(topology=topology_text)
+        context = self.find_ranks()
         self._bound = registry.get(context)
         if self.read_alone_at and context.size > 1:
             warnings.warn(
@@ -149,9 +147,17 @@ class Endpoint:
             self.read_alone_at = ""
 
         owner = self.owner()
-        attach = getattr(adapter, "attach", None)
+        attach = getattr(self.settings.adapter, "attach", None)
         if attach is not None and owner is not None:
             attach(owner)
+
+    def find_ranks(self) -> Context:
+        """Return the adapter's context, and fit the topology to it. This does not bind."""
+        context = self.settings.adapter.context()
+        self.topology = _resolve_topology(self.settings.topology, context)
+        topology_text = _describe_topology(self.topology)
+        self.description = self.description._replace(topology=topology_text)
+        return context
 
     def attach_to_new_loop(self) -> None:
         """Attach the Exchange again if the framework has started a loop that does not know it."""

@@ -6,14 +6,16 @@ that would be silently wrong, such as launched processes that each run as an ind
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Union, cast
+from typing import TYPE_CHECKING, Any, Union, cast
 
 import torch
 from torch import distributed as dist
 
+from .._utils.classes import is_instance
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context
@@ -266,7 +268,8 @@ def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = 
         ContextError: If the runtime, the launcher and ``torch.distributed`` are inconsistent, or
             if this process cannot use the chosen group.
     """
-    check_not_in_dataloader_worker()
+    if multiprocessing.get_start_method(allow_none=True) != "fork":
+        check_not_in_dataloader_worker()  # Only a forked worker knows the ranks of its parent.
     if choice.alone:
         if reported.size > 1:
             raise rank_error(
@@ -299,7 +302,8 @@ def check_not_in_dataloader_worker() -> None:
     if worker is not None:
         raise ContextError(
             f"cannot exchange in a DataLoader worker (worker {worker.id} of {worker.num_workers})."
-            " Exchange in the training process, or use num_workers=0"
+            " Exchange in the training process, or use num_workers=0. To shard a stream, read the"
+            " rank and the size in the training process, and pass them to the dataset"
         )
 
 
@@ -372,12 +376,21 @@ def _is_group(candidate: object) -> bool:
     return is_sentinel or isinstance(candidate, dist.ProcessGroup)
 
 
+def _is_only_data_parallel(strategy: Any) -> bool:
+    """Return whether a strategy without a device mesh gives every rank a batch of its own."""
+    # The options of FSDP and of DeepSpeed can add tensor parallelism that Lightning does not see.
+    if not is_instance(strategy, "DDPStrategy") or is_instance(strategy, "DeepSpeedStrategy"):
+        return False
+    sampling = strategy.distributed_sampler_kwargs or {}  # A subclass may have fewer replicas.
+    return sampling.get("num_replicas") == dist.get_world_size()
+
+
 def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
     """Return the group of one dimension of the strategy's mesh, or None for the default group."""
     kind = "no Trainer or Fabric" if strategy is None else type(strategy).__name__
     mesh = cast("DeviceMesh | None", getattr(strategy, "device_mesh", None))
     if mesh is None:
-        if axis is None:
+        if axis is None or (axis == "data_parallel" and _is_only_data_parallel(strategy)):
             return None
         raise ContextError(
             f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"

@@ -19,6 +19,8 @@ def with_index(device: torch.device) -> torch.device:
     """Normalize ``device`` like ``Tensor.device``, where only accelerators have an index."""
     if has_index(device):
         return device
+    if device.type == "cuda" and not torch.cuda.is_initialized():
+        return torch.device("cuda", 0)  # Selecting another device would have initialized CUDA.
     return torch.empty(0, device=device).device
 
 

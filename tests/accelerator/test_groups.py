@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
@@ -306,3 +307,33 @@ def test_only_other_backends_need_a_collective_before_the_first_message(
     if accelerator.IS_EMULATED:
         assert cuda_emulator.count_nccl_calls() == warm_ups + (rank < 2)
     dist.barrier(device_ids=[rank])
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@accelerator.ranks(1, group=False)
+def test_cpu_tensors_do_not_initialize_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK")  # A user does not set this.
+    ring = Exchange(Ring, RawDDPAdapter())
+    ring.shift(torch.ones(1))
+    ring.shift({"x": torch.ones(1), "name": "a"}, shapes="discover")
+    ring.all_gather([1])
+    rows = TensorDataset(torch.ones(1))
+    loader = DataLoader(rows, num_workers=1, collate_fn=ring.shift, multiprocessing_context="fork")
+    assert list(loader) == [[(1,)]]
+    assert not torch.cuda.is_initialized()
+    assert ring.shift(torch.ones(1, device="cuda")).device == ring.device
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@accelerator.ranks(2, group=False)
+def test_forked_worker_reads_the_ranks_of_a_job_on_gpus(rank: int) -> None:
+    accelerator.init_process_group(eager=False)
+    ring = Exchange(Ring, RawDDPAdapter())
+    assert ring.device == accelerator.device()
+    loader = DataLoader(
+        TensorDataset(torch.ones(1)),
+        num_workers=1,
+        collate_fn=lambda _: (ring.rank, ring.size),
+        multiprocessing_context="fork",
+    )
+    assert list(loader) == [(rank, 2)]

@@ -5,15 +5,17 @@ from __future__ import annotations
 import copy
 import os
 import pickle
+import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule
+from lightning.pytorch import LightningModule, strategies
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.utils.data import DataLoader, TensorDataset
@@ -24,6 +26,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ContextError
 from tests.support.fake_world import fake_world
+from tests.support.lightnings import FABRICS, make_runtime
 from tests.support.systems import needs_fork
 
 
@@ -221,6 +224,28 @@ def test_mesh_axis_selects_the_group_of_that_dimension(rank: int) -> None:
             LightningAdapter(trainer, mesh_axis=wrong).context()
 
 
+@pytest.mark.parametrize("namespace", FABRICS)
+@pytest.mark.ranks(2)
+def test_data_parallel_axis_is_all_ranks_under_ddp(namespace: str, rank: int) -> None:
+    for kind, adapter in (("Trainer", LightningAdapter), ("Fabric", FabricAdapter)):
+        ddp = make_runtime(kind, namespace)
+        exchange = Exchange(Ring, adapter(ddp, mesh_axis="data_parallel"))
+        assert exchange.all_gather([rank]) == [0, 1]
+        with pytest.raises(ContextError, match="expected a strategy with a device mesh"):
+            adapter(ddp, mesh_axis="tensor_parallel").context()
+
+
+@pytest.mark.parametrize(
+    ("base", "replicas"), [("DDPStrategy", 1), ("DeepSpeedStrategy", 2), ("FSDPStrategy", 2)]
+)
+def test_data_parallel_axis_is_refused_if_ranks_may_share_a_batch(base: str, replicas: int) -> None:
+    members = {"distributed_sampler_kwargs": {"num_replicas": replicas}}
+    subclass = type("Custom", (FakeStrategy, getattr(strategies, base)), members)
+    trainer = fake_trainer(1, 2, strategy=object.__new__(subclass))  # DeepSpeed is not installed.
+    with fake_world(1, 2), pytest.raises(ContextError, match="a strategy with a device mesh"):
+        LightningAdapter(trainer, mesh_axis="data_parallel").context()
+
+
 @pytest.mark.ranks(4, timeout=60)
 def test_exchange_from_device_mesh(rank: int) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "cp"))
@@ -279,6 +304,47 @@ def test_exchange_that_has_run_without_a_group_also_runs_in_a_forked_worker() ->
         rows, num_workers=1, collate_fn=exchange.shift, multiprocessing_context="fork"
     )
     assert list(loader) == [[(1,)]]
+
+
+def in_worker(function: Callable[[Any], object], exchange: Exchange, start: str = "fork") -> object:
+    """Return ``function(exchange)``, as a DataLoader worker computes it."""
+    dataset: Any = [exchange]
+    (result,) = DataLoader(
+        dataset, batch_size=None, num_workers=1, collate_fn=function, multiprocessing_context=start
+    )
+    return result
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("name", ["trainer", "fabric", "script"])
+@pytest.mark.ranks(2)
+def test_forked_worker_reads_the_ranks_but_cannot_exchange(name: str, rank: int) -> None:
+    def check_refusal(inherited: Exchange) -> None:
+        with pytest.raises(ContextError, match="cannot exchange in a DataLoader worker"):
+            inherited.shift(torch.ones(1))
+
+    exchange = Exchange(Ring, ADAPTERS[name](rank, 2))
+    for _ in ("before the first exchange", "after it"):
+        assert in_worker(attrgetter("rank", "size", "topology"), exchange) == (rank, 2, Ring(2))
+        in_worker(check_refusal, exchange)
+        assert exchange.shift(torch.tensor(rank)) == 1 - rank
+
+
+@needs_fork
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_worker_reads_the_ranks_of_the_current_group() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    assert in_worker(attrgetter("rank", "size"), exchange) == (0, 1)
+    exchange.shift(torch.ones(1))
+    with fake_world(1, 3):
+        assert in_worker(attrgetter("rank", "size"), exchange) == (1, 3)
+
+
+@pytest.mark.slow
+def test_spawned_worker_is_not_taken_for_a_single_rank() -> None:
+    with fake_world(1, 2), pytest.raises(ContextError, match="pass them to the dataset") as caught:
+        in_worker(attrgetter("rank"), Exchange(Ring, RawDDPAdapter()), start="spawn")
+    traceback.clear_frames(caught.tb)  # This frees the iterator, which ends its worker.
 
 
 def test_exchange_rebinds_after_init_process_group() -> None:
