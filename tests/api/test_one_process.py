@@ -28,6 +28,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Graph, Mesh, Ring, Schedule, distributed_sampler
 from collectives.errors import ArgumentError, ContextError
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 from tests.support.lightnings import make_runtime
 from tests.support.operations import OPERATIONS, example, reference, weights
@@ -328,6 +329,31 @@ def test_nested_module_is_one_rank_only_during_a_test_on_a_single_device() -> No
         model.inner(X)
     make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
     assert model.inner.sizes == [1, 2]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_one_rank_can_predict_with_a_module_around_the_trained_one(rank: int) -> None:
+    line = "def configure_callbacks(self): return self.model.configure_callbacks()"
+    assert line in (ROOT / "docs/howto/lightning.md").read_text("utf-8")
+
+    class Predictor(pl.LightningModule):
+        def __init__(self, model: Model) -> None:
+            super().__init__()
+            self.model = model
+
+        def configure_callbacks(self) -> Any:
+            return self.model.configure_callbacks()
+
+        def forward(self, x: Tensor) -> Any:
+            return self.model(x)
+
+    model = Model()
+    make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
+    if rank == 0:
+        outputs = pl.Trainer(devices=1, **QUIET).predict(Predictor(model), batches())
+        torch.testing.assert_close(outputs, [model.mixer.expected(X)])
+    make_runtime("Trainer", max_epochs=1, **QUIET).fit(model, batches())
+    assert model.sizes == [2, 2]
 
 
 def test_running_trainer_whose_ranks_have_no_group_is_not_taken_for_one_rank() -> None:
