@@ -80,6 +80,16 @@ def is_stuck(function: Callable[[], object]) -> bool:
 # ---- Devices and memory --------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("visible", ["", "-1"])
+@accelerator.ranks(1, group=False)
+def test_devices_can_be_hidden(visible: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.delenv("PYTORCH_NVML_BASED_CUDA_CHECK")
+    assert not torch.cuda.is_available()
+    with pytest.raises(RuntimeError, match="No CUDA GPUs are available"):
+        torch.ones(1, device="cuda")
+
+
 @accelerator.ranks(1, group=False)
 def test_operands_must_be_on_one_device() -> None:
     x = torch.ones(1, 1, 2, device="cuda")
@@ -781,7 +791,10 @@ def test_reports_and_skips_fail_a_test(pytester: pytest.Pytester) -> None:
         @accelerator.ranks(1, group=False)
         def test_correct():
             pass
+
+        def test_skip_on_cpus():
+            pytest.skip()
     """)
     plugins = ["-p", "tests.support.plugin", "-p", "tests.support.accelerator"]
     result = pytester.runpytest_subprocess(*plugins, "-o", f"pythonpath={ROOT}", timeout=200)
-    result.assert_outcomes(failed=3, passed=1)
+    result.assert_outcomes(failed=3, passed=1, skipped=1)

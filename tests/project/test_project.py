@@ -67,6 +67,10 @@ assert not roots & {"accelerate", "transformers", "trl"}, roots
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
+def test_tests_on_cpus_see_no_gpu() -> None:
+    assert torch.cuda.device_count() == 0
+
+
 def test_no_module_inspects_bytecode() -> None:
     """Bytecode changes with every release of Python, so nothing may depend on it."""
     offenders = [path for path in SOURCES if imported_modules(path) & {"dis", "opcode"}]

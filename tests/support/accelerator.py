@@ -8,6 +8,8 @@
 
 ``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` on real GPUs. Under
 the emulator, a test also fails if it is skipped, or if the emulator reports a fault during it.
+
+A run with ``-m "not accelerator"``, which is the default, sees no GPU even if the machine has some.
 """
 
 from __future__ import annotations
@@ -155,6 +157,12 @@ def host_syncs() -> Iterator[list[str]]:
 # ---- The pytest plugin ---------------------------------------------------------------------------
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Hide the GPUs from the tests on CPUs, in which Lightning and FSDP2 would use them unasked."""
+    if "not accelerator" in config.option.markexpr:
+        os.environ["CUDA_VISIBLE_DEVICES"] = "-1"  # Windows would drop an empty value.
+
+
 @pytest.fixture
 def job_directory(
     request: pytest.FixtureRequest,
@@ -189,10 +197,11 @@ def accelerator_job(
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Under the emulator, turn skips and the emulator's reports into failures."""
+    """Under the emulator, turn its reports and skipped accelerator tests into failures."""
     report = yield
     problems = []
-    if IS_EMULATED and report.skipped and not hasattr(report, "wasxfail"):
+    must_run = IS_EMULATED and item.get_closest_marker("accelerator") is not None
+    if must_run and report.skipped and not hasattr(report, "wasxfail"):
         problems.append("every accelerator test must run under the emulator")
     if IS_EMULATED and call.when == "call" and _JOB_DIRECTORY in item.stash:
         problems += _check_reports(item)
@@ -217,10 +226,7 @@ def _check_reports(item: pytest.Item) -> list[str]:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """After the accelerator tests, print the hardware and the versions that were tested."""
-    if (
-        "not accelerator" in terminalreporter.config.option.markexpr
-        or not torch.cuda.device_count()
-    ):
+    if not torch.cuda.device_count():
         return
     gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
     report = {

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <cstdlib>
 #include <cstring>
 #include <mutex>
 #include <optional>
@@ -76,8 +77,16 @@ cudaError_t give(T* result, Value value) {
   return cudaSuccess;
 }
 
+// Of the values of CUDA_VISIBLE_DEVICES, only those that hide all devices are emulated.
+bool are_devices_hidden() {
+  const char* visible = std::getenv("CUDA_VISIBLE_DEVICES");
+  return visible && (visible[0] == '\0' || visible[0] == '-');
+}
+
 // CUDA cannot be used in a fork of a process that has initialized the driver.
 cudaError_t initialize() {
+  static const bool has_no_device = are_devices_hidden();  // The driver reads the variable once.
+  if (has_no_device) return fail(cudaErrorNoDevice);
   if (!initializing_process) initializing_process = getpid();
   return initializing_process == getpid() ? cudaSuccess : fail(cudaErrorInitializationError);
 }
@@ -150,8 +159,9 @@ extern "C" {
 // ---- Devices ------------------------------------------------------------------------------------
 
 cudaError_t cudaGetDeviceCount(int* count) {
-  *count = kDeviceCount;
-  return initialize();
+  cudaError_t error = initialize();
+  *count = error == cudaErrorNoDevice ? 0 : kDeviceCount;
+  return error;
 }
 
 cudaError_t cudaGetDevice(int* device) {
