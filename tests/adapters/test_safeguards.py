@@ -161,7 +161,7 @@ UNCERTAIN: list[dict[str, Any]] = [
     {"stream": True},
     {"stream": True, "first": 0},
     {"stream": True, "limit_train_batches": 9},
-    {"stream": True, "accumulate_grad_batches": 3},
+    {"stream": True, "first": 5, "accumulate_grad_batches": 3},
 ]
 
 

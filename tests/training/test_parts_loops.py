@@ -194,6 +194,18 @@ def test_fabric_still_loads_ordinary_files(rank: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.ranks(2)
+def test_marked_lightning_module_under_fabric(rank: int) -> None:
+    fabric, _ = launch(EXPERTS)
+    module: Any = Module(EXPERTS, part=(rank, 2))
+    wrapped, optimizer = fabric.setup(module, module.configure_optimizers())
+    for x in batches(rank):
+        fabric.backward(module.exchange.join(wrapped.training_step(x)))
+        optimizer.step()
+        optimizer.zero_grad()
+    assert_same(module.state_dict(), Reference(EXPERTS, 2).fit().state(rank))
+
+
+@pytest.mark.ranks(2)
 def test_refusals_under_fabric(rank: int) -> None:
     x = batches(rank)[0]
     fabric, model = launch(EXPERTS)
@@ -203,7 +215,8 @@ def test_refusals_under_fabric(rank: int) -> None:
     rank_local(model, model.exchange, "expert", samples="own")
     with pytest.raises(ContextError, match=r"DDP has overwritten expert\.0\.weight"):
         wrapped(x)
-    fabric, _ = launch(EXPERTS)
+    fabric = make_runtime("Fabric")
+    fabric.launch()
     with pytest.raises(ContextError, match="pass an Exchange with a FabricAdapter"):
         fabric.setup(Module(EXPERTS, part=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])

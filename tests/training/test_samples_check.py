@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -141,7 +142,8 @@ def test_unusual_first_batches_do_not_hang(rank: int) -> None:
     make_trainer().fit(module, EpochStream(starts_with_none))
 
     starts_empty = [EpochStream([], [x, x]), EpochStream([x, x])][rank]
-    with pytest.raises(CollectivesError, match="this rank has no training batch"):
+    warnings.filterwarnings("error", "fit: the ranks have")  # Lightning would hang after it.
+    with pytest.raises((UserWarning, CollectivesError), match="even_steps"):
         make_trainer(max_epochs=3).fit(TensorParallel(rank, "split"), starts_empty)
 
 
