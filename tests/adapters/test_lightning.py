@@ -686,8 +686,8 @@ def test_exchanges_between_batches_stay_out_of_the_next_loss() -> None:
     def report(self: Any, *_: object) -> None:
         self.exchange.all_reduce(self.loss)
 
-    hooks = {"on_train_batch_end": report, "on_train_epoch_end": report}
-    net = make_net("lightning.pytorch", on_before_backward=on_before_backward, **hooks)
+    hooks: Any = {"on_train_batch_end": report, "on_train_epoch_end": report}
+    net = make_net(on_before_backward=on_before_backward, **hooks)
     make_runtime("Trainer").fit(net, batches())
     torch.testing.assert_close(net.nets.state_dict(), train_single_process(2, 1).state_dict())
 

@@ -70,7 +70,7 @@ pytestmark = [
 ]
 
 
-make_trainer = partial(make_runtime, "Trainer", max_epochs=1)
+make_trainer: Callable[..., Any] = partial(make_runtime, "Trainer", max_epochs=1)
 
 
 class Stream(IterableDataset[Tensor]):

@@ -16,6 +16,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import assert_type
 
 from adapters.fabric import FabricAdapter
+from adapters.fabric import RankLocalMixin as FabricMixin
 from adapters.fabric import RankLocalStrategy as FabricRankLocal
 from adapters.lightning import (
     LightningAdapter,
@@ -120,6 +121,10 @@ def callbacks_match_their_arguments(exchange: Exchange, x: Tensor) -> None:
 
 class OwnStrategy(RankLocalMixin, pytorch_lightning.strategies.DDPStrategy):
     """The mixin fits the strategy of either package."""
+
+
+class OwnFabricStrategy(FabricMixin, lightning_fabric.strategies.ddp.DDPStrategy):
+    """So does that for Fabric."""
 
 
 def plugins() -> None:
