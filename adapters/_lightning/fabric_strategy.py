@@ -138,18 +138,17 @@ if TYPE_CHECKING:
     from lightning.fabric.strategies.ddp import DDPStrategy
     from lightning_fabric.strategies.ddp import DDPStrategy as StandaloneDDPStrategy
 
-    class _Base(DDPStrategy, StandaloneDDPStrategy): ...  # type: ignore[misc]
+    class _FabricBase(DDPStrategy, StandaloneDDPStrategy): ...  # type: ignore[misc]
 
 else:
+    _FabricBase = type("_FabricBase", (EitherPackage, RankLocalMixin, *_BASES), {})
 
-    class _Base(EitherPackage, RankLocalMixin, *_BASES): ...
 
-
-class StandaloneRankLocalStrategy(RankLocalMixin, _BASES[-1]):  # type: ignore[misc,valid-type]
+class StandaloneFabricStrategy(RankLocalMixin, _BASES[-1]):  # type: ignore[misc,valid-type]
     """What a :class:`RankLocalStrategy` becomes under ``lightning_fabric``."""
 
 
-class RankLocalStrategy(_Base):
+class RankLocalStrategy(_FabricBase):
     """Fabric's ``DDPStrategy`` for a model whose ranks differ. It takes the same arguments.
 
     :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas` need it. Once a
@@ -161,7 +160,7 @@ class RankLocalStrategy(_Base):
         fabric = L.Fabric(devices=2, strategy=RankLocalStrategy())
     """
 
-    _standalone = StandaloneRankLocalStrategy
+    _standalone = StandaloneFabricStrategy
 
 
 def _is_all_local(module: nn.Module) -> bool:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._training.parts.checkpoint import write_file
 from collectives._training.parts.gradients import share_overflows
-from collectives._utils.classes import is_instance
 from collectives.errors import ContextError
 
 from .state import is_plain_ddp
@@ -44,19 +43,25 @@ def sync_scaler(precision: object, exchange: Exchange | None) -> None:
 
 def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> None:
     """Raise unless a strategy keeps the parts apart. ``exporter`` is the module that has one."""
-    start = f"{parts.operation}: {type(strategy).__name__} takes the parts for replicas;"
-    line = f"pass strategy=RankLocalStrategy(), after `from {exporter} import RankLocalStrategy`"
-    if not is_plain_ddp(strategy) and not is_instance(strategy, "SingleDeviceStrategy"):
-        raise ContextError(
-            f"{start} {line}, or store the parts as DTensors under ModelParallelStrategy and read"
-            " them with collectives.nn.local_shard instead"
-        )
     bases = [base.__name__ for base in type(strategy).__mro__]
-    if PartsMixin.__name__ not in bases[: bases.index("Strategy")]:
-        raise ContextError(
-            f"{start} {line}. It takes the arguments of DDPStrategy. A strategy of your own needs"
-            " RankLocalMixin as its first base class"
+    comes_first = "PartsMixin" in bases and "Strategy" in bases[bases.index("PartsMixin") :]
+    if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
+        alternative = (
+            "Or store the parts as DTensors under ModelParallelStrategy, and read them with"
+            " collectives.nn.local_shard"
         )
+    elif not comes_first:
+        alternative = (
+            "It takes the arguments of DDPStrategy. To keep this strategy, derive a class from it"
+            " with RankLocalMixin as its first base class"
+        )
+    else:
+        return
+    raise ContextError(
+        f"{parts.operation}: {type(strategy).__name__} would wrap, save and resume the parts as"
+        " ordinary weights; pass strategy=RankLocalStrategy(), after"
+        f" `from {exporter} import RankLocalStrategy`. {alternative}"
+    )
 
 
 def check_trainer(trainer: Any, parts: PartsState) -> None:

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 class Preemption(Callback):
     """Defers SIGTERM and SLURM's requeue signal, until all ranks have ended the current batch.
 
-    During ``fit`` on several ranks, it **replaces the handlers of both signals**, and wraps three
-    methods of Lightning's loops. After SIGTERM, it also silences the handler for SIGCHLD.
+    During ``fit`` on several ranks, it **replaces the handlers of both signals**, and wraps four
+    methods of Lightning. After SIGTERM, it also silences the handler for SIGCHLD.
 
     Lightning's own handlers communicate wherever the signal finds a rank, so they can hang, or save
     half a step. With this callback, the ranks compare their signals after each batch, in place of
@@ -38,9 +38,10 @@ class Preemption(Callback):
     own that Lightning calls. A resumed run repeats a validation that was interrupted.
 
     If an exchange finds that a rank is lost, the collectives of a DDP strategy return at once, so
-    that rank 0 can still save on the exception.
+    that rank 0 can still save on the exception. List it before any callback of yours that does so.
 
-    All ranks need the callback. It also adds the safeguards of :class:`LightningAdapter`.
+    All ranks need the callback. It also adds the safeguards of :class:`LightningAdapter`. Python
+    handles signals only in the main thread, so in another one, as under Ray Train, it warns.
 
     Example::
 
@@ -55,22 +56,14 @@ class Preemption(Callback):
         return {**self.__dict__, "signals": None}
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Add the adapter's callback, which tells the ranks in a meeting of an exception."""
-        install_callback(trainer)
+        """Wrap the methods, if this is a ``fit`` on several ranks."""
+        if trainer.state.fn == "fit" and make_world(trainer) is not None:
+            install_callback(trainer)  # It tells the ranks in a meeting of an exception.
+            for target, name, wrapper in _wrappers(trainer):
+                override(target, name, wrapper)
 
-    def on_sanity_check_start(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Take over the handlers, which Lightning installs after ``on_fit_start``."""
-        world = make_world(trainer)
-        if world is None or _find_signals(trainer) is not None:
-            return
-        self.signals = DeferredSignals(trainer, world, install_callback(trainer).safeguards)
-        override(trainer.fit_loop, "on_advance_end", _end_epoch)
-        override(trainer.fit_loop.epoch_loop, "on_advance_end", _end_batch)
-        override(trainer.fit_loop.epoch_loop, internals.BROADCAST_SIGTERM, _skip_broadcast)
-
-    def on_train_start(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Take over the handlers if there was no sanity check, and meet for the first time."""
-        self.on_sanity_check_start(trainer)
+    def on_train_start(self, *_: Any, **__: Any) -> None:
+        """Meet for the first time."""
         if self.signals is not None:
             self.signals.start_training()
 
@@ -95,26 +88,38 @@ class Preemption(Callback):
 
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Restore the loops, and serve the signals that have come after the last meeting."""
+        for target, name, _wrapper in _wrappers(trainer):
+            restore(target, name)
         signals = self.signals
-        if signals is None:
-            return
         self.signals = None
-        restore(trainer.fit_loop, "on_advance_end")
-        restore(trainer.fit_loop.epoch_loop, "on_advance_end")
-        restore(trainer.fit_loop.epoch_loop, internals.BROADCAST_SIGTERM)
-        signals.close()
+        if signals is not None:
+            signals.close()
 
 
-def _find_signals(trainer: Any) -> DeferredSignals | None:
-    for callback in trainer.callbacks:
-        if isinstance(callback, Preemption):
-            return callback.signals
-    return None
+def _wrappers(trainer: Any) -> list[tuple[object, str, Callable[..., None]]]:
+    return [
+        (internals.signal_connector(trainer), "register_signal_handlers", _take_over_handlers),
+        (trainer.fit_loop, "on_advance_end", _end_epoch),
+        (trainer.fit_loop.epoch_loop, "on_advance_end", _end_batch),
+        (trainer.fit_loop.epoch_loop, internals.BROADCAST_SIGTERM, _skip_broadcast),
+    ]
+
+
+def _find_callback(trainer: Any) -> Preemption:
+    """Return the Trainer's callback, or an idle one while the Tuner runs."""
+    return next((x for x in trainer.callbacks if isinstance(x, Preemption)), Preemption())
+
+
+def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
+    """Follow Lightning at once. The next hook comes only after the loaders have been set up."""
+    register()
+    trainer = connector.trainer
+    _find_callback(trainer).signals = DeferredSignals(trainer, install_callback(trainer).safeguards)
 
 
 def _end_batch(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
     """Surround the validation that may follow a batch with the meetings."""
-    signals = _find_signals(loop.trainer)
+    signals = _find_callback(loop.trainer).signals
     if signals is not None:
         signals.before_validation(loop)
     validate(data_fetcher)
@@ -125,7 +130,7 @@ def _end_batch(loop: Any, validate: Callable[[object], None], data_fetcher: obje
 def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
     """Let the ranks meet after all hooks of a training epoch."""
     run_hooks()
-    signals = _find_signals(loop.trainer)
+    signals = _find_callback(loop.trainer).signals
     if signals is not None:
         signals.end_epoch()
 

@@ -275,6 +275,18 @@ def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
 
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
+def test_reloaded_loaders_are_compared_again(rank: int) -> None:
+    def train_dataloader(self: Any) -> Any:
+        dataset: Any = list(Stream(2 + rank * self.current_epoch))
+        return DataLoader(dataset)
+
+    trainer = make_trainer(max_epochs=2, reload_dataloaders_every_n_epochs=1)
+    with pytest.raises(ExchangeError, match="2 to 3 training batches"):
+        trainer.fit(make_model(train_dataloader=train_dataloader))
+
+
 class StepTimer(Timer):
     """The callback behind ``max_time``, with a clock on which every batch takes one second."""
 
@@ -589,6 +601,15 @@ def test_ranks_with_different_parameters_name_rank_local(rank: int) -> None:
     module.add_module(f"stage{rank}", linear(rank))
     with pytest.raises(ExchangeMismatch, match=r"only some ranks have stage0.*rank_local"):
         make_trainer().fit(module, loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_one_rank_may_add_a_model_that_ddp_has_not_seen(rank: int) -> None:
+    def on_fit_start(self: Any) -> None:
+        if rank == 0:
+            self.average = linear(0)
+
+    make_trainer().fit(make_model(on_fit_start=on_fit_start), loader(rank))
 
 
 class SplitHead(Model):

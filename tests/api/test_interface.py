@@ -69,6 +69,7 @@ def public_names(module: ModuleType) -> set[str]:
     if hasattr(module, "__path__"):
         return {name for name, value in members.items() if not isinstance(value, ModuleType)}
     listed = getattr(module, "__all__", ())
+    members |= {name: getattr(module, name) for name in listed}  # Some load on request.
     return {
         name
         for name, value in members.items()

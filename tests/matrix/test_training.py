@@ -245,12 +245,18 @@ def test_exception_is_reported_to_the_other_rank(runtime: str, feature: str, ran
     assert f"{error.__name__}: bad batch" in str(caught.value)
 
 
-@runtimes("uneven batches without even_steps: an error")
-@pytest.mark.filterwarnings("ignore:fit. rank 1 has 3 training batches")
+@runtimes("uneven batches without even_steps: an error or a warning")
+@pytest.mark.filterwarnings("ignore:fit. the ranks have 3 to 4 training batches")
 @pytest.mark.ranks(2)
-def test_rank_with_extra_batches_raises(runtime: str, rank: int) -> None:
+def test_rank_with_extra_batches_raises(
+    runtime: str, rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if runtime == "lightning":
-        with pytest.raises(ExchangeError, match=r"rank 1 has 3 training batches.*even_steps"):
+        # This hook could stop the run in time, so the adapter would only warn.
+        monkeypatch.delattr("tests.support.lightnings.RecipeModule.on_train_batch_end")
+        with pytest.raises(
+            ExchangeError, match=r"the ranks have 3 to 4 training batches.*even_steps"
+        ):
             train(runtime, Recipe(extra_batches=1))
         return
     if rank == 1:

@@ -228,7 +228,7 @@ def test_refusals_under_fabric(rank: int) -> None:
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_refused_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
-    with pytest.raises(ContextError, match=r"ModelParallelStrategy takes the parts.*DTensors"):
+    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*DTensors"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
 
 

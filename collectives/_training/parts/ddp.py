@@ -125,8 +125,8 @@ class DDPGuard:
         self._has_seen_gradient = False
         self._ddp = ddp
         self._where = RankAndSize(ddp.process_group.rank(), ddp.process_group.size())
-        shared = shared_parameters(ddp.module)
-        self._parameters = {name: x for name, x in shared.items() if x.requires_grad}
+        self._shared = shared_parameters(ddp.module)
+        self._parameters = {name: x for name, x in self._shared.items() if x.requires_grad}
         self._reached: set[str] = set()
         self._run = ""
         self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
@@ -140,7 +140,9 @@ class DDPGuard:
             self._handles.append(accumulator.register_prehook(partial(self._record, name)))
 
     def start(self, exchange: Exchange) -> None:
-        """Agree on a prefix for the keys in the store, so that earlier runs do not count."""
+        """Raise unless DDP has found the same parameters on all ranks."""
+        check_same_tensors(self._shared, exchange)
+        # The keys in the store start with rank 0's token, so those of earlier runs do not count.
         self._run = gather_json(exchange, "start_training", secrets.token_hex(8), str)[0]
 
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
@@ -201,8 +203,8 @@ class DDPGuard:
             "backward",
             f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
             " gradients",
-            'pass strategy="ddp_find_unused_parameters_true" to the Trainer, or'
-            " find_unused_parameters=True to its strategy",
+            'pass strategy="ddp_find_unused_parameters_true" to the Trainer or, if you pass a'
+            " strategy object, find_unused_parameters=True to that",
             kind=ContextError,
         )
 
