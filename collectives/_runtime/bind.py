@@ -102,6 +102,8 @@ class GroupChoice:
             return None  # Without the default group, there is no other.
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis)
+        if callable(self.group):
+            check_not_in_dataloader_worker()  # The function may create a group, with all ranks.
         group = self.group() if callable(self.group) else self.group
         if not _is_group(group):
             raise ContextError(

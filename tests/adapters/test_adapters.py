@@ -340,6 +340,14 @@ def test_forked_worker_reads_the_ranks_of_the_current_group() -> None:
         assert in_worker(attrgetter("rank", "size"), exchange) == (1, 3)
 
 
+@needs_fork
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_worker_creates_no_group() -> None:
+    with fake_world(1, 2), pytest.raises(ContextError, match="pass them to the dataset") as caught:
+        in_worker(attrgetter("rank"), Exchange(Ring, RawDDPAdapter(group=dist.new_group)))
+    traceback.clear_frames(caught.tb)
+
+
 @pytest.mark.slow
 def test_spawned_worker_is_not_taken_for_a_single_rank() -> None:
     with fake_world(1, 2), pytest.raises(ContextError, match="pass them to the dataset") as caught:

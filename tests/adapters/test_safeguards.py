@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +56,7 @@ from tests.support.releases import needs_save_on_exception
 pytestmark = [
     pytest.mark.filterwarnings("ignore:::lightning"),
     pytest.mark.slow_except(
-        "test_uneven_batches_raise_on_all_ranks[ranks=2]",
+        "test_uneven_batches_warn_before_they_hang[ranks=2]",
         "test_uneven_streams_train_as_without_the_library[ranks=2-max_steps]",
         "test_callbacks_of_the_user_keep_their_indices[ranks=2]",
         "test_backward_through_autograd_grad_is_left_alone[ranks=2]",
@@ -131,54 +130,44 @@ def fit(
     return taken
 
 
-CERTAIN_TO_HANG: list[dict[str, Any]] = [
+UNEVEN: list[dict[str, Any]] = [
     {},
+    {"validate": True},
     {"max_steps": 5},
-    {"accumulate_grad_batches": 2},
+    {"max_steps": 2, "accumulate_grad_batches": 3},
+    {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
     {"max_time": "00:01:00:00"},
     {"limit_train_batches": 5},
     {"limit_train_batches": 0.5, "extra": 2},
     {"extra": -1},
     {"stream": True},
+    {"stream": True, "first": 0},
+    {"stream": True, "validate": True},
+    {"stream": True, "limit_train_batches": 9},
+    {"stream": True, "accumulate_grad_batches": 3},
 ]
+
+
+def ends_with_the_warning(match: str = "training batches") -> Any:
+    """Expect rank 0 to warn. Warnings are errors here, which ends the run before it hangs."""
+    kind = PeerLost if dist.get_rank() else UserWarning
+    return pytest.raises(kind, match=rf"{match}.*return even_steps\(loader")
 
 
 @pytest.mark.ranks(2, 3, timeout=200)
-@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
-def test_uneven_batches_raise_on_all_ranks(tmp_path: Path) -> None:
-    """The shorter rank would end its last epoch, or save the checkpoint of the default Trainer."""
-    saves = {"validate": True, "enable_checkpointing": True, "default_root_dir": tmp_path}
-    endings: list[dict[str, Any]] = [{"max_epochs": 1}, saves]
-    for case, ending in product(CERTAIN_TO_HANG, endings):
-        with pytest.raises(ExchangeError, match=r"training batches.*return even_steps\(loader"):
-            fit(**case, **ending)
-
-
-UNCERTAIN: list[dict[str, Any]] = [
-    {},
-    {"max_steps": 2, "accumulate_grad_batches": 3},
-    {"max_steps": 4, "validate": True, "val_check_interval": 0.5, "extra": 4},
-    {"stream": True},
-    {"stream": True, "first": 0},
-    {"stream": True, "limit_train_batches": 9},
-    {"stream": True, "first": 5, "accumulate_grad_batches": 3},
-]
-
-
-@pytest.mark.ranks(2, timeout=100)
-@pytest.mark.parametrize("case", UNCERTAIN, ids=range(len(UNCERTAIN)))
-def test_uneven_batches_warn_before_they_hang(case: dict[str, Any], tmp_path: Path) -> None:
-    """The warning is an error here, and so ends each of these runs."""
-    with pytest.raises((UserWarning, PeerLost), match=r"will hang unless.*even_steps\(loader"):
-        fit(enable_checkpointing=True, default_root_dir=tmp_path, **case)
+def test_uneven_batches_warn_before_they_hang(tmp_path: Path) -> None:
+    """By default, a Trainer saves a checkpoint after each epoch or validation."""
+    for case in UNEVEN:
+        with ends_with_the_warning():
+            fit(enable_checkpointing=True, default_root_dir=tmp_path, **case)
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("max_steps", [4, 12])
 def test_validation_that_exchanges_on_only_some_ranks_raises(max_steps: int, rank: int) -> None:
     with own_warnings() as messages, pytest.raises(ExchangeError):
-        # Without the callback, a rank that goes on would wait in Lightning's broadcast.
-        fit(validate=True, max_steps=max_steps, callbacks=[Preemption()] * (max_steps > 4))
+        # Without the callback, the other rank would end, or wait in a broadcast of Lightning.
+        fit(validate=True, max_steps=max_steps, callbacks=Preemption())
     assert any("even_steps" in message for message in messages) == (rank == 0)
 
 
@@ -269,21 +258,20 @@ def test_ranks_resume_their_own_parts_in_different_epochs(rank: int, tmp_path: P
 
 @pytest.mark.ranks(2)
 def test_uneven_batches_are_announced_when_the_epoch_starts(rank: int) -> None:
-    with own_warnings() as messages, pytest.raises(ExchangeError):
-        fit(max_epochs=1)
+    with own_warnings() as messages:
+        fit(max_steps=1)
     expected = "fit: the ranks have 4 to 5 training batches. "
     assert [message[: len(expected)] for message in messages] == [expected] * (rank == 0)
 
 
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
 def test_reloaded_loaders_are_compared_again(rank: int) -> None:
     def train_dataloader(self: Any) -> Any:
         dataset: Any = list(Stream(2 + rank * self.current_epoch))
         return DataLoader(dataset)
 
     trainer = make_trainer(max_epochs=2, reload_dataloaders_every_n_epochs=1)
-    with pytest.raises(ExchangeError, match="2 to 3 training batches"):
+    with ends_with_the_warning("2 to 3 training batches"):
         trainer.fit(make_model(train_dataloader=train_dataloader))
 
 
@@ -335,36 +323,46 @@ def test_runs_that_stop_in_time_are_not_refused() -> None:
         (8, {"stream": True, "limit_train_batches": 4}),
     ]
     for steps, case in cases:
-        stops = steps <= 4 and "limit_train_batches" not in case
-        with own_warnings() as messages:  # The last epoch is where a refusal is most likely.
-            assert fit(max_epochs=1 if stops else 2, **case) == steps, case
+        with own_warnings() as messages:
+            assert fit(**case) == steps, case
         is_even = case.get("extra") == 0 or {"even", "limit_train_batches"} & case.keys()
         assert len(messages) <= (not is_even), case
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
-def test_late_hook_may_stop_the_run_where_the_ranks_part(rank: int, tmp_path: Path) -> None:
-    def stop(self: Any, *_: object) -> None:
-        self.trainer.should_stop = self.global_step == 4
-
-    dataset: Any = list(Stream(4 + rank))
+def test_module_may_deal_with_its_surplus_batches(rank: int) -> None:
+    """Rank 1 skips them, and then accumulates them."""
+    dataset: Any = [*Stream(3), *[None] * rank]
     trainer = make_trainer()
-    trainer.fit(make_model(on_train_batch_end=stop), DataLoader(dataset))
-    assert trainer.global_step == 4
-    assert fit(max_epochs=1, callbacks=[SavesOnException(tmp_path / "a"), stop_after(4)]) == 4
-    never_saves = ModelCheckpoint(tmp_path, save_on_train_epoch_end=False)
-    assert fit(max_steps=7, callbacks=never_saves, enable_checkpointing=True) == 7
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # As in Lightning 2.1.
+    trainer.fit(Model(), DataLoader(dataset, batch_size=None))
+    assert trainer.global_step == 3
+
+    dataset = list(Stream(3 * (1 + rank)))
+    model = Local(has_adapter=True)
+    model.send = torch.clone
+    trainer = make_trainer(accumulate_grad_batches=1 + rank)
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+    trainer.fit(model, DataLoader(dataset))
+    assert trainer.global_step == 3
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_ranks_that_part_early_still_notice_that_nothing_is_trained(rank: int) -> None:
+    model = make_model(training_step=lambda self, x: self.exchange.shift(x).sum())
+    with own_warnings() as messages:
+        make_trainer(max_epochs=-1, max_steps=12).fit(model, DataLoader(Stream(3 + rank)))
+    assert sum("nothing is being trained" in message for message in messages) == (rank == 0)
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
 def test_batches_are_compared_after_resuming_in_mid_epoch(stream: bool, tmp_path: Path) -> None:
     saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2)
-    fit(stream=stream, max_steps=2, callbacks=saver, enable_checkpointing=True)
+    fit(stream=stream, extra=0, max_steps=2, callbacks=saver, enable_checkpointing=True)
     assert fit(stream=stream, extra=0, ckpt_path=saver.best_model_path) >= 8
-    with pytest.raises(ExchangeError, match="even_steps"):
+    with ends_with_the_warning():
         fit(stream=stream, max_epochs=1, ckpt_path=saver.best_model_path)
 
 
@@ -399,12 +397,11 @@ def test_uneven_batches_warn_in_other_setups(setup: str, rank: int) -> None:
         model = make_model(__init__=initialize)
         model.exchange = Exchange(Ring, LightningAdapter(trainer))
     dataset: Any = list(Stream(4 + rank))
-    with pytest.raises((UserWarning, PeerLost), match="even_steps"):
+    with ends_with_the_warning():
         trainer.fit(model, DataLoader(dataset), DataLoader(Stream(1)))
 
 
 @pytest.mark.ranks(3, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. the ranks have .* training batches")
 def test_adapter_may_be_created_in_setup_and_on_only_some_ranks(rank: int) -> None:
     def make(members: list[int]) -> Any:
         def initialize(self: Any) -> None:
@@ -423,7 +420,7 @@ def test_adapter_may_be_created_in_setup_and_on_only_some_ranks(rank: int) -> No
 
     for _ in range(3):  # Two of three ranks answer each time, which must not add up.
         make_trainer().fit(make([0, 1]), DataLoader(Stream(2)))
-    with pytest.raises(ExchangeError, match="even_steps"):
+    with ends_with_the_warning():
         make_trainer().fit(make([0, 1, 2]), DataLoader(Stream(2 + rank)))
 
 

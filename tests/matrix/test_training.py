@@ -15,7 +15,7 @@ from torch.func import grad, vmap
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from collectives import Exchange, Ring
-from collectives.errors import ExchangeError, ExchangeMismatch, PeerLost
+from collectives.errors import ExchangeMismatch, PeerLost
 from tests.support import lightnings as lightnings  # Import once, before ranks are forked.
 from tests.support.cells import runtimes
 from tests.support.recipe import (
@@ -245,17 +245,14 @@ def test_exception_is_reported_to_the_other_rank(runtime: str, feature: str, ran
     assert f"{error.__name__}: bad batch" in str(caught.value)
 
 
-@runtimes("uneven batches without even_steps: an error or a warning")
-@pytest.mark.filterwarnings("ignore:fit. the ranks have 3 to 4 training batches")
+@runtimes("uneven batches without even_steps: an error (Trainer: a warning)")
+@pytest.mark.filterwarnings("error:fit. the ranks have 3 to 4 training batches")
 @pytest.mark.ranks(2)
-def test_rank_with_extra_batches_raises(
-    runtime: str, rank: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rank_with_extra_batches_raises(runtime: str, rank: int) -> None:
     if runtime == "lightning":
-        # This hook could stop the run in time, so the adapter would only warn.
-        monkeypatch.delattr("tests.support.lightnings.RecipeModule.on_train_batch_end")
         with pytest.raises(
-            ExchangeError, match=r"the ranks have 3 to 4 training batches.*even_steps"
+            PeerLost if rank else UserWarning,
+            match=r"the ranks have 3 to 4 training batches.*even_steps",
         ):
             train(runtime, Recipe(extra_batches=1))
         return

@@ -217,7 +217,7 @@ def test_refusals_under_fabric(rank: int) -> None:
         wrapped(x)
     fabric = make_runtime("Fabric")
     fabric.launch()
-    with pytest.raises(ContextError, match="pass an Exchange with a FabricAdapter"):
+    with pytest.raises(ContextError, match="Under Fabric, pass strategy=RankLocalStrategy"):
         fabric.setup(Module(EXPERTS, part=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])
     with pytest.raises(ArgumentError, match="call independent_replicas"):

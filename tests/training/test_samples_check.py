@@ -142,7 +142,7 @@ def test_unusual_first_batches_do_not_hang(rank: int) -> None:
     make_trainer().fit(module, EpochStream(starts_with_none))
 
     starts_empty = [EpochStream([], [x, x]), EpochStream([x, x])][rank]
-    warnings.filterwarnings("error", "fit: the ranks have")  # Lightning would hang after it.
+    warnings.filterwarnings("error", "fit: the ranks have .* batches")  # The guide has this line.
     with pytest.raises((UserWarning, CollectivesError), match="even_steps"):
         make_trainer(max_epochs=3).fit(TensorParallel(rank, "split"), starts_empty)
 

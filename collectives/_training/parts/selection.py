@@ -211,8 +211,8 @@ class Selection:
                 exchange,
                 self.operation,
                 f"DDP has overwritten {abbreviate(copied)} with the values of rank 0",
-                "mark the whole module that DDP wraps, before it does. Under Fabric, pass an"
-                " Exchange with a FabricAdapter",
+                "mark the whole module that DDP wraps, before it does. Under Fabric, pass"
+                " strategy=RankLocalStrategy(), from adapters.fabric",
                 kind=ContextError,
             )
 
