@@ -67,4 +67,6 @@ def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> Non
 def check_trainer(trainer: Any, parts: PartsState) -> None:
     """Raise if a Trainer would take parts for replicas. Any may evaluate on one device."""
     if trainer.world_size > 1 or trainer.state.fn == "fit":
-        check_strategy(trainer.strategy, parts, exporter="adapters.lightning")
+        # In a project with its own `adapters`, this is collectives.adapters.lightning.
+        exporter = __name__.replace("_lightning.parts", "lightning")
+        check_strategy(trainer.strategy, parts, exporter=exporter)
