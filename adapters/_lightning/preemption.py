@@ -107,7 +107,10 @@ def _wrappers(trainer: Any) -> list[tuple[object, str, Callable[..., None]]]:
 
 def _find_callback(trainer: Any) -> Preemption:
     """Return the Trainer's callback, or an idle one while the Tuner runs."""
-    return next((x for x in trainer.callbacks if isinstance(x, Preemption)), Preemption())
+    for callback in trainer.callbacks:
+        if isinstance(callback, Preemption):
+            return callback
+    return Preemption()
 
 
 def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
