@@ -33,12 +33,13 @@ def detect() -> Record:
     }
 
 
-def measure_records() -> Times:
-    """Time both ways to gather the records on this rank."""
+def measure_records(form: str) -> Times:
+    """Time both ways to gather the records on this rank. ``form`` is "ids" or "loader"."""
     torch.manual_seed(dist.get_rank())
     dataset: Any = range(IMAGES)
     loader = DataLoader(dataset, batch_size=8, sampler=DistributedSampler(dataset, shuffle=False))
     outputs = [[detect() for _ in batch] for batch in loader]
+    options: dict[str, Any] = {form: list(loader) if form == "ids" else loader}
 
     def baseline() -> list[Record]:
         own = [record for output in outputs for record in output]
@@ -49,8 +50,9 @@ def measure_records() -> Times:
     calls: dict[str, Call] = {BASELINE: baseline}
     expected = baseline()
     for name, exchange in make_exchanges(Ring(2)).items():
-        calls[name] = partial(gather_samples, outputs, loader, exchange)
-        for record, other in zip(gather_samples(outputs, loader, exchange), expected, strict=True):
+        gather = partial(gather_samples, outputs, exchange, **options)
+        calls[name] = gather
+        for record, other in zip(gather(), expected, strict=True):
             if not all(torch.equal(record[key], other[key]) for key in other):
                 raise AssertionError(f"{name}: the records differ")
 
@@ -67,5 +69,8 @@ def measure_records() -> Times:
 
 def report() -> str:
     """Run the job on two ranks, and return the table."""
-    title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes"
-    return format_results({title: run_ranks(2, measure_records)[0]})
+    results = {}
+    for form in ("ids", "loader"):
+        title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes, `{form}=`"
+        results[title] = run_ranks(2, partial(measure_records, form))[0]
+    return format_results(results)

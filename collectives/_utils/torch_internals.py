@@ -744,3 +744,17 @@ def count_collectives(group: dist.ProcessGroup) -> int | None:
         return int(group._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except RuntimeError:
         return None
+
+
+def unwrap_lightning_data(wrapper: Any) -> Any:
+    """Return the loader or sampler in a wrapper of Lightning's that keeps its order.
+
+    Any other object is returned as it is, and so is a wrapper whose attribute has been renamed.
+    """
+    attributes = {
+        "_FabricDataLoader": "_dataloader",
+        "_IndexBatchSamplerWrapper": "_batch_sampler",
+        "_DatasetSamplerWrapper": "_sampler",
+    }
+    attribute = attributes.get(type(wrapper).__name__)
+    return wrapper if attribute is None else getattr(wrapper, attribute, wrapper)

@@ -12,7 +12,6 @@ from .._engine.cuda_graphs import check_captured_exchange
 from .._operations.halo import sharded_axes
 from .._operations.pytrees.metadata import Subject, gather_sizes
 from .._protocol.plan import Plan, Spec, Transfer
-from .._training.data.replay import preserve_random_state
 from .._training.data.sampler import find_replicas
 from .._utils.call_site import find_call_site
 from .._utils.capture import is_capturing, upload
@@ -76,7 +75,6 @@ __all__ = [
     "is_plain_backward",
     "leaves",
     "passes_self_check",
-    "preserve_random_state",
     "pytree",
     "rank_error",
     "send_and_receive",

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import copy
 import math
+import random
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Protocol
@@ -24,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ._core import RankAndSize, checksum, find_replicas, preserve_random_state, pytree, rank_error
+from ._core import RankAndSize, checksum, find_replicas, pytree, rank_error
 from .arguments import CallArguments, Parameters
 from .axes import spans_subgroup
 from .sharded import full_tensor
@@ -242,7 +244,7 @@ def _have_same_result(with_duplicates: _Metric, without_duplicates: _Metric) -> 
 
 def _compute(metric: _Metric) -> list[object]:
     """Return the leaves of a result. The method of the instance would synchronize again."""
-    with preserve_random_state(metric.device):
+    with _preserve_random_state(metric.device):
         result = type(metric).compute(metric)
     leaves: list[object] = pytree.tree_leaves(result)
     return leaves
@@ -257,3 +259,17 @@ def _is_close(first: object, second: object) -> bool:
         return False
     # Metrics compute in float32, and the order of their sums changes with the number of ranks.
     return torch.allclose(first_values, second_values, rtol=1e-4, atol=0, equal_nan=True)
+
+
+@contextmanager
+def _preserve_random_state(device: torch.device) -> Iterator[None]:
+    """Undo what a block draws from the global generators of torch, NumPy and Python."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    accelerators = [] if device.type == "cpu" else [device]
+    try:
+        with torch.random.fork_rng(accelerators, device_type=device.type):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)

@@ -260,7 +260,7 @@ class Contrastive(lightning.LightningModule):
 
     def on_validation_epoch_end(self) -> None:
         loader: Any = self.trainer.val_dataloaders
-        self.samples = gather_samples(self.outputs, loader, self.exchange)["x"]
+        self.samples = gather_samples(self.outputs, self.exchange, loader=loader)["x"]
         self.memory_of_nccl.append(sum(c.memory for c in cuda_emulator.communicators()))
 
     def train_dataloader(self) -> Iterator[Tensor]:

@@ -1,9 +1,8 @@
-"""Tests for ``gather_samples``."""
+"""Tests for ``gather_samples`` with ``loader=``, and for the kinds of outputs."""
 
 from __future__ import annotations
 
 import importlib
-import itertools
 import pickle
 import random
 from collections.abc import Callable, Iterator
@@ -66,7 +65,7 @@ def split(exchange: Exchange, count: int = 7, *, shuffle: bool = False, **option
 
 
 def evaluate(loader: Any, exchange: Exchange) -> Any:
-    return gather_samples(list(loader), loader, exchange)
+    return gather_samples(list(loader), exchange, loader=loader)
 
 
 def expect(result: Any, indices: Any) -> None:
@@ -86,7 +85,7 @@ def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
 def refused(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
     """Check that this rank raises, and that the ranks can go on afterward."""
     with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
-        gather_samples(outputs, loader, exchange)
+        gather_samples(outputs, exchange, loader=loader)
     assert exchange.all_reduce(1) == exchange.size
 
 
@@ -101,9 +100,10 @@ def test_rows_are_in_dataset_order(size: int, count: int, batch_size: int | None
     def _(exchange: Exchange) -> None:
         expect(evaluate(split(exchange, count, batch_size=batch_size), exchange), range(count))
         shuffled: Any = split(exchange, count, shuffle=True, batch_size=batch_size)
-        for epoch in range(2):
-            shuffled.sampler.set_epoch(epoch)
-            expect(evaluate(shuffled, exchange), range(count))
+        expect(evaluate(shuffled, exchange), range(count))
+        outputs = list(shuffled)
+        shuffled.sampler.set_epoch(1)
+        refused("epoch may have changed.*ids=", outputs, shuffled, exchange)
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
@@ -125,7 +125,7 @@ def test_kinds_of_outputs(mode: Any) -> None:
         loader = DataLoader(data, batch_size=2, sampler=sampler)
         with mode():
             outputs = [step(x, reverse=exchange.rank == 1) for x in loader]
-            result = gather_samples(outputs, loader, exchange)
+            result = gather_samples(outputs, exchange, loader=loader)
         expected = step(torch.arange(7))
         assert type(result["pair"]) is Pair
         assert not result["pair"].first.requires_grad
@@ -172,12 +172,12 @@ def test_a_record_for_each_sample(size: int, count: int, batch_size: int) -> Non
     def _(exchange: Exchange) -> None:
         loader = numbers(exchange, count, batch_size)
         expected = detections(range(count))
-        result = gather_samples([detections(x) for x in loader], loader, exchange)
+        result = gather_samples([detections(x) for x in loader], exchange, loader=loader)
         assert repr(result) == repr(expected)
         for record in result:
             assert record["boxes"].untyped_storage().nbytes() == record["boxes"].nbytes
         outputs = [{"ids": x, "found": detections(x)} for x in loader]
-        result = gather_samples(outputs, loader, exchange)
+        result = gather_samples(outputs, exchange, loader=loader)
         assert repr(result) == repr({"ids": torch.arange(count), "found": expected})
 
 
@@ -186,10 +186,10 @@ def test_records_with_an_idle_rank_or_without_a_batch_size() -> None:
     def _(exchange: Exchange) -> None:
         data: Any = range(5)
         loader = DataLoader(data, batch_size=2, sampler=[[], [4, 0, 1], [3, 2]][exchange.rank])
-        result = gather_samples([detections(x) for x in loader], loader, exchange)
+        result = gather_samples([detections(x) for x in loader], exchange, loader=loader)
         assert repr(result) == repr(detections(data))
         loader = numbers(exchange, 5, batch_size=None)
-        result = gather_samples([[detection(index)] for index in loader], loader, exchange)
+        result = gather_samples([[detection(index)] for index in loader], exchange, loader=loader)
         assert repr(result) == repr([[record] for record in detections(data)])
 
 
@@ -219,7 +219,7 @@ def test_lengths_never_decide_between_samples_and_fields(batch_size: int, rows: 
         outputs = [(records(x), (x, -x), ({"a": x}, {"b": x})) for x in loader]
         x = torch.arange(8)
         expected = (records(x), (x, -x), ({"a": x}, {"b": x}))
-        torch.testing.assert_close(gather_samples(outputs, loader, exchange), expected)
+        torch.testing.assert_close(gather_samples(outputs, exchange, loader=loader), expected)
 
 
 def test_without_a_batch_size() -> None:
@@ -229,7 +229,7 @@ def test_without_a_batch_size() -> None:
         sampler: Any = DistributedSampler(data, 2, exchange.rank)
         loader = DataLoader(data, batch_size=None, sampler=sampler)
         outputs = [(str(int(x)), int(x)) for x in loader]
-        assert gather_samples(outputs, loader, exchange) == (list("01234"), data.tolist())
+        assert gather_samples(outputs, exchange, loader=loader) == (list("01234"), data.tolist())
         batches = BatchSampler(sampler, batch_size=2, drop_last=False)
         loader = DataLoader(data, batch_size=None, sampler=batches)
         assert evaluate(loader, exchange).tolist() == data.tolist()
@@ -261,7 +261,7 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
     def _(exchange: Exchange) -> None:
         data: Any = range(5)
         loader = DataLoader(data, batch_size, sampler=parts[exchange.rank], collate_fn=lambda x: x)
-        result = gather_samples([step(index) for index in loader], loader, exchange)
+        result = gather_samples([step(index) for index in loader], exchange, loader=loader)
         assert repr(result["names"]) == repr(names)
         assert repr(result["pairs"]) == repr(pairs)
         assert repr(result["objects"]) == repr(names.astype(object))
@@ -272,7 +272,9 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
             outputs = [[{"names": names}] * len(index) for index in loader]
             refused(r"of type ndarray.*tolist\(\)", outputs, loader, exchange)
             remedied = [[{"names": names.tolist()}] * len(index) for index in loader]
-            assert gather_samples(remedied, loader, exchange) == [{"names": names.tolist()}] * 5
+            assert (
+                gather_samples(remedied, exchange, loader=loader) == [{"names": names.tolist()}] * 5
+            )
 
 
 def test_a_million_file_names() -> None:
@@ -310,8 +312,8 @@ def test_samples_that_were_not_evaluated_have_no_row() -> None:
         expect(evaluate(split(exchange, 10, drop_last=True), exchange), range(8))
         loader = split(exchange, 10)
         first, _, last = loader
-        expect(gather_samples([first], loader, exchange), range(4))
-        expect(gather_samples([first, None, last], loader, exchange), [0, 1, 2, 3, 8, 9])
+        refused("1 outputs for 3 batches.*ids=", [first], loader, exchange)
+        expect(gather_samples([first, None, last], exchange, loader=loader), [0, 1, 2, 3, 8, 9])
 
 
 def test_a_shared_subset_keeps_its_own_order() -> None:
@@ -331,7 +333,7 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         loader = DataLoader(dataset, batch_size=2, sampler=sampler)
         outputs = [{**batch, "x": shard(batch["x"], exchange, {1: "cp"})} for batch in loader]
         refused(r"\['x'\] has a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange)
-        expect(gather_samples([full_tensor(x) for x in outputs], loader, exchange), range(7))
+        expect(gather_samples([full_tensor(x) for x in outputs], exchange, loader=loader), range(7))
 
     simulate(shape[0] * shape[1], program)
 
@@ -343,15 +345,15 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
     ("message", "change"),
     [
         ("4 outputs for 2 batches", lambda outputs: outputs * 2),
-        ("1 rows, but its batch has 2", lambda outputs: outputs[1:]),
+        ("1 rows, but its batch has 2", lambda outputs: outputs[::-1]),
         ("expected a list of outputs, got Tensor", torch.cat),
         ("one value for the whole batch", lambda outputs: [x.sum() for x in outputs]),
         ("one value for the whole batch", lambda outputs: [(x, 0.5) for x in outputs]),
         ("one value for the whole batch", lambda outputs: ["ab", "c"]),
-        (r"shape \(1,\), but .*\(2,\) in the first", lambda x: [x[0], x[1][:, :1]]),
-        (r"shape \(1,\), but .*\(2,\) on rank 0", lambda outputs: [x[:, :1] for x in outputs]),
-        ("float32 .*, but int64 .* on rank 0", lambda outputs: [x.float() for x in outputs]),
-        ("is missing, but int64", lambda outputs: [{"x": x} for x in outputs]),
+        (r"shape \(1,\), but .*\(2,\) in earlier outputs", lambda x: [x[0], x[1][:, :1]]),
+        (r"shape \(1,\), but .*\(2,\) on lower ranks", lambda outputs: [x[:, :1] for x in outputs]),
+        ("float32 .*, but int64 .* on lower ranks", lambda outputs: [x.float() for x in outputs]),
+        ("is a dict, but int64", lambda outputs: [{"x": x} for x in outputs]),
         ("has an object of type object", lambda outputs: [object()]),
         ("has an object of type ndarray", lambda outputs: [np.array([{}, "b"])]),
         ("has an object of type ndarray", lambda outputs: [np.array([b"a", b"b"])]),
@@ -373,6 +375,8 @@ def test_wrong_outputs_on_one_rank(message: str, change: Callable[[Any], Any]) -
         outputs = [batch["x"] for batch in loader]
         if exchange.rank == 1:
             outputs = change(outputs)
+        if len(outputs) == 1:
+            outputs.append(None)
         refused(f"on rank 1, .*{message}", outputs, loader, exchange)
 
 
@@ -391,7 +395,7 @@ def test_ranks_without_outputs() -> None:
     @on_ranks(2)
     def _(exchange: Exchange) -> None:
         loader = DataLoader(samples(1), sampler=[[0], []][exchange.rank])
-        refused("no rank has an output", [], loader, exchange)
+        assert gather_samples([None], exchange, loader=loader) is None
         outputs = [Pair(batch["x"], batch["file"]) for batch in loader]
         refused("rank 1 has no output.*plain dicts", outputs, loader, exchange)
 
@@ -405,9 +409,9 @@ class Stream(IterableDataset[int]):
     ("message", "loader"),
     [
         ("IterableDataset", DataLoader(Stream())),
-        ("expected one DataLoader, got list", [DataLoader(samples(2))] * 2),
+        ("expected one plain DataLoader, got list", [DataLoader(samples(2))] * 2),
         ("in_order=False", DataLoader(samples(2), num_workers=1, in_order=False)),
-        ("replay the sampler: TypeError", DataLoader(samples(2), sampler=["a key"])),
+        ("read the arguments: TypeError", DataLoader(samples(2), sampler=["a key"])),
     ],
 )
 def test_wrong_loader_on_one_rank(message: str, loader: Any) -> None:
@@ -435,10 +439,8 @@ def test_ranks_with_data_of_their_own_lose_no_samples() -> None:
             (r"once, got \[0, 0\]", DataLoader(own, sampler=DistributedSampler(own, 1, 0))),
         ]
         for message, loader in cases:
-            refused(f"{message}.*exchange.all_gather", list(loader), loader, exchange)
-        # These are the two remedies.
-        expect(evaluate(DataLoader(dataset, sampler=indices), exchange), range(8))
-        expect(exchange.all_gather(next(iter(DataLoader(own, batch_size=4)))), range(8))
+            refused(f"{message}.*ids=", list(loader), loader, exchange)
+        expect(gather_samples(list(DataLoader(own)), exchange, ids=indices), range(8))
 
 
 def test_samplers_that_do_not_divide_the_dataset() -> None:
@@ -446,13 +448,13 @@ def test_samplers_that_do_not_divide_the_dataset() -> None:
     def _(exchange: Exchange) -> None:
         loader: Any = split(exchange, shuffle=True)
         outputs = list(loader)
-        loader.sampler.set_epoch(exchange.rank)
-        refused("the samplers differ.*epoch=0.*epoch=1", outputs, loader, exchange)
+        loader.sampler.seed = exchange.rank
+        refused("the samplers differ.*seed=0.*seed=1", outputs, loader, exchange)
         loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 4, exchange.rank))
         refused(r"num_replicas=4.* once, got \[0, 1\]", list(loader), loader, exchange)
 
 
-# ---- replaying the sampler -----------------------------------------------------------------------
+# ---- samplers with a state -----------------------------------------------------------------------
 
 
 class Counting:
@@ -488,18 +490,8 @@ def test_a_changing_order_is_refused_and_no_state_changes(kind: str, count: int)
     for _ in range(10):  # Two samples often come in the same order twice.
         outputs = [batch for batch in loader]  # noqa: C416 - list() would call len().
         before = random_states(generator)
-        refused("order changes with every pass", outputs, loader, exchange)
+        refused("has yielded is unknown.*ids=", outputs, loader, exchange)
         assert random_states(generator) == before
-
-
-def test_stateful_and_endless_samplers() -> None:
-    exchange = Exchange(Ring, RawDDPAdapter(device="cpu", alone=True))
-    sampler = Counting(lambda _: [2, 0, 1])
-    loader = DataLoader(samples(3), sampler=sampler)
-    expect(gather_samples(list(itertools.islice(loader, 9)), loader, exchange), range(3))
-    assert sampler.passes == 1
-    loader = DataLoader(samples(3), sampler=Counting(lambda _: itertools.cycle([2, 0, 1])))
-    expect(gather_samples(list(itertools.islice(loader, 5)), loader, exchange), range(3))
 
 
 # ---- runtimes ------------------------------------------------------------------------------------
@@ -538,7 +530,7 @@ def make_module(namespace: str, *, clears: bool = True) -> Any:
             self.finish(self.trainer.test_dataloaders)
 
         def finish(self, loader: Any) -> None:
-            self.results.append(gather_samples(self.outputs, loader, self.exchange))
+            self.results.append(gather_samples(self.outputs, self.exchange, loader=loader))
             if clears:
                 self.outputs.clear()
 
@@ -552,13 +544,11 @@ def make_trainer(namespace: str, **options: Any) -> Any:
         devices=dist.get_world_size(),
         strategy="ddp",
         plugins=[type("Environment", (GroupRanks, base), {})()],
-        max_epochs=2,
-        limit_train_batches=1,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        **options,
+        **{"max_epochs": 2, "limit_train_batches": 1, **options},
     )
 
 
@@ -579,9 +569,11 @@ def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None
 
     outputs = trainer.predict(module, loader)
     seen = trainer.predict_dataloaders.batch_sampler.seen_batch_indices
-    expect(gather_samples(outputs, trainer.predict_dataloaders, module.exchange), range(3250))
+    expect(
+        gather_samples(outputs, module.exchange, loader=trainer.predict_dataloaders), range(3250)
+    )
     assert trainer.predict_dataloaders.batch_sampler.seen_batch_indices is seen
-    refused("rows, but its batch has", outputs, loader, module.exchange)
+    refused("26 outputs for 102 batches", outputs, loader, module.exchange)
 
 
 @pytest.mark.slow
@@ -619,9 +611,9 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
 
     trainer = make_trainer(namespace)
     outputs = trainer.predict(module, [plain, backward])
-    refused("expected one DataLoader", outputs, trainer.predict_dataloaders, exchange)
+    refused("expected one plain DataLoader", outputs, trainer.predict_dataloaders, exchange)
     for own, loader in zip(outputs, trainer.predict_dataloaders, strict=True):
-        expect(gather_samples(own, loader, exchange), range(7))
+        expect(gather_samples(own, exchange, loader=loader), range(7))
 
 
 @pytest.mark.slow_except("ranks=2-1.0-12 outputs for 10")
@@ -649,9 +641,17 @@ def test_fabric() -> None:
     )
     fabric.launch()
     exchange = Exchange(Ring, FabricAdapter(fabric), timeout=60)
-    loader = fabric.setup_dataloaders(DataLoader(samples(7), batch_size=2, shuffle=True))
-    for wrapped in (loader, loader, even_steps(loader, exchange)):  # Each pass is reshuffled.
+    plain = DataLoader(samples(7), batch_size=2)
+    loader = fabric.setup_dataloaders(plain)
+    even = fabric.setup_dataloaders(even_steps(plain, exchange))
+    for wrapped in (loader, loader, even, even_steps(loader, exchange)):
         expect(evaluate(wrapped, exchange), range(7))
+
+    shuffled = fabric.setup_dataloaders(DataLoader(samples(7), batch_size=2, shuffle=True))
+    outputs: list[Any] = list(shuffled)
+    next(iter(shuffled))  # Fabric reshuffles for each iterator.
+    refused("epoch may have changed.*ids=", outputs, shuffled, exchange)
+    expect(gather_samples(outputs, exchange, ids=[x["file"] for x in outputs]), range(7))
 
 
 @accelerator.ranks(3)
@@ -661,10 +661,16 @@ def test_accelerator_tensors(rank: int) -> None:
     for loader in (split(exchange, shuffle=True), uneven):
         with torch.inference_mode():
             outputs = [{**b, "x": b["x"].to(exchange.device), "host": b["x"]} for b in loader]
-            result = gather_samples(outputs, loader, exchange)
+            result = gather_samples(outputs, exchange, loader=loader)
         assert result["x"].device == accelerator.device()
         assert result["host"].is_cpu
         expect(result, range(7))
         records = [detections(batch["x"][:, 0], exchange.device) for batch in loader]
-        result = gather_samples(records, loader, exchange)
+        result = gather_samples(records, exchange, loader=loader)
         assert repr(result) == repr(detections(range(7), exchange.device))
+
+    ids = torch.tensor([[], [2, 0], [1]][rank], dtype=torch.int64, device=exchange.device)
+    tokens = [ids[:, None].expand(-1, rank)] if rank else []
+    result = gather_samples(tokens, exchange, ids=ids, padding_value=-1)
+    assert result.device == accelerator.device()
+    assert result.tolist() == [[0, -1], [1, 1], [2, -1]]

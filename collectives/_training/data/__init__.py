@@ -2,6 +2,7 @@
 
 ``sampler``     ``distributed_sampler``, which gives the same samples to the ranks that split them
 ``even_steps``  ``even_steps``, which gives all ranks equally many batches
-``samples``     ``gather_samples``, which puts the outputs of all ranks in the order of the data set
-``replay``      finds out which samples a loader has yielded
+``samples``     ``gather_samples``, which returns one row for each sample of any rank, in order
+``columns``     splits the outputs of one rank into their fields
+``indices``     finds out which samples a loader has yielded, where that is certain
 """

@@ -133,8 +133,12 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[An
         def __len__(self) -> int:
             return len(self._steps)
 
+        @property
+        def __wrapped__(self) -> Any:
+            return loader
+
         def __reduce__(self) -> tuple[Any, ...]:
-            return _wrap_dataloader, (self._steps.__wrapped__, exchange, when)
+            return _wrap_dataloader, (loader, exchange, when)
 
     view = object.__new__(EvenStepsDataLoader)
     # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.

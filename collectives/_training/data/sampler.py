@@ -12,7 +12,6 @@ from ..._protocol.plan import find_axis
 from ..._utils.call_site import find_call_site
 from ..._utils.reporting import rank_error
 from ...topology._group import group_along
-from .replay import ReplicatedSampler
 
 if TYPE_CHECKING:
     from ..._protocol.plan import Axis
@@ -20,6 +19,13 @@ if TYPE_CHECKING:
     from ...topology._group import Group
 
 T = TypeVar("T")
+
+
+class ReplicatedSampler(DistributedSampler[T]):
+    """A ``DistributedSampler`` whose ``rank`` several ranks share, as they load the same samples.
+
+    With torch's own class, such ranks may just as well have different datasets.
+    """
 
 
 def distributed_sampler(

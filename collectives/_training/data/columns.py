@@ -1,0 +1,309 @@
+"""Splits the outputs of one rank into *columns*, one for each field, with a row for each sample.
+
+The outputs ``{"y": y0, "file": ["a", "b"]}`` and ``{"y": y1, "file": ["c"]}`` have the columns
+``torch.cat([y0, y1])`` and ``["a", "b", "c"]``, at the *paths* ``['y']`` and ``['file']``.
+
+Types alone decide what is a row: the first dimension of a tensor, and the items of a list. Lengths
+are only checked. All other containers hold fields.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._engine.autograd.arguments import checked
+from ..._operations.pytrees.discovery import CustomContainerError, encode_structure
+from ..._operations.pytrees.flatten import (
+    _Node,
+    _open_container,
+    flatten,
+    is_tensor_or_array,
+    is_value,
+    may_hold_records,
+)
+from ..._utils.classes import is_instance
+from ..._utils.values import to_builtin
+
+if TYPE_CHECKING:
+    from ...exchange import Exchange
+
+NAME = "gather_samples"
+_SAME_FORM = (
+    "return the same containers, keys and dtypes every time. For shapes that vary, pass"
+    " padding_value=, or return a list with a dict for each sample, as in"
+    " [{'mask': mask} for mask in masks]"
+)
+_SAMPLES_OR_FIELDS = (
+    "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
+    " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
+)
+# The dtype for each kind of array that may hold strings. It leaves out the width, which varies.
+_STRING_DTYPES = {"U": "str", "O": "object"}
+
+Column = Tensor | list[Any]
+
+
+class SampleError(Exception):
+    """A reason to refuse the call on all ranks. Its arguments are the problem and a remedy."""
+
+
+class Form(NamedTuple):
+    """What a node of the outputs must have in common in all batches and on all ranks.
+
+    Args:
+        kind: ``"container"``, or for a column ``"list"``, ``"strings"`` for an array of them,
+            ``"numpy"``, ``"cpu"`` or ``"accelerator"``.
+        dtype: The name of a dtype in ``torch``, or in NumPy for strings. For a list or a
+            container, it is the class and its static data.
+        row_shape: The shape of the largest row.
+        padding: The value that fills up smaller rows, if there may be any.
+    """
+
+    kind: str
+    dtype: str
+    row_shape: tuple[int, ...] = ()
+    padding: float | None = None
+
+    def __str__(self) -> str:
+        if self.kind in ("container", "list"):
+            return f"a {self.dtype}"
+        padding = "" if self.padding is None else f" and padding_value={self.padding}"
+        return f"{self.dtype} ({self.kind}) with rows of shape {self.row_shape}{padding}"
+
+
+class Columns:
+    """Collects the outputs of one rank.
+
+    Attributes:
+        forms: The form of each container and column, by its path.
+        template: One of the outputs, whose containers the result gets.
+    """
+
+    def __init__(self, exchange: Exchange, padding_value: object) -> None:
+        self.forms: Mapping[str, Form] = {}
+        self.template: Any = None
+        self._exchange = exchange
+        self._padding_value = padding_value
+        self._parts: defaultdict[str, list[Any]] = defaultdict(list)
+
+    def append(self, output: Any, name: str, *, is_batch: bool) -> int:
+        """Add the output for a batch or for a single sample, and return its number of rows."""
+        forms = {}
+        lengths = {}
+        for path, node, container in _walk(output, "", is_batch=is_batch):
+            if container is not None:
+                forms[path] = Form("container", type(node).__name__ + container.static)
+                continue
+            form, rows = _to_rows(node, name + path, self._exchange, is_batch=is_batch)
+            if isinstance(rows, Tensor):
+                form = form._replace(padding=self._find_padding(path))
+            forms[path] = form
+            lengths[path] = len(rows)
+            self._parts[path].append(rows)
+        if len(set(lengths.values())) > 1:
+            problem = f"the fields of {name} have different numbers of rows: {lengths}"
+            raise SampleError(problem, "return one row per sample in each")
+        self.forms = merge_forms(forms, self.forms, name, "in earlier outputs")
+        self.template = output
+        return max(lengths.values(), default=0)
+
+    def skeleton(self) -> Any:
+        """Return a template that can be sent as plain data, or ``None`` if there is none."""
+        for form in self.forms.values():
+            if form.kind == "container" and form.dtype not in ("dict", "tuple"):
+                return None
+        skeleton = rebuild(self.template, dict.fromkeys(self._parts, 0))
+        return skeleton if is_value([skeleton]) else None
+
+    def join(self, forms: Mapping[str, Form]) -> dict[str, Column]:
+        """Concatenate the batches of each column, given the merged forms of all ranks."""
+        columns: dict[str, Column] = {}
+        for path, form in forms.items():
+            parts = self._parts[path]
+            if form.kind in ("list", "strings"):
+                columns[path] = list(itertools.chain.from_iterable(parts))
+            elif form.kind != "container":
+                device = self._exchange.device if form.kind == "accelerator" else "cpu"
+                dtype = getattr(torch, form.dtype)
+                no_rows = torch.empty((0, *form.row_shape), dtype=dtype, device=device)
+                columns[path] = torch.cat([no_rows, *(_pad(part, form) for part in parts)])
+        return columns
+
+    def _find_padding(self, path: str) -> float | None:
+        value = self._padding_value
+        if isinstance(value, Mapping):
+            matches = (x for key, x in value.items() if path.endswith(f"[{key!r}]"))
+            value = next(matches, None)
+        value = to_builtin(value)
+        if value is None or isinstance(value, (int, float)):
+            return value
+        problem = f"expected a number as padding_value, got {value!r:.80}"
+        raise SampleError(problem, "for several fields, pass a dict with a number for each key")
+
+
+def merge_forms(
+    forms: Mapping[str, Form], earlier: Mapping[str, Form], name: str, where: str
+) -> dict[str, Form]:
+    """Return the forms that hold the rows of both, sorted by path, or raise if they do not fit.
+
+    Args:
+        forms: The forms of an output, or of a rank.
+        earlier: Those merged so far, if any.
+        name: What an error calls the output.
+        where: How it refers to the earlier ones.
+    """
+    earlier = earlier or forms
+    merged = {}
+    for path in sorted({*forms, *earlier}):
+        form = forms.get(path)
+        other = earlier.get(path)
+        if form is None or other is None or _fixed_part(form) != _fixed_part(other):
+            problem = f"{name}{path} is {form or 'missing'}, but {other or 'missing'} {where}"
+            raise SampleError(problem, _SAME_FORM)
+        if form.row_shape != other.row_shape and not _can_hold_padding(form):
+            raise SampleError(
+                f"{name}{path} is {form.dtype}, which cannot hold padding_value={form.padding}",
+                "give each field its own, as in padding_value={'tokens': -100, 'mask': 0}",
+            )
+        merged[path] = form._replace(row_shape=tuple(map(max, form.row_shape, other.row_shape)))
+    return merged
+
+
+def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any:
+    """Return the containers of ``template``, with these columns in place of its own."""
+    if path in columns:
+        return columns[path]
+    container = _open_container(template)
+    if container is None:
+        return None
+    children = _children(template, container, path)
+    return container.build([rebuild(child, columns, at) for at, child in children.items()])
+
+
+def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, _Node | None]]:
+    """Yield each node but ``None``, with its path and, unless it is a column, its contents."""
+    if node is None:
+        return
+    holds_rows = isinstance(node, list)
+    if is_batch and type(node) is tuple:
+        # default_collate may put the strings of a batch into a tuple. Other tuples hold fields,
+        # except that one of records is kept whole, so that it can be refused.
+        holds_rows = is_value(node) or may_hold_records(node)
+    container = None if holds_rows else _open_container(node)
+    yield path, node, container
+    if container is not None:
+        for child_path, child in _children(node, container, path).items():
+            yield from _walk(child, child_path, is_batch=is_batch)
+
+
+def _children(node: Any, container: _Node, path: str) -> dict[str, Any]:
+    keys = container.keys or range(len(container.children))
+    return {f"{path}[{key}]": child for key, child in zip(keys, container.children, strict=True)}
+
+
+def _to_rows(leaf: Any, name: str, exchange: Exchange, *, is_batch: bool) -> tuple[Form, Column]:
+    """Return the form and the rows of one field of an output."""
+    is_strings = _is_string_array(leaf)
+    tensors = [] if is_strings else _checked_tensors(leaf, name, exchange)
+    if is_batch:
+        _check_has_rows(leaf, name)
+    if not is_strings and not is_tensor_or_array(leaf):
+        return Form("list", "list"), list(leaf) if is_batch else [leaf]
+
+    rows = leaf if is_strings else tensors[0]
+    if not is_batch:
+        rows = rows[None]
+    row_shape = tuple(rows.shape[1:])
+    if is_strings:
+        return Form("strings", _STRING_DTYPES[leaf.dtype.kind], row_shape), rows.tolist()
+    if isinstance(leaf, np.ndarray):
+        kind = "numpy"
+    elif rows.is_cpu:
+        kind = "cpu"
+    else:
+        kind = "accelerator"
+    return Form(kind, str(rows.dtype).removeprefix("torch."), row_shape), rows
+
+
+def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
+    """Return the tensors in a field, or raise unless all of the field can be sent."""
+    try:
+        encode_structure(leaf)
+    except CustomContainerError as error:
+        raise SampleError(
+            f"{name} has {error}",
+            "return tensors, arrays, strings, paths and numbers. Inside a list, use only plain"
+            " dicts, lists and tuples: convert a dataclass with vars(), and an array of strings"
+            " with tolist(). For other objects, use torch.distributed.all_gather_object, which"
+            " keeps the sampler's padding",
+        ) from None
+    tensors = flatten(leaf, exchange, NAME).tensors
+    if any(is_instance(x, "ShardedTensor") for x in tensors):
+        remedy = "call collectives.parallel.full_tensor on the output before you append it"
+        raise SampleError(f"{name} has a ShardedTensor", remedy)
+    return [checked(exchange._endpoint.communicator, NAME, x) for x in tensors]
+
+
+def _is_string_array(leaf: Any) -> bool:
+    if type(leaf) is not np.ndarray or leaf.dtype.kind not in _STRING_DTYPES:
+        return False
+    return is_value(tuple(leaf.flat))  # A tuple is a value only if all its items are strings.
+
+
+def _check_has_rows(leaf: Any, name: str) -> None:
+    has_no_dims = isinstance(leaf, (Tensor, np.ndarray)) and leaf.ndim == 0
+    if has_no_dims or np.isscalar(leaf) or isinstance(leaf, Path):
+        raise SampleError(
+            f"{name} is one value for the whole batch",
+            "return a tensor or a list with one per sample, for example with reduction='none', or"
+            " leave it out. If each output is a dict for one sample, pass [outputs] with ids=",
+        )
+    if _may_hold_fields(leaf):
+        kind = type(leaf).__name__
+        problem = f"cannot tell whether the items of the {kind} {name} are samples or fields"
+        raise SampleError(problem, _SAMPLES_OR_FIELDS)
+
+
+def _may_hold_fields(leaf: Any) -> bool:
+    """Return whether a leaf is a sequence whose items may as well be the fields of a batch."""
+    if isinstance(leaf, (Tensor, np.ndarray)) or not leaf:
+        return False
+    if isinstance(leaf, tuple):
+        return not is_value(leaf)
+    # default_collate puts fields into a list: each is a tensor, or a tuple of strings.
+    has_only_strings = all(type(item) is tuple and is_value(item) for item in leaf)
+    return has_only_strings or not may_hold_records(leaf)
+
+
+def _fixed_part(form: Form) -> object:
+    """Return what padding cannot change. Unlike the number, the text "nan" equals itself."""
+    if form.padding is None:
+        return form
+    return form.kind, form.dtype, len(form.row_shape), str(form.padding)
+
+
+def _padding_in_dtype(form: Form) -> Tensor:
+    # Unlike torch.tensor, NumPy keeps all the digits of a float.
+    return torch.from_numpy(np.array(form.padding)).to(getattr(torch, form.dtype))
+
+
+def _can_hold_padding(form: Form) -> bool:
+    padding = _padding_in_dtype(form)
+    return padding.is_floating_point() or padding.item() == form.padding
+
+
+def _pad(rows: Tensor, form: Form) -> Tensor:
+    if rows.shape[1:] == form.row_shape:
+        return rows
+    padded = rows.new_full((len(rows), *form.row_shape), _padding_in_dtype(form).item())
+    corner = tuple(slice(size) for size in rows.shape)
+    padded[corner] = rows
+    return padded

@@ -1,0 +1,135 @@
+"""Finds the dataset indices of the batches that a loader has yielded, where they are certain.
+
+A loader keeps no record of its last pass, so its sampler is iterated again. That gives the same
+indices only for the few classes that this module knows, and tells which batch belongs to which
+output only if none is missing. Everything else is refused.
+"""
+
+from __future__ import annotations
+
+import operator
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Any, cast
+
+import numpy as np
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    SequentialSampler,
+    Subset,
+)
+
+from ..._utils.torch_internals import unwrap_lightning_data
+from .columns import SampleError
+from .even_steps import loader_length
+
+PASS_IDS = "pass ids= instead of loader=, with an integer or a string that identifies each sample"
+
+# Lightning's DistributedSamplers, whose "dataset" wraps the sampler that they divide.
+_DIVIDERS = ("DistributedSamplerWrapper", "UnrepeatedDistributedSamplerWrapper")
+
+
+def find_indices(
+    outputs: Sequence[Any], loader: Any, adapter: object
+) -> tuple[list[int | list[int]], DistributedSampler[Any] | None]:
+    """Return the index or the indices of each step, and the ``DistributedSampler``, if any.
+
+    Raises:
+        SampleError: If it is not certain that these are the steps that gave ``outputs``.
+    """
+    sampler = _find_sampler(loader)
+    distributed = _check_sampler(sampler)
+    # Only a runtime that runs the loop itself knows when the pass began, and where it stopped.
+    count_batches = getattr(adapter, "count_batches", None)
+    scheduled = None if count_batches is None else count_batches(loader)
+
+    if distributed is not None and distributed.shuffle and scheduled is None:
+        # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
+        may_be_reshuffled = distributed.epoch != 0 or count_batches is not None
+        if may_be_reshuffled:
+            problem = "the sampler shuffles, and its epoch may have changed since the pass began"
+            raise SampleError(problem, f"use shuffle=False, or {PASS_IDS}")
+
+    steps = [_to_indices(keys) for keys in sampler]
+    _check_nothing_dropped(outputs, len(steps), loader)
+    _check_count(outputs, len(steps[:scheduled]))
+    return steps, distributed
+
+
+def describe_dataset(dataset: Any) -> str:
+    """Describe what can be compared between ranks without loading a sample."""
+    if not isinstance(dataset, Subset):
+        return f"{len(dataset)} samples"
+    indices = np.asarray(dataset.indices, dtype=np.int64)
+    checksum = zlib.crc32(indices.tobytes())
+    return f"Subset #{checksum:08x} with {len(dataset)} of {describe_dataset(dataset.dataset)}"
+
+
+def _find_sampler(loader: Any) -> Any:
+    """Return the sampler that yields the keys of one step of a loader."""
+    loader = unwrap_lightning_data(loader)
+    if hasattr(loader, "__wrapped__"):  # even_steps keeps the order.
+        return _find_sampler(loader.__wrapped__)
+    if not _iterates_like(loader, DataLoader):
+        raise SampleError(f"expected one plain DataLoader, got {type(loader).__name__}", PASS_IDS)
+    if isinstance(loader.dataset, IterableDataset):
+        raise SampleError("an IterableDataset has no indices to sort by", PASS_IDS)
+    if loader.num_workers > 0 and not loader.in_order:
+        raise SampleError("with in_order=False, the order of the batches is unknown", PASS_IDS)
+    if loader.batch_sampler is None:
+        return loader.sampler
+    return unwrap_lightning_data(loader.batch_sampler)
+
+
+def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
+    """Raise unless all passes of an epoch are alike. Return the ``DistributedSampler``, if any."""
+    name = type(sampler).__name__
+    if _iterates_like(sampler, BatchSampler):
+        return _check_sampler(sampler.sampler)
+    if _iterates_like(sampler, SequentialSampler, list, tuple, range):
+        return None
+    if name in _DIVIDERS:
+        _check_sampler(unwrap_lightning_data(sampler.dataset))
+    elif not _iterates_like(sampler, DistributedSampler):
+        raise SampleError(f"the order in which the {name} has yielded is unknown", PASS_IDS)
+    return cast("DistributedSampler[Any]", sampler)
+
+
+def _iterates_like(candidate: object, *classes: Any) -> bool:
+    method = getattr(type(candidate), "__iter__", None)
+    return any(method is known.__iter__ for known in classes)
+
+
+def _to_indices(keys: Any) -> int | list[int]:
+    if isinstance(keys, Iterable) and getattr(keys, "ndim", 1) > 0:
+        return [operator.index(key) for key in keys]
+    return operator.index(keys)
+
+
+def _check_count(outputs: Sequence[Any], count: int) -> None:
+    # With when="last", even_steps appends steps that have no batch.
+    has_too_many = any(output is not None for output in outputs[count:])
+    if len(outputs) < count or has_too_many:
+        raise SampleError(
+            f"there are {len(outputs)} outputs for {count} batches",
+            f"for a partial pass, a pass of your own or a CombinedLoader, {PASS_IDS}. Otherwise,"
+            " append one output per batch, or None to skip it, and clear the list before each pass,"
+            " also after the sanity check. Under a Trainer, pass its loader, such as"
+            " trainer.val_dataloaders",
+        )
+
+
+def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> None:
+    """Raise if ``even_steps`` has ended the loop before the sampler's ``count`` batches."""
+    if not outputs:
+        return  # Before its first loop, the len() of such a loader would communicate.
+    has_ended_early = len(outputs) < count
+    if has_ended_early and len(outputs) == loader_length(loader):
+        raise SampleError(
+            f"even_steps has dropped {count - len(outputs)} of {count} batches",
+            'pass when="last" to it, and answer a batch that is None by making the same exchanges'
+            " with no rows",
+        )

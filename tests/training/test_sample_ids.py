@@ -1,0 +1,457 @@
+"""Tests for ``gather_samples`` with ``ids=``, and that ``loader=`` agrees or is refused."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import lightning
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+from lightning.pytorch.utilities import CombinedLoader
+from tensordict import TensorDict
+from torch import Tensor
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
+from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers import BatchEncoding
+from transformers.modeling_outputs import CausalLMOutput
+
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring, gather_samples
+from collectives.errors import ArgumentError
+from tests.training.test_samples import make_trainer, on_ranks, refused
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:::lightning", "ignore:::torchdata", "ignore:This DataLoader will create"
+)
+sizes = pytest.mark.parametrize("size", [1, 2, 3])
+
+
+def own_batches(exchange: Exchange, count: int = 11) -> list[Tensor]:
+    data: Any = range(count)
+    sampler: Any = DistributedSampler(data, exchange.size, exchange.rank)
+    return list(DataLoader(data, batch_size=2, sampler=sampler))
+
+
+def by_pickling(batches: list[Tensor]) -> list[int]:
+    """Return the distinct samples of all ranks, as a program without this library would."""
+    gathered: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(gathered, batches)
+    return sorted({int(x) for batches in gathered for batch in batches for x in batch})
+
+
+def check_both_forms(batches: list[Tensor], loader: Any, exchange: Exchange) -> bool:
+    """Check the results of ``ids=`` and ``loader=``, and return whether the latter is accepted."""
+
+    def gather(**options: Any) -> Any:
+        result = gather_samples([-x for x in batches], exchange, **options)
+        return [] if result is None else (-result).tolist()
+
+    expected = by_pickling(batches)
+    assert gather(ids=batches) == expected
+    refusal = ""
+    try:
+        assert gather(loader=loader) == expected
+    except ArgumentError as error:
+        refusal = str(error)
+    assert not refusal or "ids=" in refusal
+    assert len(by_pickling([torch.tensor([bool(refusal)])])) == 1
+    return not refusal
+
+
+# ---- ids -----------------------------------------------------------------------------------------
+
+
+@sizes
+def test_kinds_of_ids(size: int) -> None:
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        batches = own_batches(exchange)
+        flat = torch.cat(batches)
+        kinds: list[Any] = [
+            [*batches, None],
+            flat,
+            flat.numpy(),
+            list(flat.numpy()),
+            list(flat[:, None]),
+            [dict.fromkeys(x.tolist()).keys() for x in batches],
+            [(i - 5) * 2**70 for i in flat.tolist()],
+            [tuple(f"é\n{i:02}" for i in x) for x in batches],
+            np.array([f"{i:02}" for i in flat]),
+            [Path(f"{i:02}.png") for i in flat],
+        ]
+        for ids in kinds:
+            assert gather_samples([*batches, None], exchange, ids=ids).tolist() == list(range(11))
+
+
+@sizes
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"ids": [7]}, "1 ids for 2 rows"),
+        ({"ids": [7, None]}, "1 ids for 2 rows"),
+        ({"ids": [("a", "x"), ("a", "y")]}, "4 ids for 2 rows"),
+        ({"ids": torch.tensor([7.0, 8.0])}, "as ids, got float"),
+        ({"ids": [True, False]}, "as ids, got bool"),
+        ({"ids": {7, 8}}, "as ids, got set"),
+        ({"ids": "id"}, "a list of ids, got 'id'"),
+        ({"ids": [7, "8"]}, "mix integers and strings, such as 7 and '8'"),
+        ({}, "either ids= or loader="),
+        ({"ids": [7, 8], "loader": []}, "either ids= or loader="),
+        ({"ids": [7, 8], "padding_value": "<pad>"}, "a number as padding_value"),
+    ],
+)
+def test_wrong_arguments_on_one_rank(size: int, options: Any, message: str) -> None:
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        ids = torch.arange(2) + 2 * exchange.rank
+        outputs = [{"id": ids, "name": ["a", "b"]}]
+        before = repr(outputs)
+        own = options if exchange.rank == size - 1 else {"ids": ids}
+        with pytest.raises(ArgumentError, match=f"gather_samples: .*{message}"):
+            gather_samples(outputs, exchange, **own)
+        assert repr(outputs) == before
+        assert gather_samples(outputs, exchange, ids=ids)["id"].tolist() == list(range(2 * size))
+
+
+def test_fields_of_different_lengths_and_outputs_for_single_samples() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        ids = [exchange.rank]
+        with pytest.raises(ArgumentError, match="different numbers of rows"):
+            gather_samples([(torch.ones(1), ["a", "b"])], exchange, ids=ids)
+        for value in (0.5, [1, 2]):
+            outputs = [{"x": value}]
+            with pytest.raises(ArgumentError, match=r"pass .*\[outputs\]"):
+                gather_samples(outputs, exchange, ids=ids)
+            assert gather_samples([outputs], exchange, ids=ids) == outputs * 2
+
+
+@pytest.mark.parametrize(
+    "ids", [[[0, 1, 0, 1]], [range(500)] * 2, [[0]] * 3, [range(5), [0], []], [[0, 0], [1, 1]]]
+)
+@pytest.mark.parametrize("convert", [torch.tensor, list])
+def test_ids_that_stand_for_several_samples_warn(ids: list[Any], convert: Any) -> None:
+    def program(exchange: Exchange) -> None:
+        own = ids[exchange.rank]
+        rows = convert([row + exchange.rank / 4 for row in range(len(own))])
+        gather_samples([rows], exchange, ids=own)
+
+    with pytest.warns(UserWarning, match="rows with the same id differ, as for 0") as caught:
+        on_ranks(len(ids))(program)
+    assert len(caught) == len(ids)
+
+
+def test_padded_and_replicated_samples_do_not_warn() -> None:
+    @on_ranks(3)
+    def _(exchange: Exchange) -> None:
+        ids = [[0, 3, 6], [1, 4, 0], [2, 5, 1]][exchange.rank]
+        owners = gather_samples([[exchange.rank] * 3], exchange, ids=ids)
+        assert owners == [0, 1, 2, 0, 1, 2, 0]
+        assert len(gather_samples([torch.full((9,), math.nan)], exchange, ids=range(9))) == 9
+
+
+# ---- containers and padding ----------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Prediction:
+    logits: Any
+    extra: Any = None
+
+
+CONTAINERS: dict[str, Any] = {
+    "dataclass": lambda x: Prediction(x, Prediction([f"{row}" for row in x])),
+    "encoding": lambda x: BatchEncoding({"logits": x, "lists": x.tolist()}),
+    "model output": lambda x: CausalLMOutput(logits=x),
+    "tensordict": lambda x: TensorDict({"logits": x, "inner": {"y": x}}, [len(x)]),
+}
+
+
+@sizes
+@pytest.mark.parametrize("kind", CONTAINERS)
+def test_containers(size: int, kind: str) -> None:
+    def step(ids: Tensor) -> Any:
+        return CONTAINERS[kind](ids[:, None].expand(-1, 2))
+
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        expected = step(torch.arange(7))
+        only_rank_0 = [torch.arange(0 if exchange.rank else 7)]
+        for batches in (own_batches(exchange, 7), only_rank_0):
+            result = gather_samples([step(x) for x in batches], exchange, ids=batches)
+            assert type(result) is type(expected)
+            assert repr(result) == repr(expected)
+            logits = result.logits if kind == "dataclass" else result["logits"]
+            assert logits[:, 0].tolist() == list(range(7))
+
+
+@sizes
+def test_containers_that_would_lose_data_are_refused(size: int) -> None:
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        ids = [2 * exchange.rank, 2 * exchange.rank + 1]
+        named = [TensorDict({"y": torch.ones(1), "name": f"{i}.png"}, [1]) for i in ids]
+        with pytest.raises(ArgumentError, match="gather_samples"):
+            gather_samples(named, exchange, ids=ids)
+        scaled = Prediction(torch.ones(2))
+        vars(scaled)["scale"] = exchange.rank
+        with pytest.raises(ArgumentError, match="the attribute 'scale'"):
+            gather_samples([scaled], exchange, ids=ids)
+        records = [Prediction(i) for i in ids]
+        with pytest.raises(ArgumentError, match=r"convert a dataclass with vars\(\)"):
+            gather_samples([records], exchange, ids=ids)
+        result = gather_samples([[vars(x) for x in records]], exchange, ids=ids)
+        assert [x["logits"] for x in result] == list(range(2 * size))
+
+
+def tokenize(ids: Any) -> dict[str, Any]:
+    """Return a batch that is only as wide as its longest sample. Sample i has i + 1 tokens."""
+    positions = torch.arange(int(max(ids)) + 1)
+    mask = positions <= torch.as_tensor(ids)[:, None]
+    pairs = mask[:, None] & mask[:, :, None]
+    scores = torch.where(pairs, 0.5, math.nan).numpy()
+    return {"tokens": positions.where(mask, -100), "mask": mask, "inner": {"scores": scores}}
+
+
+@pytest.mark.parametrize("parts", [[[4, 0, 1, 3, 2]], [[0, 1], [3, 2, 4]], [[], [4, 0, 1], [3, 2]]])
+def test_padding(parts: list[list[int]]) -> None:
+    @on_ranks(len(parts))
+    def _(exchange: Exchange) -> None:
+        data: Any = range(5)
+        ids = parts[exchange.rank]
+        loader = DataLoader(data, batch_size=2, sampler=ids, collate_fn=tokenize)
+        outputs = list(loader)
+        refused("rows of shape.*pass padding_value=", outputs, loader, exchange)
+        with pytest.raises(ArgumentError, match="bool, which cannot hold padding_value=-100"):
+            gather_samples(outputs, exchange, ids=ids, padding_value=-100)
+
+        values = {"tokens": -100, "mask": 0, "scores": math.nan}
+        result = gather_samples(outputs, exchange, ids=ids, padding_value=values)
+        torch.testing.assert_close(result, tokenize(data), equal_nan=True)
+        tokens = [output["tokens"] for output in outputs]
+        result = gather_samples(tokens, exchange, loader=loader, padding_value=-100)
+        torch.testing.assert_close(result, tokenize(data)["tokens"])
+
+
+def test_padding_of_a_model_output_by_key() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        ids = [exchange.rank]
+        outputs = [CONTAINERS["model output"](torch.ones(1, 1 + exchange.rank))]
+        with pytest.raises(ArgumentError, match=r"padding_value=1, but .*padding_value=0"):
+            gather_samples(outputs, exchange, ids=ids, padding_value=exchange.rank)
+        result = gather_samples(outputs, exchange, ids=ids, padding_value={"logits": 7})
+        assert result.logits.tolist() == [[1, 7], [1, 1]]
+
+
+# ---- any loop over any loader --------------------------------------------------------------------
+
+
+class Shard(IterableDataset[int]):
+    def __init__(self, indices: range) -> None:
+        self.indices = indices
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.indices)  # With two workers, each sample comes twice.
+
+
+class Loop(NamedTuple):
+    samples: int
+    batch_size: int
+    sampler: str
+    workers: int
+    is_persistent: bool
+    epochs: int
+    resume_after: int | None
+    habit: str
+
+
+HABITS = ["none", "peek before", "peek after", "set_epoch late", "set_epoch after", "stop", "skip"]
+LOOPS = st.builds(
+    Loop,
+    samples=st.integers(1, 13),
+    batch_size=st.integers(1, 3),
+    sampler=st.sampled_from(["shuffled", "in order", "list", "subset", "weighted", "stream"]),
+    workers=st.sampled_from([0, 0, 0, 0, 1, 2]),
+    is_persistent=st.booleans(),
+    epochs=st.integers(1, 3),
+    resume_after=st.sampled_from([None, None, None, 0, 1, 2]),
+    habit=st.sampled_from(HABITS),
+)
+
+
+def make_loader(loop: Loop, exchange: Exchange) -> Any:
+    data: Any = range(loop.samples)
+    own = data[exchange.rank :: exchange.size]
+    samplers: dict[str, Any] = {
+        "shuffled": DistributedSampler(data),
+        "in order": DistributedSampler(data, shuffle=False),
+        "list": list(reversed(own)),
+        "subset": SubsetRandomSampler(own),
+        "weighted": WeightedRandomSampler([1] * len(data), 5),
+        "stream": None,
+    }
+    kind: Any = DataLoader if loop.resume_after is None else StatefulDataLoader
+    return kind(
+        Shard(own) if loop.sampler == "stream" else data,
+        batch_size=loop.batch_size,
+        sampler=samplers[loop.sampler],
+        num_workers=loop.workers,
+        persistent_workers=loop.is_persistent and loop.workers > 0,
+    )
+
+
+def run_loop(loop: Loop, exchange: Exchange) -> Iterator[bool]:
+    """Check each epoch, and yield whether ``loader=`` was accepted."""
+    loader = make_loader(loop, exchange)
+    if loop.resume_after is not None:
+        earlier = make_loader(loop, exchange)
+        list(itertools.islice(earlier, loop.resume_after))
+        loader.load_state_dict(earlier.state_dict())
+    set_epoch = getattr(loader.sampler, "set_epoch", lambda _: None)
+    for epoch in range(loop.epochs):
+        if loop.habit == "peek before":
+            next(iter(loader), None)
+        if loop.habit != "set_epoch late":
+            set_epoch(epoch)
+        iterator = iter(loader)
+        set_epoch(epoch)
+        start = 1 if loop.habit == "skip" else 0
+        stop = 2 if loop.habit == "stop" else None
+        batches = list(itertools.islice(iterator, start, stop))
+        if loop.habit == "peek after":
+            next(iter(loader), None)
+        if loop.habit == "set_epoch after":
+            set_epoch(epoch + 1)
+        yield check_both_forms(batches, loader, exchange)
+
+
+@pytest.mark.slow_except("ranks=2")
+@pytest.mark.ranks(1, 2, 3, timeout=280)
+def test_any_loop_is_exact_or_refused() -> None:
+    loops: list[Loop] = []
+
+    # The ranks must run the same loops, so all are drawn first, and none is shrunk.
+    @settings(max_examples=80, derandomize=True, database=None, phases=[Phase.generate])
+    @given(LOOPS)
+    def draw(loop: Loop) -> None:
+        loops.append(loop)
+
+    draw()
+    shared = [loops]
+    dist.broadcast_object_list(shared)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    outcomes = set()
+    for loop in shared[0]:
+        print(loop)  # noqa: T201 - A failure shows the last one.
+        accepted = list(run_loop(loop, exchange))
+        outcomes.update(accepted)
+        is_whole = loop.resume_after is None and loop.habit not in ("stop", "skip")
+        if is_whole and loop.sampler in ("in order", "list"):
+            assert all(accepted)
+    assert outcomes == {True, False}
+
+
+@pytest.mark.ranks(1, 2, 3)
+def test_stateful_loader_that_resumes_in_mid_pass() -> None:
+    loop = Loop(12, 2, "shuffled", 0, is_persistent=False, epochs=1, resume_after=1, habit="none")
+    assert list(run_loop(loop, Exchange(Ring, RawDDPAdapter()))) == [False]
+
+
+# ---- under a Trainer -----------------------------------------------------------------------------
+
+
+class Collector(lightning.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
+        self.batches: list[Tensor] = []
+        self.accepted: list[bool] = []
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=0.0)
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        self.batches.append(batch)
+        return self.weight * 2
+
+    def validation_step(self, batch: Any) -> None:
+        self.batches.append(batch["a"] if isinstance(batch, dict) else batch)
+
+    def on_train_epoch_end(self) -> None:
+        self.check(self.trainer.train_dataloader)
+
+    def on_validation_epoch_end(self) -> None:
+        loader = self.trainer.val_dataloaders
+        self.check(loader["a"] if isinstance(loader, dict) else loader)
+
+    def check(self, loader: Any) -> None:
+        assert self.batches
+        self.accepted.append(check_both_forms(self.batches, loader, self.exchange))
+        self.batches = []
+
+
+def numbers(count: int, **options: Any) -> DataLoader[Any]:
+    data: Any = range(count)
+    return DataLoader(data, **options)
+
+
+@pytest.mark.ranks(1, 2, 3)
+def test_shuffled_training_loader_after_a_resume_or_in_a_second_fit(tmp_path: Path) -> None:
+    def fit(loader: Any, epochs: int, checkpoint: Path | None = None) -> Any:
+        trainer = make_trainer("lightning.pytorch", max_epochs=epochs, limit_train_batches=None)
+        trainer.fit(module, loader, ckpt_path=checkpoint)
+        return trainer
+
+    module = Collector()
+    loader = numbers(6, shuffle=True, num_workers=1)
+    fit(loader, 1).save_checkpoint(tmp_path / "last.ckpt")
+    trainer = fit(loader, 2, tmp_path / "last.ckpt")
+    fit(trainer.train_dataloader, 1)  # Its workers start at epoch 1, and then the epoch is 0.
+    assert module.accepted == [False] * 3
+
+
+@pytest.mark.ranks(1, 2, 3)
+def test_combined_loaders_and_a_random_subset() -> None:
+    module = Collector()
+    for loader in (
+        CombinedLoader({"a": numbers(13), "b": numbers(5)}, "min_size"),
+        CombinedLoader({"a": numbers(5), "b": numbers(13)}, "max_size_cycle"),
+        numbers(13, sampler=SubsetRandomSampler(range(3, 11))),
+        numbers(13),
+    ):
+        make_trainer("lightning.pytorch").validate(module, loader, verbose=False)
+    assert module.accepted == [False, False, False, True]
+
+
+@pytest.mark.ranks(1, 2, 3)
+def test_own_pass_during_the_sanity_check() -> None:
+    class OwnPass(Collector):
+        def on_validation_epoch_end(self) -> None:
+            loader: Any = self.trainer.val_dataloaders
+            self.batches = list(loader)
+            self.check(loader)
+
+        def on_train_epoch_end(self) -> None:
+            pass
+
+    module = OwnPass()
+    make_trainer("lightning.pytorch", max_epochs=1).fit(module, numbers(6), numbers(13))
+    assert module.accepted == [False, True]
