@@ -9,7 +9,8 @@ tensor, and becomes an array again when the pytree is rebuilt. A ``Path`` counts
 Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
 exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
 subclasses, treats ``None`` as an empty subtree, and visits dictionaries in sorted key order, so
-that ranks may insert their keys in different orders.
+that ranks may insert their keys in different orders. A receiver rebuilds a container with its
+own static data, so that data is either part of the signature, which ranks compare, or refused.
 
 For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b, a]``, the values
 ``["cat"]``, and the signature ``dict('box': tuple(*, None), 'name': value, 'x': *)``.
@@ -42,7 +43,9 @@ _ARRAY_SIGNATURE = "array"
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _PATH_TYPE = type(Path())  # PosixPath or WindowsPath
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
-_STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype)
+_STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
+# These only describe how an object was created: by Block[int](...), or as a BatchFeature.
+_IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
 _Builder = Callable[[list[Any]], Any]
 
 _TUPLE_REMEDY = "pass rows as a list, as in list(ids), and fields or columns as a dict"
@@ -89,14 +92,14 @@ class FlatTree(NamedTuple):
 class _Node(NamedTuple):
     """A container: its children, their keys if it has any, its static data, and its builder.
 
-    ``other_attributes`` names what the builder could not restore.
+    ``unsendable`` names what the builder would lose, or take from the receiver unchecked.
     """
 
     children: list[Any]
     keys: list[str]
     static: str
     build: _Builder
-    other_attributes: Sequence[str] = ()
+    unsendable: Sequence[str] = ()
 
 
 def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
@@ -316,7 +319,7 @@ def _flatten_into(
         problem = f"the tree contains itself at tree{location}..."
         raise rank_error(where, operation, problem, "remove the cycle")
     node = _open_container(tree)
-    if node is None or node.other_attributes:
+    if node is None or node.unsendable:
         raise _cannot_flatten(tree, node, where, operation, path)
 
     keys = node.keys
@@ -362,18 +365,21 @@ def _cannot_flatten(
             "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
             f" or dataclass (without init=False fields) of those, got {kind} at {location}"
         )
-        remedy = "convert it to a tensor, remove it, or register its class as a pytree node"
+        remedy = "convert it to a tensor, a list or a dict, or register its class as a pytree node"
     else:
-        problem = (
-            f"the attribute {node.other_attributes[0]!r} of the dataclass {kind} at"
-            f" {location} is not a field, so it would be lost"
-        )
-        remedy = "make it a field or a property, or register the class as a pytree node"
+        problem = f"cannot send {node.unsendable[0]} of the {kind} at {location}"
+        remedy = "pass the contents as a dict, or register a pytree node that has them as children"
+        if _is_tensordict(tree):
+            remedy = "convert the TensorDict or tensorclass with .to_dict()"
+        elif is_dataclass(tree) and not node.static:
+            remedy = "make it a field or a property, or register the class as a pytree node"
     return rank_error(where, operation, problem, remedy)
 
 
 def _open_container(node: Any) -> _Node | None:
     """Return the contents of a container, or ``None`` if ``node`` is not one."""
+    if _is_tensordict(node):
+        return _open_tensordict(node)
     kind = type(node)
     registry_key: Any = kind
     is_namedtuple = False
@@ -387,17 +393,47 @@ def _open_container(node: Any) -> _Node | None:
     children, context = registered.flatten_fn(node)
     keys = []
     static = ""
+    unsendable: list[str] = []
     if kind in (dict, OrderedDict, defaultdict):
         keys = _format_keys(node)
     elif is_namedtuple:
-        static = f"<{_describe(kind._fields)}>"
+        static = f"<{_describe(kind._fields, unsendable)}>"
     elif context is not None:
-        static = f"<{_describe(context)}>"
+        static = f"<{_describe(context, unsendable)}>"
     return _Node(
         children=list(children),
         keys=keys,
         static=static,
         build=lambda new_children: registered.unflatten_fn(new_children, context),
+        unsendable=unsendable,
+    )
+
+
+def _is_tensordict(node: object) -> bool:
+    """Return whether a node is a container of ``tensordict``, which includes any tensorclass."""
+    # In torch 2.8, Dynamo cannot trace hasattr() of these types.
+    if isinstance(node, (dict, list, tuple, deque)):
+        return False
+    return hasattr(type(node), "non_tensor_items")
+
+
+def _open_tensordict(node: Any) -> _Node:
+    """Open a TensorDict or a tensorclass so that its batch size follows its tensors."""
+    registered = pytree.SUPPORTED_NODES.get(type(node))
+    # The children of a lazy stack lack the stacked dimension, and a NonTensorData has no children.
+    if registered is None or hasattr(node, "stack_dim") or not node.sorted_keys:
+        return _Node([], [], "", list, unsendable=["the data and batch size"])
+    children, context = registered.flatten_fn(node)
+    # Otherwise, tensordict guesses: 2 rows of 2 columns from 2 ranks get the batch size [4, 2].
+    context["batch_dims"] = node.batch_dims
+    unsendable: list[str] = []
+    static = _describe([node.names, context["non_tensor_data"]], unsendable)
+    return _Node(
+        children=children,
+        keys=_format_keys(context["keys"]),
+        static=f"<{static}>",
+        build=lambda new_children: registered.unflatten_fn(new_children, context),
+        unsendable=unsendable,
     )
 
 
@@ -411,9 +447,11 @@ def _open_unregistered(node: Any) -> _Node | None:
             keys=_format_keys(names),
             static="",
             build=lambda new_children: _build_mapping(kind, names, new_children),
+            unsendable=_other_attributes(node, names),
         )
     if isinstance(node, (tuple, list)):
-        return _Node(children=list(node), keys=[], static="", build=kind)
+        attributes = _other_attributes(node, [])
+        return _Node(children=list(node), keys=[], static="", build=kind, unsendable=attributes)
     if is_dataclass(kind) and all(field.init for field in fields(node)):
         names = [field.name for field in fields(node)]
         return _Node(
@@ -421,7 +459,7 @@ def _open_unregistered(node: Any) -> _Node | None:
             keys=_format_keys(names),
             static="",
             build=lambda new_children: _build_dataclass(kind, names, new_children),
-            other_attributes=_other_attributes(node, names),
+            unsendable=_other_attributes(node, names),
         )
     return None
 
@@ -439,17 +477,23 @@ def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> 
     return instance
 
 
-def _other_attributes(instance: object, field_names: list[str]) -> list[str]:
-    """Return the attributes of a dataclass that are neither fields nor computed on demand."""
+def _other_attributes(instance: object, keys: list[str]) -> list[str]:
+    """Return the attributes of a container that are neither children nor computed on demand."""
     if torch.compiler.is_dynamo_compiling() and not _DYNAMO_LISTS_ATTRIBUTES:
         return []  # Reading a lost attribute then raises an AttributeError.
     others = []
     for name in getattr(instance, "__dict__", ()):
-        if name in field_names or name == "__orig_class__":  # Block[int](...) sets the latter.
+        if name in keys or name in _IGNORED_ATTRIBUTES:
             continue
+        if isinstance(instance, Mapping) and not isinstance(instance, dict):
+            # Such a mapping needs attributes to keep its items, and its constructor sets them.
+            value = getattr(instance, name)
+            is_storage = isinstance(value, Mapping) and list(value) == keys
+            if is_storage or name.startswith("_"):
+                continue
         class_attribute = getattr(type(instance), name, None)
         if not isinstance(class_attribute, cached_property):
-            others.append(name)
+            others.append(f"the attribute {name!r}")
     return others
 
 
@@ -457,23 +501,27 @@ def _format_keys(keys: Iterable[object]) -> list[str]:
     return [repr(to_builtin(key)) for key in keys]
 
 
-def _describe(context: Any) -> str:
+def _describe(context: Any, unsendable: list[str]) -> str:
     """Describe the static data of a registered class for comparison between ranks.
 
-    Opaque objects are described by their type only, because their ``repr`` may contain a memory
-    address or a device index that legitimately differs between ranks.
+    Classes and functions are described by name. Other objects are added to ``unsendable``, because
+    their ``repr`` may contain a memory address, or leave out a part of their value.
     """
     if context is None or isinstance(context, _STATIC_SCALARS):
         return repr(to_builtin(context))
     if isinstance(context, (tuple, list)):
-        entries = [_describe(item) for item in context]
+        entries = [_describe(item, unsendable) for item in context]
         return "(" + ", ".join(entries) + ")"
     if isinstance(context, (Mapping, set, frozenset)):
         items = context.items() if isinstance(context, Mapping) else context
-        entries = sorted([_describe(item) for item in items])
+        entries = sorted([_describe(item, unsendable) for item in items])
         return "{" + ", ".join(entries) + "}"
     kind = type(context)
     if is_dataclass(kind):
         field_values = [getattr(context, field.name) for field in fields(context)]
-        return _describe(field_values)
-    return str(getattr(context, "__name__", kind.__name__))
+        return _describe(field_values, unsendable)
+    if hasattr(context, "__name__"):
+        return str(context.__name__)
+    if kind is not torch.device:  # Each rank has its own device.
+        unsendable.append(f"the {kind.__name__} in the static data")
+    return kind.__name__

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+from argparse import Namespace
 from collections import OrderedDict, UserDict, defaultdict, deque
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -82,11 +84,12 @@ def test_structure_is_preserved(size: int) -> None:
 
 
 @pytest.mark.parametrize("kind", [dict, OrderedDict, UserDict])
-def test_key_order_and_opaque_static_data_may_differ_between_ranks(kind: Any) -> None:
+def test_key_order_and_devices_may_differ_between_ranks(kind: Any) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         items = [("a", torch.tensor(1)), ("b", torch.tensor(2))][:: -1 if exchange.rank else 1]
-        received: Any = exchange.shift(Quantity(kind(items), object()))
+        static = (torch.device("cuda", exchange.rank), kind, lambda: None, Path("data"))
+        received: Any = exchange.shift(Quantity(kind(items), static))
         assert list(received.value.items()) == items
 
     simulate(2, program)
@@ -162,8 +165,37 @@ def test_attribute_of_a_dataclass_must_be_a_field_or_a_property() -> None:
         return Exchange(Ring, adapter).all_gather(image).rows
 
     assert simulate(2, program, "rows") == [6, 6]
-    with pytest.raises(ArgumentError, match=r"'height' of the dataclass Image .* or a property"):
+    with pytest.raises(ArgumentError, match=r"'height' of the Image .* or a property"):
         simulate(2, program, "height")
+
+
+@pytest.mark.parametrize("unit", [np.ones(2), torch.ones(2), Namespace(name="m")])
+def test_static_data_that_cannot_be_compared_is_refused(unit: object) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        with pytest.raises(ArgumentError, match=r"static data of the Quantity .* as children"):
+            exchange.shift(Quantity(X, {"unit": [Block(unit)]}))
+        received = exchange.shift(Quantity([X, np.array(exchange.rank)], None))
+        assert received.value == [X, 1 - exchange.rank]
+
+    simulate(2, program)
+
+
+@pytest.mark.parametrize("base", [dict, UserDict, list, tuple])
+def test_attribute_of_a_container_subclass_is_refused(base: type) -> None:
+    kind = type("Batch", (base,), {"epoch": 0})
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        batch = kind([("x", X)])
+        assert exchange.shift(batch) == batch
+        batch.epoch = exchange.rank
+        with pytest.raises(ArgumentError, match=r"attribute 'epoch' of the Batch .* as a dict"):
+            exchange.shift(batch)
+        received = exchange.shift({"items": base(batch), "epoch": batch.epoch})
+        assert received["epoch"] == 1 - exchange.rank
+
+    simulate(2, program)
 
 
 X = torch.ones(1)
@@ -174,6 +206,7 @@ MISMATCHES = {
     "last shape of many": ([X] * 20, [*[X] * 19, X[None]]),
     "position of None": ([*[X] * 99, None, X], [*[X] * 99, X, None]),
     "static data": (Quantity(X, {"unit": "m"}), Quantity(X, {"unit": "km"})),
+    "static path": (Quantity(X, Path("a")), Quantity(X, Path("b"))),
 }
 
 
