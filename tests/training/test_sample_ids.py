@@ -207,7 +207,7 @@ def test_containers_that_would_lose_data_are_refused(size: int) -> None:
     def _(exchange: Exchange) -> None:
         ids = [2 * exchange.rank, 2 * exchange.rank + 1]
         named = [TensorDict({"y": torch.ones(1), "name": f"{i}.png"}, [1]) for i in ids]
-        with pytest.raises(ArgumentError, match="gather_samples"):
+        with pytest.raises(ArgumentError, match="to_dict"):
             gather_samples(named, exchange, ids=ids)
         scaled = Prediction(torch.ones(2))
         vars(scaled)["scale"] = exchange.rank
@@ -359,7 +359,7 @@ def test_any_loop_is_exact_or_refused() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     outcomes = set()
     for loop in shared[0]:
-        print(loop)  # noqa: T201 - A failure shows the last one.
+        print(loop)  # A failure shows the last one.
         accepted = list(run_loop(loop, exchange))
         outcomes.update(accepted)
         is_whole = loop.resume_after is None and loop.habit not in ("stop", "skip")

@@ -89,7 +89,7 @@ class FlatTree(NamedTuple):
     spec: TreeSpec
 
 
-class _Node(NamedTuple):
+class Container(NamedTuple):
     """A container: its children, their keys if it has any, its static data, and its builder.
 
     ``unsendable`` names what the builder would lose, or take from the receiver unchecked.
@@ -164,7 +164,7 @@ def check_rows(
                 raise refuse(node, path, _TUPLE_REMEDY)
         if spec.num_tensors and may_hold_records(node):
             raise refuse(node, path, _RECORDS_REMEDY)
-        container = cast("_Node", _open_container(node))
+        container = cast("Container", open_container(node))
         for index, child_spec in spec.children:
             key = container.keys[index] if container.keys else index
             child = container.children[index]
@@ -318,7 +318,7 @@ def _flatten_into(
         location = "".join(path[:8])
         problem = f"the tree contains itself at tree{location}..."
         raise rank_error(where, operation, problem, "remove the cycle")
-    node = _open_container(tree)
+    node = open_container(tree)
     if node is None or node.unsendable:
         raise _cannot_flatten(tree, node, where, operation, path)
 
@@ -355,7 +355,7 @@ def _flatten_into(
 
 
 def _cannot_flatten(
-    tree: object, node: _Node | None, where: Ranked, operation: str, path: tuple[str, ...]
+    tree: object, node: Container | None, where: Ranked, operation: str, path: tuple[str, ...]
 ) -> Exception:
     """Return the error for an object that is no container, or one that could not be rebuilt."""
     kind = type(tree).__name__
@@ -376,7 +376,7 @@ def _cannot_flatten(
     return rank_error(where, operation, problem, remedy)
 
 
-def _open_container(node: Any) -> _Node | None:
+def open_container(node: Any) -> Container | None:
     """Return the contents of a container, or ``None`` if ``node`` is not one."""
     if _is_tensordict(node):
         return _open_tensordict(node)
@@ -400,7 +400,7 @@ def _open_container(node: Any) -> _Node | None:
         static = f"<{_describe(kind._fields, unsendable)}>"
     elif context is not None:
         static = f"<{_describe(context, unsendable)}>"
-    return _Node(
+    return Container(
         children=list(children),
         keys=keys,
         static=static,
@@ -417,32 +417,36 @@ def _is_tensordict(node: object) -> bool:
     return hasattr(type(node), "non_tensor_items")
 
 
-def _open_tensordict(node: Any) -> _Node:
+def _open_tensordict(node: Any) -> Container:
     """Open a TensorDict or a tensorclass so that its batch size follows its tensors."""
     registered = pytree.SUPPORTED_NODES.get(type(node))
     # The children of a lazy stack lack the stacked dimension, and a NonTensorData has no children.
     if registered is None or hasattr(node, "stack_dim") or not node.sorted_keys:
-        return _Node([], [], "", list, unsendable=["the data and batch size"])
+        return Container([], [], "", list, unsendable=["the data and batch size"])
     children, context = registered.flatten_fn(node)
-    # Otherwise, tensordict guesses: 2 rows of 2 columns from 2 ranks get the batch size [4, 2].
-    context["batch_dims"] = node.batch_dims
+    names = node.names  # There is one for each batch dimension.
+
+    def build(new_children: list[Any]) -> Any:
+        # tensordict would guess: 2 rows of 2 columns from 2 ranks get the batch size [4, 2].
+        result = registered.unflatten_fn(new_children, context)
+        batch_size = new_children[0].shape[: len(names)]
+        if result.batch_size != batch_size:
+            result.batch_size = batch_size
+        if result.names != names:
+            result.names = names
+        return result
+
     unsendable: list[str] = []
-    static = _describe([node.names, context["non_tensor_data"]], unsendable)
-    return _Node(
-        children=children,
-        keys=_format_keys(context["keys"]),
-        static=f"<{static}>",
-        build=lambda new_children: registered.unflatten_fn(new_children, context),
-        unsendable=unsendable,
-    )
+    static = _describe([names, context["non_tensor_data"]], unsendable)
+    return Container(children, _format_keys(context["keys"]), f"<{static}>", build, unsendable)
 
 
-def _open_unregistered(node: Any) -> _Node | None:
+def _open_unregistered(node: Any) -> Container | None:
     """Open a mapping, a subclass of tuple or list, or a dataclass that torch does not know."""
     kind = type(node)
     if isinstance(node, Mapping):
         names = list(node)
-        return _Node(
+        return Container(
             children=list(node.values()),
             keys=_format_keys(names),
             static="",
@@ -451,10 +455,10 @@ def _open_unregistered(node: Any) -> _Node | None:
         )
     if isinstance(node, (tuple, list)):
         attributes = _other_attributes(node, [])
-        return _Node(children=list(node), keys=[], static="", build=kind, unsendable=attributes)
+        return Container(children=list(node), keys=[], static="", build=kind, unsendable=attributes)
     if is_dataclass(kind) and all(field.init for field in fields(node)):
         names = [field.name for field in fields(node)]
-        return _Node(
+        return Container(
             children=[getattr(node, name) for name in names],
             keys=_format_keys(names),
             static="",

@@ -22,12 +22,12 @@ from torch import Tensor
 from ..._engine.autograd.arguments import checked
 from ..._operations.pytrees.discovery import CustomContainerError, encode_structure
 from ..._operations.pytrees.flatten import (
-    _Node,
-    _open_container,
+    Container,
     flatten,
     is_tensor_or_array,
     is_value,
     may_hold_records,
+    open_container,
 )
 from ..._utils.classes import is_instance
 from ..._utils.values import to_builtin
@@ -100,6 +100,8 @@ class Columns:
         lengths = {}
         for path, node, container in _walk(output, "", is_batch=is_batch):
             if container is not None:
+                if container.unsendable:
+                    flatten(output, self._exchange, NAME)  # This raises, with a remedy.
                 forms[path] = Form("container", type(node).__name__ + container.static)
                 continue
             form, rows = _to_rows(node, name + path, self._exchange, is_batch=is_batch)
@@ -181,14 +183,14 @@ def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any
     """Return the containers of ``template``, with these columns in place of its own."""
     if path in columns:
         return columns[path]
-    container = _open_container(template)
+    container = open_container(template)
     if container is None:
         return None
     children = _children(template, container, path)
     return container.build([rebuild(child, columns, at) for at, child in children.items()])
 
 
-def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, _Node | None]]:
+def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, Container | None]]:
     """Yield each node but ``None``, with its path and, unless it is a column, its contents."""
     if node is None:
         return
@@ -197,15 +199,18 @@ def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, _
         # default_collate may put the strings of a batch into a tuple. Other tuples hold fields,
         # except that one of records is kept whole, so that it can be refused.
         holds_rows = is_value(node) or may_hold_records(node)
-    container = None if holds_rows else _open_container(node)
+    container = None if holds_rows else open_container(node)
     yield path, node, container
     if container is not None:
         for child_path, child in _children(node, container, path).items():
             yield from _walk(child, child_path, is_batch=is_batch)
 
 
-def _children(node: Any, container: _Node, path: str) -> dict[str, Any]:
+def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
+    """Return the children by their paths. A ``ModelOutput`` is registered without its keys."""
     keys = container.keys or range(len(container.children))
+    if not container.keys and isinstance(node, Mapping) and len(node) == len(keys):
+        keys = [repr(key) for key in node]
     return {f"{path}[{key}]": child for key, child in zip(keys, container.children, strict=True)}
 
 

@@ -153,7 +153,8 @@ def gather_samples(
         manifest = _SampleManifest(error=error.args)
     except Exception as error:  # noqa: BLE001 - The others would wait for a rank that raises alone.
         cause = error
-        manifest = _SampleManifest(error=(f"cannot read the arguments: {error!r}", ""))
+        problem = f"cannot read the arguments: {type(error).__name__}: {error}"
+        manifest = _SampleManifest(error=(problem, ""))
 
     group = whole_group(exchange.topology, exchange.rank)
     messages = gather_bytes(exchange, group, Subject(NAME), _encode_manifest(manifest))
