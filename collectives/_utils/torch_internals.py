@@ -579,6 +579,11 @@ def active_ddp() -> DistributedDataParallel | None:
     return ddp
 
 
+def without_wrappers(name: str) -> str:
+    """Return a tensor's name without what ``torch.compile`` and ``checkpoint_wrapper`` add."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
+
+
 def ignored_by_ddp(module: torch.nn.Module) -> set[str]:
     """Return the names of the tensors that DDP neither copies nor averages."""
     return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))

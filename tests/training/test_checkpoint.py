@@ -900,6 +900,21 @@ def test_state_that_one_rank_cannot_save_raises_on_all(victim: int, tmp_path: Pa
     assert names(tmp_path) == ["last.ckpt"]
 
 
+def test_file_that_a_rank_names_is_not_ignored_silently(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        path = tmp_path / f"{exchange.rank}.pt"
+        own = {"weight": torch.full((1, 1), float(exchange.rank))}
+        torch.save({"model": own}, path)
+        model = nn.Linear(1, 1, bias=False)
+        independent_replicas(model, exchange, init_sync=False).load(path, {"model": model})
+        model.load_state_dict(torch.load(path)["model"])
+        assert model.weight.item() == exchange.rank
+
+    with pytest.warns(UserWarning, match=r"rank 1 was given .*1\.pt, but reads"):
+        simulate(2, program)
+
+
 def test_path_may_be_a_url(tmp_path: Path) -> None:
     def load(adapter: Adapter) -> float:
         model, parts = marked_layer(adapter, 7.0)

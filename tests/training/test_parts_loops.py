@@ -13,6 +13,7 @@ import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
 from torch import Tensor, nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -25,6 +26,7 @@ from collectives import (
     Exchange,
     Mesh,
     Ring,
+    functional,
     independent_replicas,
     rank_local,
     read_checkpoint,
@@ -299,6 +301,24 @@ def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Pat
         model.load_state_dict(state_dict)
 
 
+def test_parts_refuse_a_loss_that_counts_once() -> None:
+    class RowParallel(nn.Linear):
+        def forward(self, x: Tensor, *, same_loss: bool = False) -> Tensor:
+            return functional.all_reduce(super().forward(x), same_loss=same_loss)
+
+    def program(adapter: Adapter) -> None:
+        x = torch.ones(1, 1)
+        model = RowParallel(1, 1, bias=False)
+        rank_local(model, Exchange(Ring, adapter), "weight", samples="same")
+        with pytest.raises(ArgumentError, match="2 times too small"):
+            model(x, same_loss=True)
+        model(x).backward()
+        torch.testing.assert_close(model.weight.grad, x)
+        RowParallel(1, 1)(x, same_loss=True).backward()  # This one is not marked.
+
+    simulate(2, program)
+
+
 def test_only_accumulated_gradients_are_divided() -> None:
     def program(adapter: Adapter) -> Any:
         model = nn.Linear(1, 1, bias=False)
@@ -385,6 +405,19 @@ def test_one_optimizer_for_two_marked_models_has_one_norm(rank: int) -> None:
     assert norm.item() == pytest.approx((6 * 1 + 6 * 4) ** 0.5)
 
 
+def test_part_that_is_replaced_during_training_is_scaled_and_clipped() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = nn.Sequential(nn.Linear(1, 1, bias=False))
+        parts = rank_local(model, exchange, "0", samples="split")
+        for _ in range(2):
+            model(torch.tensor([6.0 + 2 * exchange.rank])).backward()
+            assert parts.clip_grad_norm_(model.parameters(), 1.0) == 5
+            model[0] = nn.Linear(1, 1, bias=False)
+
+    simulate(2, program)
+
+
 def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
     def program(adapter: Adapter) -> list[Any]:
         exchange = Exchange(Mesh((2, 1), axes=("data", "part")), adapter)
@@ -396,6 +429,29 @@ def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
         return [model.weight.grad for model in models]
 
     assert simulate(2, program) == [[1, 100]] * 2
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("compiles", [False, True])
+def test_part_stays_local_inside_a_later_wrapper(compiles: bool, rank: int) -> None:
+    def build() -> Any:
+        model: Any = nn.Sequential(nn.Sequential(linear(0), linear(1 + rank)))
+        rank_local(model, exchange, "0.1", samples="own")
+        block = model[0]
+        model[0] = torch.compile(block, backend="eager") if compiles else checkpoint_wrapper(block)
+        return model
+
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(3).double()
+    with pytest.raises(ContextError, match=r"DDP has overwritten .* after compiling"):
+        DistributedDataParallel(build())(x)
+    model = build()
+    rank_local(model, exchange, "0.1", samples="own")
+    wrapped = DistributedDataParallel(model)
+    wrapped(x).sum().backward()
+    *_, bias = model.parameters()
+    torch.testing.assert_close(bias, linear(1 + rank).bias)
+    torch.testing.assert_close(bias.grad, x / 2)
 
 
 def test_sparse_gradients_are_averaged_over_the_copies() -> None:

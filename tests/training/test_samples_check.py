@@ -115,6 +115,26 @@ def test_a_resumed_run_is_checked(rank: int, tmp_path: Path) -> None:
         trainer.fit(TensorParallel(rank, "same"), DataLoader(DATA, 2), ckpt_path=tmp_path / "a")
 
 
+class Evaluated(TensorParallel):
+    def validation_step(self, x: Tensor) -> None:
+        self.log("loss", self.training_step(x), sync_dist=True)
+
+    def val_dataloader(self) -> DataLoader[Tensor]:
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=self.axis, shuffle=False)
+        return DataLoader(DATA, 2, sampler=sampler)
+
+
+@pytest.mark.ranks(2, 4, timeout=100)
+def test_same_also_holds_for_evaluation(rank: int, world_size: int) -> None:
+    module = Evaluated(rank, "same", "tensor" if world_size == 4 else None)
+    hidden = linear(0)(DATA)
+    expected = (linear(1)(hidden) + linear(2)(hidden) - DATA).square().mean().item()
+    result = make_trainer(use_distributed_sampler=True).validate(module)
+    assert result == [{"loss": pytest.approx(expected)}]
+    with pytest.warns(UserWarning, match="got different evaluation batches"):
+        make_trainer(use_distributed_sampler=True).validate(module, DataLoader(DATA, 2))
+
+
 class EpochStream:
     """Yields the given batches, which differ from one epoch to the next."""
 

@@ -12,9 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ..._operations.pytrees.metadata import Subject, gather_sizes
+from ..._protocol.plan import find_group
 from ..._utils.reporting import rank_error
 from ..._utils.values import checksum, leaves
 from ...errors import ExchangeMismatch
+from ...topology._group import whole_group
 from ..agreement import gather_integers
 
 if TYPE_CHECKING:
@@ -32,10 +35,7 @@ def compare_batches(
     """
     if selection.samples == "own" or place.parts == 1:
         return
-    sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
-    # Batches that look equal may still differ in a value that cannot be read.
-    is_comparable = any(sums) if selection.samples == "same" else bool(sums) and all(sums)
-    own = zlib.crc32(repr(sums).encode()) if is_comparable else 0
+    own = _batch_checksum(batch, selection)
 
     # The ranks along the axis are those that have the same position among their copies.
     rows = gather_integers(exchange, "compare_batches", place.copies.position, own)
@@ -66,6 +66,37 @@ def compare_batches(
             caveat = "This is harmless if the first arguments of DDP were not just the batch"
             warnings.warn(f"{error}. {caveat}", stacklevel=1)
         return
+
+
+def compare_evaluation_batches(batch: object, selection: Selection, exchange: Exchange) -> None:
+    """Warn if ranks that need the same samples evaluate different ones.
+
+    That is no error, because an evaluation need not use the parts.
+    Only the ranks along the axis meet, because the loader of another replica may be empty.
+    """
+    if selection.samples != "same":
+        return
+    group = whole_group(exchange.topology, exchange.rank)
+    if selection.axis is not None:
+        group = find_group(exchange.topology, exchange.rank, selection.axis, "rank_local")
+    own = _batch_checksum(batch, selection)
+    rows = gather_sizes(exchange, group, Subject("compare_evaluation_batches"), [own])
+    if len({value for (value,) in rows if value}) > 1:
+        warnings.warn(
+            f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
+            ' samples="same", so outputs that combine their parts are wrong. Pass'
+            " sampler=collectives.distributed_sampler(dataset, exchange,"
+            f" replicate={selection.axis!r}, shuffle=False) to this DataLoader too",
+            stacklevel=1,
+        )
+
+
+def _batch_checksum(batch: object, selection: Selection) -> int:
+    """Return a checksum of a batch, or 0 if it could not contradict ``samples=``."""
+    sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
+    # Batches that look equal may still differ in a value that cannot be read.
+    is_comparable = any(sums) if selection.samples == "same" else bool(sums) and all(sums)
+    return zlib.crc32(repr(sums).encode()) if is_comparable else 0
 
 
 def _checksum(leaf: object) -> int:

@@ -10,7 +10,12 @@ from torch import Tensor, nn
 from torch import distributed as dist
 
 from ..._utils.reporting import rank_error
-from ..._utils.torch_internals import ignored_by_ddp, is_sharded_by_others, set_ignored_by_ddp
+from ..._utils.torch_internals import (
+    ignored_by_ddp,
+    is_sharded_by_others,
+    set_ignored_by_ddp,
+    without_wrappers,
+)
 from ...errors import ContextError
 from ...topology._group import group_along
 from ..agreement import gather_json
@@ -211,7 +216,8 @@ class Selection:
                 exchange,
                 self.operation,
                 f"DDP has overwritten {abbreviate(copied)} with the values of rank 0",
-                "mark the whole module that DDP wraps, before it does. Under Fabric, pass"
+                "mark the whole module that DDP wraps, before it does, and after compiling or"
+                " wrapping its submodules. Under Fabric, pass"
                 " strategy=RankLocalStrategy(), from adapters.fabric",
                 kind=ContextError,
             )
@@ -244,4 +250,5 @@ def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
 
 def _matches(key: str, name: str) -> bool:
     """Return whether a pattern matches a key, or one of the submodules on the way to it."""
-    return fnmatchcase(key, name) or fnmatchcase(key, f"{name}.*")
+    spellings = {key, without_wrappers(key)}  # A submodule may be wrapped after it was named.
+    return any(fnmatchcase(x, name) or fnmatchcase(x, f"{name}.*") for x in spellings)

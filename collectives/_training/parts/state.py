@@ -226,6 +226,21 @@ class PartsState:
             if not running:
                 warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
 
+    def refuse_same_loss(self) -> None:
+        """Raise if this model is the caller, since its parts expect the sum of the losses."""
+        # Parts that see different samples share no loss, so the call is along another axis.
+        if self._run is None or self.selection.samples != "same" or self._run.place.parts == 1:
+            return
+        running = set(find_running_modules())
+        if not running.isdisjoint(self.module.modules()):
+            raise rank_error(
+                self.exchange,
+                self.operation,
+                "with same_loss=True, the gradients of the parts would be"
+                f" {self._run.place.parts} times too small",
+                "remove same_loss=True and sum_gradient, and slice instead of calling split",
+            )
+
     def _check_forward(self) -> None:
         """Raise if the running forward pass would give the parts wrong gradients."""
         ddp = active_ddp()
@@ -313,8 +328,6 @@ def _before_load_state_dict(
     *_: object,
 ) -> None:
     parts: PartsState = getattr(module, _ATTRIBUTE)
-    if parts._run is not None:
-        parts._run.expect_new_parameters()  # With assign=True, they are about to be replaced.
     own = parts.weights.before_load(dict(state_dict), prefix, metadata, parts._run)
     # torch ignores the result of this hook, and loads the dict that it has passed.
     state_dict.clear()
