@@ -20,6 +20,7 @@ This module holds the state of the chain. ``_engine/autograd/token.py`` adds aut
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import torch
@@ -59,6 +60,8 @@ class BackwardOrder:
             chain is empty.
         left_behind: The numbers of the exchanges in the last chain that a backward pass reached,
             and that a new exchange then closed. No later join covers them.
+        watched_runs: For each call site, how many exchanges ``warn_if_skipped`` has watched.
+        has_warned: Whether it has reported one.
     """
 
     def __init__(self) -> None:
@@ -70,6 +73,8 @@ class BackwardOrder:
         self.compiled_endpoints: set[object] = set()
         self.expects_backward = False
         self.left_behind: set[int] = set()
+        self.watched_runs: Counter[object] = Counter()
+        self.has_warned = False
         self._chain = Chain()
         self._joined_in_graph = False
         # After backward(retain_graph=True), the chain can still be joined to another loss.

@@ -16,6 +16,8 @@ from torch.nn.attention import SDPBackend
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
 
+from .classes import is_instance
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
@@ -46,6 +48,19 @@ def backward_pass_id() -> int:
 def sequence_number(node: Node) -> int:
     """Return a node's position in the forward pass. Autograd runs the nodes in reverse order."""
     return node._sequence_nr()
+
+
+def backward_has_inputs() -> bool:
+    """Return whether the running backward pass is ``torch.autograd.grad`` or has ``inputs=``.
+
+    Call it in the hook of a leaf. There, the check that reentrant checkpoints use sees only
+    ``inputs=``, and the query about the leaf's node raises only under ``torch.autograd.grad``.
+    """
+    try:
+        will_run_backward(running_node())
+    except RuntimeError:
+        return True
+    return not torch.autograd._is_checkpoint_valid()
 
 
 def is_plain_backward() -> bool:
@@ -310,6 +325,27 @@ def set_global_pre_hook(key: int, hook: Callable[[torch.nn.Module, object], None
         del hooks[key]
     else:
         hooks[key] = hook
+
+
+# ---- torchdata -----------------------------------------------------------------------------------
+
+
+def mark_epoch_finished(batches: Any) -> None:
+    """Make the state of a ``StatefulDataLoader`` resume with a new epoch, given its iterator.
+
+    The only public way is to read all remaining batches, which may never end.
+    """
+    if is_instance(batches, "_StatefulBaseDataLoaderIter"):
+        batches._finished = True
+
+
+def resumes_finished_epoch(loader: object) -> bool | None:
+    """Return whether a ``StatefulDataLoader`` had run out in the state that it is about to resume.
+
+    The result is ``None`` if there is no such state. The keys of a state are private.
+    """
+    state = getattr(loader, "next_iter_state", None) or {}
+    return state.get("_iterator_finished")
 
 
 # ---- attention kernels ---------------------------------------------------------------------------

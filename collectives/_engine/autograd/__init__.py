@@ -5,6 +5,7 @@
 ``transforms``   supports ``torch.func``.
 ``token``        orders the autograd nodes that communicate.
 ``join``         makes a backward pass visit all exchanges.
+``skipped``      warns if a backward pass has left one out.
 ``absent``       prepares the upstream graph for gradients that are ``None``.
 ``fsdp``         checks that all ranks will reduce the gradients of FSDP2 in the same order.
 ``sparse``       converts sparse gradients to dense ones.

@@ -18,6 +18,7 @@ from ..._operations.pytrees.metadata import Subject, all_reduce_max
 from ..._utils.classes import is_instance
 from ..._utils.compiler import disable_compile
 from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import mark_epoch_finished, resumes_finished_epoch
 from ..._utils.values import format_arguments
 from ...errors import ArgumentError, ExchangeError
 from ...topology._group import whole_group
@@ -178,11 +179,27 @@ class _EvenSteps:
             # This matches the len() call of a progress bar that only some ranks display.
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
-        batches = iter(self.__wrapped__)
+        batches = self._start_loader()
         step = self._exchange._endpoint.communicator.step
         if self._num_steps == _UNSIZED or self._inexact:
             return step.iterate(self._iterate_unsized(batches))
         return step.iterate(self._iterate_sized(batches, self._num_steps))
+
+    def _start_loader(self) -> Iterator[Any]:
+        loader = self.__wrapped__
+        had_run_out = resumes_finished_epoch(loader)
+        if self._inexact and self._when == "last":
+            is_mid_epoch = self._agree("resuming", int(had_run_out is False))
+            if had_run_out and is_mid_epoch:
+                return iter(())  # The loader would start its next epoch ahead of the other ranks.
+        try:
+            return iter(loader)
+        except StopIteration:
+            if had_run_out is None:
+                raise
+        # Lightning gives all ranks the state of rank 0, which may lie past the end of this loader.
+        loader.next_iter_state = None
+        return iter(loader if had_run_out else ())
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)
@@ -205,6 +222,8 @@ class _EvenSteps:
             else:
                 yield batch
                 batch = next(batches, _EXHAUSTED)
+        # A state that is saved now must not resume with the batches that were dropped.
+        mark_epoch_finished(batches)
 
     def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
         error = rank_error(

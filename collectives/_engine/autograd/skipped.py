@@ -1,0 +1,78 @@
+"""Warns if ``torch.autograd.grad`` or ``backward(inputs=...)`` skips an exchange.
+
+If both ends skip it, no rank waits for the other, and only the gradient is wrong. Forces and
+gradient penalties differentiate with respect to a leaf that is not a parameter. If that leaf gets
+its gradient before an exchange that it feeds has run backward, the terms of the peers are missing.
+This is not an error, because a local gradient can be intended.
+"""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+from torch.utils.hooks import unserializable_hook
+
+from ..._utils.reporting import at_rank
+from ..._utils.torch_internals import backward_has_inputs, forward_ad_active, inside_backward
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ..._protocol.description import Label
+    from ..call import Call
+
+_WATCHED_RUNS = 8  # Per line of user code, and not per Call, because shapes may never repeat.
+
+
+def warn_if_skipped(call: Call, label: Label, tensors: Sequence[Any]) -> None:
+    """Watch the leaves that feed an exchange, which autograd has just recorded."""
+    order = call.communicator.order
+    if order.watched_runs[label.call_site] >= _WATCHED_RUNS:
+        return
+    if inside_backward() or forward_ad_active() or order.find_chain(label.number) is None:
+        return
+    order.watched_runs[label.call_site] += 1
+
+    @unserializable_hook  # type: ignore[untyped-decorator]
+    def warn(_: Tensor) -> None:
+        # After a join, the exchange belongs to that loss, and exchange.grad would skip it too.
+        if backward_has_inputs() and order.find_chain(label.number) and not order.has_warned:
+            order.has_warned = True
+            warnings.warn(
+                f"the gradient of an input lacks the terms of other ranks, because autograd has"
+                f" skipped {label} {at_rank(call.communicator)}. Use exchange.grad(outputs, inputs)"
+                " on all ranks instead of torch.autograd.grad and backward(inputs=...). If you want"
+                " the local gradient, detach the tensor that you send",
+                stacklevel=1,
+            )
+
+    sent = [tensors[i] for outgoing, _ in call.peers.values() for i in outgoing.indices]
+    hooks = ExitStack()
+    for leaf in _input_leaves(sent):
+        hooks.callback(leaf.register_hook(warn).remove)
+    # The hooks go as soon as the exchange runs backward, or its graph is dropped.
+    node: Any = order.token.grad_fn
+    node.register_prehook(weakref.finalize(node, hooks.close))
+
+
+def _input_leaves(tensors: Sequence[Tensor]) -> list[Any]:
+    """Return the leaves that the tensors depend on, except parameters and other subclasses."""
+    leaves: list[Any] = [x for x in tensors if x.is_leaf]
+    stack: list[Any] = [x.grad_fn for x in tensors]
+    visited = {None}
+    while stack:
+        node = stack.pop()
+        if node in visited:
+            continue
+        visited.add(node)
+        leaves.append(getattr(node, "variable", None))
+        for parent, index in node.next_functions:
+            is_token = index == 0 and hasattr(parent, "link")
+            if not is_token:
+                stack.append(parent)
+    # The root token is empty.
+    return [x for x in leaves if type(x) is Tensor and x.requires_grad and x.numel()]

@@ -1,0 +1,135 @@
+"""Tests for the warning about an exchange that ``torch.autograd.grad`` skips at both ends."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import warnings
+import weakref
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch.utils.checkpoint import checkpoint
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives.testing import simulate
+
+sizes = pytest.mark.parametrize("size", [1, 2, 3])
+modes = pytest.mark.parametrize("is_async", [False, True])
+
+
+def energy(exchange: Exchange, x: Tensor, is_async: bool, detach: bool = False) -> Tensor:
+    """Rank 0 sends without using what it receives, and the other ranks do the opposite."""
+    sent = 3 * x if exchange.rank == 0 else torch.zeros(1)
+    if detach:
+        sent = sent.detach()
+    received = exchange.shift(sent, async_op=True).wait() if is_async else exchange.shift(sent)
+    return (x * x if exchange.rank == 0 else x * received).sum()
+
+
+def slope(adapter: Adapter, size: int, how: str, is_async: bool) -> float:
+    exchange = Exchange(Ring(size, periodic=False), adapter)
+    x = torch.tensor([1.0 + exchange.rank], requires_grad=True)
+    for _ in range(2):
+        x.grad = None
+        if how == "checkpoint":
+            loss = checkpoint(energy, exchange, x, is_async, use_reentrant=False)
+        else:
+            loss = energy(exchange, x, is_async, detach=how == "detach")
+        if how in ("grad", "detach"):
+            (x.grad,) = torch.autograd.grad(loss, x)
+        elif how == "inputs":
+            torch.autograd.backward(loss, inputs=[x])
+        elif how == "backward":
+            exchange.join(loss).backward()
+        else:
+            (x.grad,) = exchange.grad(loss, x)
+    assert x.grad is not None
+    return x.grad.item()
+
+
+@sizes
+@modes
+@pytest.mark.parametrize("how", ["grad", "inputs"])
+def test_skipped_exchange_warns_once(size: int, is_async: bool, how: str) -> None:
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert simulate(size, slope, size, how, is_async)[0] == 2
+    assert len(caught) == (size > 1)
+    for warning in caught:
+        for part in ("exchange.grad", "shift", "test_skipped.py", f"rank 0 of {size}"):
+            assert part in str(warning.message)
+
+
+@sizes
+@modes
+@pytest.mark.parametrize("how", ["exchange.grad", "backward", "checkpoint", "detach"])
+def test_remedies_are_quiet(size: int, is_async: bool, how: str) -> None:
+    expected = 2 if size == 1 or how == "detach" else 8
+    assert simulate(size, slope, size, how, is_async)[0] == expected
+
+
+def test_process_without_a_group_is_quiet() -> None:
+    assert slope(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
+
+
+@sizes
+@modes
+def test_complete_gradients_are_quiet(size: int, is_async: bool) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x, other = torch.ones(2, requires_grad=True), torch.ones(2, requires_grad=True)
+
+        def loss(x: Tensor) -> Tensor:
+            y = exchange.shift(x, async_op=True).wait() if is_async else exchange.shift(x)
+            return (x * y).sum()
+
+        # The exchange runs, and a later one follows it only on the token chain.
+        first, second = loss(x), exchange.shift(loss(other)).sum()
+        (gradient,) = torch.autograd.grad(first, x, create_graph=True)
+        exchange.join(second + gradient.square().sum()).backward()
+
+        # The input of a penalty feeds no exchange.
+        first = loss(x)
+        (gradient,) = torch.autograd.grad((other * x).sum(), other, create_graph=True)
+        exchange.join(first + gradient.square().sum()).backward()
+
+        # A later backward pass runs the exchange.
+        first = loss(x)
+        x.sum().backward()
+        first = exchange.join(first)
+        exchange.grad(x.sum(), x)
+        first.backward()
+
+        for use_reentrant in (False, True):
+            exchange.join(loss(x) + checkpoint(loss, x, use_reentrant=use_reentrant)).backward()
+
+    simulate(size, program)
+
+
+@sizes
+@pytest.mark.parametrize("runs_backward", [False, True])
+def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
+    def program(adapter: Adapter) -> list[bool]:
+        exchange = Exchange(Ring, adapter)
+        x: Any = torch.ones(1, requires_grad=True)
+        is_watched = []
+        for length in range(1, 11):  # New shapes do not restart the count.
+            y = exchange.shift(x.repeat(length))
+            is_watched.append(bool(x._backward_hooks))
+            pickle.dumps(x)
+            assert not copy.deepcopy(x)._backward_hooks
+            node = weakref.ref(y.grad_fn) if size > 1 else lambda: None
+            y = exchange.join(y.sum())
+            if runs_backward:
+                y.backward()
+                assert not x._backward_hooks
+            del y
+            assert node() is None
+            assert not x._backward_hooks
+        return is_watched
+
+    assert simulate(size, program)[0] == [size > 1] * 8 + [False] * 2
