@@ -339,11 +339,13 @@ def mark_epoch_finished(batches: Any) -> None:
         batches._finished = True
 
 
-def resumes_finished_epoch(loader: object) -> bool | None:
+def resumes_finished_epoch(loader: Any) -> bool | None:
     """Return whether a ``StatefulDataLoader`` had run out in the state that it is about to resume.
 
     The result is ``None`` if there is no such state. The keys of a state are private.
     """
+    if getattr(loader, "_initial_iter_for_state_dict", False):  # state_dict() has applied it.
+        return bool(loader._iterator._finished)
     state = getattr(loader, "next_iter_state", None) or {}
     return state.get("_iterator_finished")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -51,9 +52,11 @@ def check_resuming(exchange: Exchange, data: Any, when: Any, **options: Any) -> 
     final_state = copy.deepcopy(loader.state_dict())
     second = list(loader)
 
-    for step, state in enumerate(states, start=1):
+    for (step, state), saves_first in itertools.product(enumerate(states, 1), [False, True]):
         loader = make_loader()
-        loader.load_state_dict(state)
+        loader.load_state_dict(copy.deepcopy(state))
+        if saves_first:
+            loader.state_dict()
         rest = []
         for batch in loader:
             rest.append(batch)
@@ -75,6 +78,15 @@ def test_resuming_is_exact(size: int, when: str, kind: Any) -> None:
         check_resuming(exchange, kind((5, 10, 8)[exchange.rank]), when, batch_size=2)
 
     simulate(size, program)
+
+
+def test_dropped_loader_is_freed_at_once() -> None:
+    """In the garbage collector, each of its workers would stall the rank for 5 seconds."""
+    loader = StatefulDataLoader(range(2))
+    reference = weakref.ref(loader)
+    loader = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)))
+    del loader
+    assert reference() is None
 
 
 def test_endless_stream_is_not_drained() -> None:

@@ -302,21 +302,20 @@ def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Pat
 
 
 def test_parts_refuse_a_loss_that_counts_once() -> None:
-    class RowParallel(nn.Linear):
-        def forward(self, x: Tensor, *, same_loss: bool = False) -> Tensor:
-            return functional.all_reduce(super().forward(x), same_loss=same_loss)
+    x = torch.ones(1, 1)
 
-    def program(adapter: Adapter) -> None:
-        x = torch.ones(1, 1)
-        model = RowParallel(1, 1, bias=False)
+    def program(adapter: Adapter) -> nn.Module:
+        model = nn.Linear(1, 1, bias=False)
         rank_local(model, Exchange(Ring, adapter), "weight", samples="same")
         with pytest.raises(ArgumentError, match="2 times too small"):
-            model(x, same_loss=True)
-        model(x).backward()
+            functional.all_reduce(model(x), same_loss=True)
+        functional.all_reduce(model(x)).backward()
         torch.testing.assert_close(model.weight.grad, x)
-        RowParallel(1, 1)(x, same_loss=True).backward()  # This one is not marked.
+        return model
 
-    simulate(2, program)
+    models = simulate(2, program)
+    simulate(2, lambda _: functional.all_reduce(nn.Linear(1, 1)(x), same_loss=True))
+    del models  # Their job had ended, so they did not concern that call.
 
 
 def test_only_accumulated_gradients_are_divided() -> None:

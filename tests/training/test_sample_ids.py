@@ -34,7 +34,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives.errors import ArgumentError
-from tests.training.test_samples import make_trainer, on_ranks, refused
+from tests.training.test_samples import Pair, make_trainer, on_ranks, refused
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:::lightning", "ignore:::torchdata", "ignore:This DataLoader will create"
@@ -86,6 +86,7 @@ def test_kinds_of_ids(size: int) -> None:
         kinds: list[Any] = [
             [*batches, None],
             flat,
+            iter(batches),
             flat.numpy(),
             list(flat.numpy()),
             list(flat[:, None]),
@@ -220,6 +221,16 @@ def test_containers_that_would_lose_data_are_refused(size: int) -> None:
         assert [x["logits"] for x in result] == list(range(2 * size))
 
 
+def test_float16_under_autocast() -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        x = torch.tensor([exchange.rank], dtype=torch.float16)
+        with torch.autocast("cpu"):
+            rows, records = gather_samples([(x, [{"x": x}])], exchange, ids=[exchange.rank])
+        assert rows.dtype == records[1]["x"].dtype == torch.float16
+        assert rows.tolist() == [0, 1]
+
+
 def tokenize(ids: Any) -> dict[str, Any]:
     """Return a batch that is only as wide as its longest sample. Sample i has i + 1 tokens."""
     positions = torch.arange(int(max(ids)) + 1)
@@ -249,7 +260,7 @@ def test_padding(parts: list[list[int]]) -> None:
         torch.testing.assert_close(result, tokenize(data)["tokens"])
 
 
-def test_padding_of_a_model_output_by_key() -> None:
+def test_padding_of_registered_classes_by_key() -> None:
     @on_ranks(2)
     def _(exchange: Exchange) -> None:
         ids = [exchange.rank]
@@ -258,6 +269,9 @@ def test_padding_of_a_model_output_by_key() -> None:
             gather_samples(outputs, exchange, ids=ids, padding_value=exchange.rank)
         result = gather_samples(outputs, exchange, ids=ids, padding_value={"logits": 7})
         assert result.logits.tolist() == [[1, 7], [1, 1]]
+        pairs = [Pair(outputs[0].logits, ids)]
+        result = gather_samples(pairs, exchange, ids=ids, padding_value={"first": 7})
+        assert result.first.tolist() == [[1, 7], [1, 1]]
 
 
 # ---- any loop over any loader --------------------------------------------------------------------

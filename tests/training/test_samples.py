@@ -418,7 +418,7 @@ def test_wrong_loader_on_one_rank(message: str, loader: Any) -> None:
     @on_ranks(2)
     def _(exchange: Exchange) -> None:
         own = loader if exchange.rank == 1 else split(exchange)
-        refused(f"on rank 1, .*{message}", [], own, exchange)
+        refused(f"on rank 1, .*{message}", [None, None], own, exchange)
 
 
 def test_ranks_with_data_of_their_own_lose_no_samples() -> None:

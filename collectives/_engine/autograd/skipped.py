@@ -43,10 +43,10 @@ def warn_if_skipped(call: Call, label: Label, tensors: Sequence[Any]) -> None:
         if backward_has_inputs() and order.find_chain(label.number) and not order.has_warned:
             order.has_warned = True
             warnings.warn(
-                f"the gradient of an input lacks the terms of other ranks, because autograd has"
+                f"the gradient of an input may lack the terms of other ranks, because autograd has"
                 f" skipped {label} {at_rank(call.communicator)}. Use exchange.grad(outputs, inputs)"
                 " on all ranks instead of torch.autograd.grad and backward(inputs=...). If you want"
-                " the local gradient, detach the tensor that you send",
+                " the local gradient, take it before the exchange",
                 stacklevel=1,
             )
 

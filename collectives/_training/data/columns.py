@@ -30,6 +30,7 @@ from ..._operations.pytrees.flatten import (
     open_container,
 )
 from ..._utils.classes import is_instance
+from ..._utils.precision import cat
 from ..._utils.values import to_builtin
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 NAME = "gather_samples"
 _SAME_FORM = (
     "return the same containers, keys and dtypes every time. For shapes that vary, pass"
-    " padding_value=, or return a list with a dict for each sample, as in"
+    " padding_value= for this field, or return a list with a dict for each sample, as in"
     " [{'mask': mask} for mask in masks]"
 )
 _SAMPLES_OR_FIELDS = (
@@ -136,7 +137,7 @@ class Columns:
                 device = self._exchange.device if form.kind == "accelerator" else "cpu"
                 dtype = getattr(torch, form.dtype)
                 no_rows = torch.empty((0, *form.row_shape), dtype=dtype, device=device)
-                columns[path] = torch.cat([no_rows, *(_pad(part, form) for part in parts)])
+                columns[path] = cat([no_rows, *(_pad(part, form) for part in parts)])
         return columns
 
     def _find_padding(self, path: str) -> float | None:
@@ -207,10 +208,11 @@ def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, C
 
 
 def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
-    """Return the children by their paths. A ``ModelOutput`` is registered without its keys."""
+    """Return the children by their paths, which also name the fields of registered classes."""
     keys = container.keys or range(len(container.children))
-    if not container.keys and isinstance(node, Mapping) and len(node) == len(keys):
-        keys = [repr(key) for key in node]
+    names = node if isinstance(node, Mapping) else getattr(node, "_fields", ())
+    if not container.keys and len(names) == len(keys):
+        keys = [repr(name) for name in names]
     return {f"{path}[{key}]": child for key, child in zip(keys, container.children, strict=True)}
 
 

@@ -136,10 +136,11 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[An
 
         @property
         def __wrapped__(self) -> Any:
-            return loader
+            # A class is freed only by the garbage collector, so it must not refer to `loader`.
+            return self._steps.__wrapped__
 
         def __reduce__(self) -> tuple[Any, ...]:
-            return _wrap_dataloader, (loader, exchange, when)
+            return _wrap_dataloader, (self.__wrapped__, exchange, when)
 
     view = object.__new__(EvenStepsDataLoader)
     # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.

@@ -19,7 +19,7 @@ import json
 import math
 import warnings
 from collections import Counter, defaultdict
-from collections.abc import KeysView
+from collections.abc import Iterator, KeysView
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -32,6 +32,7 @@ from ..._operations.pytrees.flatten import flatten, unflatten
 from ..._operations.pytrees.metadata import Subject, gather_bytes
 from ..._operations.pytrees.send import flatten_checked
 from ..._utils.compiler import disable_compile
+from ..._utils.precision import cat
 from ..._utils.reporting import at_rank, rank_error
 from ..._utils.values import checksum
 from ...topology._group import whole_group
@@ -40,7 +41,7 @@ from .indices import PASS_IDS, describe_dataset, find_indices
 from .sampler import ReplicatedSampler
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from ..._operations.pytrees.discovery import IncomingTree
     from ..._protocol.plan import Spec
@@ -125,7 +126,7 @@ def gather_samples(
             differ in structure, dtype or the shape of a row, or contain a ``ShardedTensor``; if a
             rank has no output, and those of others have containers other than dicts and tuples; if
             the order of ``loader`` is not certain; if ``even_steps`` has dropped some of its
-            batches; or if the loaders do not divide one dataset. ``outputs`` is never modified.
+            batches; or if the loaders differ in their samplers or in the lengths of their datasets.
         ExchangeError: Communication failed.
 
     Warns:
@@ -215,15 +216,18 @@ def _read_with_ids(outputs: Sequence[Any], ids: object, own: Columns) -> list[_I
         if output is not None:
             count += own.append(output, f"outputs[{number}]", is_batch=True)
     if len(own_ids) != count:
-        remedy = f"{_ID_PER_ROW}. If each output is a dict for one sample, pass them as [outputs]"
-        raise SampleError(f"there are {len(own_ids)} ids for {count} rows", remedy)
+        raise SampleError(
+            f"there are {len(own_ids)} ids for {count} rows",
+            f"{_ID_PER_ROW}, and join the parts of an id into one string. Each output counts as a"
+            " batch; if it is a dict for one sample, pass them all as [outputs]",
+        )
     return own_ids
 
 
 def _flatten_ids(ids: Any) -> Iterator[_Id]:
     if isinstance(ids, (Tensor, np.ndarray, np.generic)):
         ids = ids.tolist()
-    if isinstance(ids, (list, tuple, range, KeysView)):
+    if isinstance(ids, (list, tuple, range, KeysView, Iterator)):
         for item in ids:
             yield from _flatten_ids(item)
     elif isinstance(ids, (str, Path)):
@@ -383,8 +387,9 @@ def _warn_if_ids_collide(
                 f"{NAME}: rows with the same id differ, as for {key!r}, and {num_dropped} of"
                 f" {counts.total()} rows are dropped as repeats {at_rank(exchange)}. Give each"
                 " row an id that no other has on any rank, such as its dataset index or"
-                " f'{shard}/{key}', and clear the outputs before each pass. If samples do repeat,"
-                " and their outputs are random, ignore this warning",
+                " f'{shard}/{key}', and clear the outputs before each pass. For several rows per"
+                " sample, return a list with a dict for each sample. If samples do repeat, and"
+                " differ only by chance or rounding, ignore this warning",
                 stacklevel=1,
             )
             return
@@ -444,7 +449,7 @@ def _gather_packed(
         parts = own_parts[device.type == "cpu", dtype]
         if not parts:
             parts = [torch.empty(0, dtype=dtype, device=device)]
-        buffer = exchange.all_gather(torch.cat(parts))
+        buffer = exchange.all_gather(cat(parts))
         pieces[device, dtype] = iter(buffer.split(lengths[device, dtype]))
     # Without the copy, saving one record would save the whole buffer.
     return (next(pieces[device, spec.dtype]).view(spec.shape).clone() for device, spec in incoming)

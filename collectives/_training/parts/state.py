@@ -227,12 +227,12 @@ class PartsState:
                 warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
 
     def refuse_same_loss(self) -> None:
-        """Raise if this model is the caller, since its parts expect the sum of the losses."""
+        """Raise while this model trains parts that expect the sum of the ranks' equal losses."""
         # Parts that see different samples share no loss, so the call is along another axis.
         if self._run is None or self.selection.samples != "same" or self._run.place.parts == 1:
             return
-        running = set(find_running_modules())
-        if not running.isdisjoint(self.module.modules()):
+        communicator = self.exchange._endpoint.bound
+        if communicator is not None and communicator.connection.usable():
             raise rank_error(
                 self.exchange,
                 self.operation,

@@ -72,6 +72,19 @@ def test_remedies_are_quiet(size: int, is_async: bool, how: str) -> None:
     assert simulate(size, slope, size, how, is_async)[0] == expected
 
 
+def test_local_gradient_before_the_exchange_is_quiet() -> None:
+    def program(adapter: Adapter) -> float:
+        exchange = Exchange(Ring, adapter)
+        x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
+        u = x * x
+        (local,) = torch.autograd.grad(u, x, create_graph=True)
+        exchange.join(local + exchange.shift(u)).backward()
+        assert x.grad is not None
+        return x.grad.item()
+
+    assert simulate(2, program) == [4, 6]
+
+
 def test_process_without_a_group_is_quiet() -> None:
     assert slope(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
 
