@@ -125,6 +125,7 @@ class Evaluated(TensorParallel):
 
 
 @pytest.mark.ranks(2, 4, timeout=100)
+@pytest.mark.filterwarnings("ignore:Using `DistributedSampler` with the dataloaders")
 def test_same_also_holds_for_evaluation(rank: int, world_size: int) -> None:
     module = Evaluated(rank, "same", "tensor" if world_size == 4 else None)
     hidden = linear(0)(DATA)
