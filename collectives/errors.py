@@ -12,7 +12,6 @@
         ├── PeerLost
         ├── ExchangeTimeout (TimeoutError)
         ├── MalformedRecord
-        ├── PendingDropped
         └── ExchangeClosed
 
 The first three report invalid usage, and ``ExchangeError`` reports failed communication. A message
@@ -34,7 +33,6 @@ __all__ = [
     "KernelWarning",
     "MalformedRecord",
     "PeerLost",
-    "PendingDropped",
     "TopologyError",
 ]
 
@@ -85,10 +83,6 @@ class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818
 
 class MalformedRecord(ExchangeError):  # noqa: N818
     """A message or a value in the store does not have the form that this version writes."""
-
-
-class PendingDropped(ExchangeError):  # noqa: N818
-    """An asynchronous exchange was discarded without a call to ``wait()``. This fails the group."""
 
 
 class ExchangeClosed(ExchangeError):  # noqa: N818

@@ -196,9 +196,6 @@ class Endpoint:
 
         Args:
             error: The exception that ends this rank's ``with`` block. The other ranks learn of it.
-
-        Raises:
-            PendingDropped: A ``Pending`` was discarded without ``wait()``.
         """
         communicator = self._bound
         self._bound = None
@@ -275,8 +272,6 @@ def _report(communicator: Communicator, error: BaseException) -> None:
     """Fail the exchanges of the other ranks, which would otherwise wait for this one."""
     if communicator.size > 1:
         communicator.connection.leave(f"raised {type(error).__name__}: {error}", outcome="failed")
-    else:
-        communicator.forget_pending()
 
 
 def _resolve_topology(source: Topology | Callable[[int], Topology], context: Context) -> Topology:

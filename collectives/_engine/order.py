@@ -21,7 +21,7 @@ This module holds the state of the chain. ``_engine/autograd/token.py`` adds aut
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -38,12 +38,14 @@ class Chain:
         numbers: The numbers of the exchanges in the chain.
         backward_started: Whether a backward pass without ``create_graph`` has reached the chain.
         uses_accelerator: Whether any of its nodes has an output on the accelerator.
+        unwaited: The asynchronous exchanges that have started and have no node yet, by number.
     """
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
         self.backward_started = False
         self.uses_accelerator = False
+        self.unwaited: dict[int, Any] = {}
 
 
 class BackwardOrder:
@@ -108,6 +110,8 @@ class BackwardOrder:
 
     def join(self) -> Tensor | None:
         """Close the current chain and return its last token, or ``None`` if nothing is left."""
+        for unwaited in self._chain.unwaited.values():
+            unwaited.record()
         token = self.last_token()
         if token is None and self.expects_backward:
             token = self.root_token
@@ -141,6 +145,7 @@ class BackwardOrder:
             self._token_before_backward = self.token
             self.token = self.root_token
             chain.backward_started = True
+            chain.unwaited.clear()
 
     def record_backward_of_constants(self) -> None:
         """Record that a backward pass has ended in which a checkpoint repeated constant exchanges.

@@ -14,7 +14,7 @@ from functools import lru_cache
 
 import torch
 
-from .torch_internals import is_view, is_zero_tensor, transforms_active
+from .torch_internals import is_zero_tensor, transforms_active, view_base
 
 _MIN_BLOCK_BYTES = 2**20  # Below this size, torch.empty is just as fast.
 _MAX_CACHED_BYTES = 2**28
@@ -69,9 +69,11 @@ def can_be_watched(tensor: torch.Tensor) -> bool:
 
     An inference tensor has no counter. ``u[0]`` shares that of ``u``, so it also counts writes to
     ``u[1]``. So does ``u[0].detach()``, which is not a view. A fused optimizer modifies a parameter
-    without counting that.
+    without counting that. A view of all of an activation, as ``nn.Linear`` returns, can be watched.
     """
-    if tensor.is_inference() or is_view(tensor) or isinstance(tensor, torch.nn.Parameter):
+    if tensor.is_inference() or isinstance(view_base(tensor), torch.nn.Parameter):
+        return False
+    if 0 in tensor.stride():  # An expanded part may be as large as the whole.
         return False
     try:
         return tensor.nbytes >= tensor.untyped_storage().nbytes()

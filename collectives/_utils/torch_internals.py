@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections import OrderedDict
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -95,12 +96,34 @@ def will_run_backward(node: Node | None) -> bool:
 
 
 def inside_checkpoint() -> bool:
-    """Return whether a non-reentrant checkpoint saves the tensors of the running code.
+    """Return whether a non-reentrant checkpoint saves the tensors of the running code."""
+    return current_checkpoint() is not None
+
+
+def current_checkpoint() -> object:
+    """Return what identifies the innermost non-reentrant checkpoint, or ``None`` outside of one.
 
     Public API can install hooks for saved tensors, but not query them.
     """
     hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
-    return hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
+    if hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint":
+        return hooks[0]
+    return None
+
+
+def current_reentrant_checkpoint() -> object:
+    """Return the node of the reentrant checkpoint whose forward is running, if it has a backward.
+
+    Only the stack shows this. The copies in Megatron and DeepSpeed have the same argument names.
+    """
+    if torch._C._is_fwd_grad_enabled():  # The forward of any autograd Function turns it off.
+        return None
+    for frame, _ in traceback.walk_stack(sys._getframe(1)):
+        if frame.f_code.co_varnames[:2] == ("ctx", "run_function"):
+            node = frame.f_locals["ctx"]
+            if getattr(node, "next_functions", ()):
+                return node
+    return None
 
 
 def inside_reentrant_checkpoint() -> bool:
@@ -205,6 +228,11 @@ def preserve_version_counter(tensor: Tensor) -> AbstractContextManager[None]:
 def is_view(tensor: Tensor) -> bool:
     """Return whether autograd treats a tensor as a view, which no public function tells."""
     return tensor._is_view()
+
+
+def view_base(tensor: Tensor) -> Tensor:
+    """Return the tensor that this one is a view of, or else itself. No public function does."""
+    return tensor if tensor._base is None else tensor._base
 
 
 def swap_tensors(first: Tensor, second: Tensor) -> None:

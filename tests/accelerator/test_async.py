@@ -14,7 +14,7 @@ from torch.testing import assert_close
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional
 from collectives.errors import ExchangeMismatch
-from tests.support import accelerator, asynchronous, cuda_emulator
+from tests.support import accelerator, asynchronous, crossings, cuda_emulator
 from tests.support.asynchronous import NAMES, call, finish, join, make_cases, sample
 
 
@@ -146,3 +146,17 @@ def test_async_op_must_be_the_same_in_a_collective(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     with pytest.raises(ExchangeMismatch, match="async_op=True"):
         finish(ring.all_reduce(torch.ones(2, device=ring.device), async_op=rank == 0))
+
+
+@pytest.mark.slow
+@accelerator.ranks(2, timeout=280)
+def test_start_and_wait_on_either_side() -> None:
+    for place in crossings.PLACES:
+        crossings.check(place)
+
+
+@pytest.mark.parametrize("order", [1, 2])
+@pytest.mark.parametrize("side", ["start", "wait"])
+@accelerator.ranks(2, timeout=120)
+def test_start_and_wait_on_two_streams(side: str, order: int) -> None:
+    crossings.check_streams(side, order)

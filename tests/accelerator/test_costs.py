@@ -176,6 +176,26 @@ def test_collectives_cost_what_those_of_torch_cost(rank: int) -> None:
         compare(name, case)
 
 
+@accelerator.ranks(RANKS, timeout=240)
+def test_asynchronous_calls_on_the_output_of_a_layer_cost_the_same() -> None:
+    layer = torch.nn.Linear(4, WIDTH, device=accelerator.device())
+    x = layer(torch.randn(RANKS, ROWS, 4, device=accelerator.device()))  # This is a view.
+    rows = x.detach().view(-1, WIDTH)
+    sizes = [ROWS] * RANKS
+
+    def check(name: str, reference: Function) -> None:
+        start = partial(getattr(functional, name), x, async_op=True)
+        expected_cost, (expected,) = measure(lambda group: [reference(rows, group)])
+        cost, (found,) = measure(lambda group: [start(group=group).wait()])
+        assert cost == expected_cost, name
+        assert torch.equal(found.view_as(expected), expected), name
+
+    check("all_gather", partial(torch_all_gather, sizes=[len(rows)] * RANKS))
+    check("reduce_scatter", partial(torch_reduce_scatter, sizes=sizes))
+    check("all_reduce", torch_all_reduce)
+    check("all_to_all", partial(torch_all_to_all, leaving=sizes, arriving=sizes))
+
+
 @pytest.mark.parametrize("layout", LAYOUTS)
 @accelerator.ranks(RANKS)
 def test_another_dim_costs_one_copy_of_the_result(rank: int, layout: str) -> None:

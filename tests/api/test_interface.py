@@ -37,7 +37,6 @@ PUBLIC_NAMES = {
     "collectives.errors": """
         ArgumentError CheckpointError CollectivesError ContextError ExchangeClosed ExchangeError
         ExchangeMismatch ExchangeTimeout GatherWarning KernelWarning MalformedRecord PeerLost
-        PendingDropped
         TopologyError
     """,
     "collectives.functional": """

@@ -7,12 +7,13 @@ call. A call that did wait would run into the time limit of the test.
 from __future__ import annotations
 
 import copy
+import gc
+import itertools
 import os
 import pickle
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,9 +27,10 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, functional
+from collectives._engine import registry
 from collectives.errors import ArgumentError, CollectivesError, ExchangeError, ExchangeMismatch
 from collectives.testing import simulate
-from tests.support import asynchronous
+from tests.support import asynchronous, crossings
 from tests.support.asynchronous import COLLECTIVES, LARGE, NAMES, SHIFTS, call, finish, sample
 from tests.support.transports import TRANSPORTS, use_transport
 
@@ -383,16 +385,104 @@ def test_wait_after_the_backward_pass_of_its_input() -> None:
         simulate(2, program, False)
 
 
+# ---- Handles that nobody waits for ---------------------------------------------------------------
+
+
+@EVERY_TRANSPORT
+@pytest.mark.ranks(2, 3)
+def test_dropped_handles_leave_no_data_for_other_calls(
+    rank: int, world_size: int, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ring = connect(transport, monkeypatch)
+    kept = []
+    for step, (name, width, mode) in enumerate(itertools.product(NAMES, (3, LARGE), MODES)):
+        x = sample(100 * step + rank, world_size, width)
+        with mode():
+            expected = finish(call(ring, name, world_size, [x, -x]))
+            kept.append(call(ring, name, world_size, [x, -x], async_op=True))
+        if step % 4 == rank:
+            assert_close(finish(kept[-1]), expected, msg=name)
+        if step % (rank + 1) == 0:
+            kept.clear()
+        ring.mark_step(step)
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.ranks(2)
-def test_loop_that_catches_a_dropped_pending_never_gets_another_steps_data(rank: int) -> None:
-    exchange = Exchange(Ring, RawDDPAdapter())
-    completed = []
-    for step in range(4):
-        with suppress(RuntimeError):
-            pending = exchange.all_gather(torch.tensor([step]), shapes="same", async_op=True)
-            if (rank, step) == (0, 1):
-                del pending
-                continue
-            completed.append((step, pending.wait().tolist()))
-    assert completed[0] == (0, [0, 0])
-    assert completed[1:] in ([], [(1, [1, 1])])
+def test_a_rank_that_never_waits_delivers_before_it_leaves(
+    rank: int, transport: str, keeps: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    use_transport(transport, monkeypatch)
+    group = dist.new_group()
+    x = torch.full((4 << 20,), rank + 1.0)
+    functional.all_reduce(x[:1], group=group)
+    if rank == 0:
+        wait_for(tmp_path / "leaving")
+        time.sleep(0.5)
+        assert (functional.all_reduce(x, group=group, async_op=True).wait() == 3).all()
+        return
+    pending = functional.all_reduce(x, group=group, async_op=True)
+    if not keeps:
+        del pending
+    (tmp_path / "leaving").touch()
+    dist.destroy_process_group(group)
+    registry.release_destroyed()
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+@pytest.mark.ranks(2, timeout=120)
+def test_a_thousand_dropped_handles_do_not_grow(is_trained: bool) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    weight = torch.ones(2, LARGE, requires_grad=is_trained)
+    names = itertools.cycle(NAMES if is_trained else COLLECTIVES)
+
+    def count_objects_after(steps: int) -> int:
+        for _ in range(steps):
+            call(ring, next(names), 2, 2 * weight, async_op=True)
+            if is_trained:
+                ring.join(weight.sum()).backward()
+        gc.collect()
+        return len(gc.get_objects())  # Every tensor, request and node of ours is among them.
+
+    before = count_objects_after(140)
+    assert count_objects_after(1008) - before < 100
+
+
+def test_a_loss_that_uses_what_another_rank_has_not_waited_for() -> None:
+    def program(adapter: Adapter, all_wait: bool) -> Any:
+        ring = Exchange(Ring, adapter)
+        x = torch.ones((), requires_grad=True)
+        pending = ring.all_reduce(3 * x, async_op=True)
+        if all_wait:
+            pending.wait()
+        ring.join(pending.wait() if ring.rank == 0 else 2 * x).backward()
+        return x.grad
+
+    with pytest.raises(ExchangeError, match=r"has not waited for it.*wait\(\) on all ranks"):
+        simulate(2, program, False)
+    assert simulate(2, program, True) == [3, 5]
+
+
+# ---- Where the start and the wait lie ------------------------------------------------------------
+
+
+@pytest.mark.parametrize("place", crossings.PLACES)
+@pytest.mark.slow_except(*(f"ranks=2-{place}" for place in crossings.PLACES))
+@pytest.mark.ranks(1, 2, 3, timeout=120)
+def test_start_and_wait_on_either_side(place: str) -> None:
+    crossings.check(place)
+
+
+def test_a_reentrant_checkpoint_in_one_process() -> None:
+    def start(x: Tensor) -> Any:
+        return functional.all_gather(3 * x, async_op=True), x * x
+
+    x = torch.ones(1, requires_grad=True)
+    pending, _ = checkpoint(start, x, use_reentrant=True)
+    with pytest.raises(ExchangeError, match="reentrant checkpoint"):
+        pending.wait()
+    with torch.no_grad():
+        assert pending.wait() == 3
+        pending, _ = checkpoint(start, x, use_reentrant=True)
+    assert pending.wait() == 3

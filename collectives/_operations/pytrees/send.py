@@ -27,7 +27,7 @@ from ..._utils.values import format_arguments
 from .discovery import IncomingTree, decode_tree, decode_values, encode_tree, encode_values
 from .flatten import FlatTree, TreeSpec, flatten, unflatten
 from .metadata import send_bytes
-from .pending import Pending
+from .pending import Pending, make_pending
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -96,7 +96,7 @@ def start_trees(
         tensors = cast("Sequence[Tensor]", trees)
         wait = start_communicate(endpoint, plan, tensors, fill=fill)
         build = partial(_in_formats_of, tensors)
-        return Pending(endpoint.communicator, plan.operation, tensors, wait, build)
+        return make_pending(endpoint.communicator, plan.operation, tensors, wait, build)
 
     call = _prepare(exchange, plan, trees, like, default_like, fill, shapes)
     waits = [
@@ -113,7 +113,7 @@ def start_trees(
         return received
 
     sent = [x for part in call.parts for x in part.tensors]
-    return Pending(endpoint.communicator, plan.operation, sent, wait_for_all, call.build)
+    return make_pending(endpoint.communicator, plan.operation, sent, wait_for_all, call.build)
 
 
 def check_shapes_option(exchange: ExchangeBase, operation: str, shapes: object) -> None:
