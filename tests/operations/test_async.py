@@ -27,7 +27,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, functional
-from collectives._engine import registry
+from collectives._engine.registry import registry
 from collectives.errors import ArgumentError, CollectivesError, ExchangeError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support import asynchronous, crossings
