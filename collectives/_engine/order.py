@@ -110,7 +110,7 @@ class BackwardOrder:
 
     def join(self) -> Tensor | None:
         """Close the current chain and return its last token, or ``None`` if nothing is left."""
-        for unwaited in self._chain.unwaited.values():
+        for unwaited in list(self._chain.unwaited.values()):
             unwaited.record()
         token = self.last_token()
         if token is None and self.expects_backward:
@@ -167,6 +167,7 @@ class BackwardOrder:
         self.compiled_endpoints.clear()
 
     def _close_chain(self) -> None:
+        self._chain.unwaited.clear()  # Each refers back to this dictionary.
         self._chain = Chain()
         self._token_before_backward = None
         self.advance(self.root_token)

@@ -127,8 +127,7 @@ def circulate(
                 except GeneratorExit:
                     is_abandoned = True  # Other ranks still need the remaining blocks.
             if pending is not None:
-                with torch.set_grad_enabled(grad):
-                    (tree,) = pending.wait()
+                (tree,) = pending.wait()
     except BaseException as error:
         if not is_abandoned:
             raise

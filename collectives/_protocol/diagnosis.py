@@ -50,7 +50,10 @@ _USE_RESULT = (
     "Use the result of a functional call on all ranks or on none. A rank that does not need it can"
     " add 0 * result.sum() to its loss. Or make the call through an Exchange, and join the loss."
 )
-_SAME_ORDER = "Keep the calls of backward() and of wait() in the same order on all ranks."
+_SAME_ORDER = (
+    "Keep the calls of backward() and of wait() in the same order on all ranks. If only some ranks"
+    " wait for a call, start it under torch.no_grad()."
+)
 
 
 class Side(NamedTuple):

@@ -71,9 +71,13 @@ def can_be_watched(tensor: torch.Tensor) -> bool:
     ``u[1]``. So does ``u[0].detach()``, which is not a view. A fused optimizer modifies a parameter
     without counting that. A view of all of an activation, as ``nn.Linear`` returns, can be watched.
     """
-    if tensor.is_inference() or isinstance(view_base(tensor), torch.nn.Parameter):
+    base = view_base(tensor)
+    if tensor.is_inference() or isinstance(base, torch.nn.Parameter):
         return False
-    if 0 in tensor.stride():  # An expanded part may be as large as the whole.
+    # Under no_grad, its dimensions tell such a view from weight.data.view(-1) or a stencil's row.
+    is_activation = base.grad_fn is not None or tensor.dim() > base.dim()
+    is_expanded = 0 in tensor.stride()  # A part may then be as large as the whole.
+    if base is not tensor and (is_expanded or not is_activation):
         return False
     try:
         return tensor.nbytes >= tensor.untyped_storage().nbytes()

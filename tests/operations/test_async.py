@@ -419,7 +419,7 @@ def test_a_rank_that_never_waits_delivers_before_it_leaves(
     functional.all_reduce(x[:1], group=group)
     if rank == 0:
         wait_for(tmp_path / "leaving")
-        time.sleep(0.5)
+        time.sleep(2)
         assert (functional.all_reduce(x, group=group, async_op=True).wait() == 3).all()
         return
     pending = functional.all_reduce(x, group=group, async_op=True)
@@ -430,6 +430,7 @@ def test_a_rank_that_never_waits_delivers_before_it_leaves(
     registry.release_destroyed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trained", [False, True])
 @pytest.mark.ranks(2, timeout=120)
 def test_a_thousand_dropped_handles_do_not_grow(is_trained: bool) -> None:
@@ -447,6 +448,45 @@ def test_a_thousand_dropped_handles_do_not_grow(is_trained: bool) -> None:
 
     before = count_objects_after(140)
     assert count_objects_after(1008) - before < 100
+
+
+def test_a_metric_of_one_rank_before_another_exchange() -> None:
+    def program(adapter: Adapter, mode: Any) -> Any:
+        ring = Exchange(Ring, adapter)
+        x = torch.ones((), requires_grad=True)
+        with mode():
+            pending = ring.all_reduce(3 * x, async_op=True)
+        if ring.rank == 0:
+            assert pending.wait() == 6
+        ring.join(ring.shift(2 * x)).backward()
+        return x.grad
+
+    with pytest.raises(ExchangeMismatch, match=r"start\s+it\s+under\s+torch.no_grad"):
+        simulate(2, program, torch.enable_grad)
+    assert simulate(2, program, torch.no_grad) == [2, 2]
+
+
+def test_a_shift_that_one_rank_ignores_in_the_next_step() -> None:
+    def program(adapter: Adapter) -> Any:
+        line = Exchange(Ring(2, periodic=False), adapter)
+        x = torch.ones((), requires_grad=True)
+        pending = line.shift(3 * x, async_op=True)
+        line.join(x).backward()
+        received = pending.wait()
+        line.join(received if line.rank else x).backward()
+        return x.grad
+
+    assert simulate(2, program) == [5, 1]
+
+
+def test_views_of_all_of_a_state_may_change_in_flight() -> None:
+    def program(adapter: Adapter) -> None:
+        u = torch.ones(1, 4)
+        pending = Exchange(Ring, adapter).shift([u[0], u[:1], u.view(-1)], async_op=True)
+        u.zero_()
+        assert all(x.sum() == 4 for x in pending.wait())
+
+    simulate(2, program)
 
 
 def test_a_loss_that_uses_what_another_rank_has_not_waited_for() -> None:
@@ -472,6 +512,17 @@ def test_a_loss_that_uses_what_another_rank_has_not_waited_for() -> None:
 @pytest.mark.ranks(1, 2, 3, timeout=120)
 def test_start_and_wait_on_either_side(place: str) -> None:
     crossings.check(place)
+
+
+@pytest.mark.ranks(2)
+def test_a_finished_handle_leaves_ddp_with_a_static_graph() -> None:
+    def start(x: Tensor) -> Any:
+        pending = functional.all_gather(x, async_op=True)
+        pending.wait()
+        return pending
+
+    expected = crossings.train(None, partial(crossings.with_torch, "all_gather"), CPU, "static DDP")
+    assert_close(crossings.train(None, start, CPU, "static DDP", wrapped=(0,)), expected)
 
 
 def test_a_reentrant_checkpoint_in_one_process() -> None:

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
 from collectives.errors import ExchangeError
-from tests.support.asynchronous import NAMES, call, finish, join, sample
+from tests.support.asynchronous import NAMES, SHIFTS, call, finish, join, sample
 
 OPERATIONS: list[tuple[str, dict[str, str]]] = [
     *((name, {}) for name in NAMES),
@@ -137,6 +137,9 @@ def check(place: str) -> None:
         expected = train(None, partial(with_torch, name, **options), ring.device, place)
         for owner, wrapped in itertools.product((ring, functional), sides):
             start = partial(call, owner, name, ring.size, async_op=True, **options)
+            if place == "read by rank 0 after backward" and owner is ring and name in SHIFTS:
+                # In grad mode, that wait would add a backward exchange to the next step of rank 0.
+                start = torch.no_grad()(start)
             if place == "reentrant":  # The row "checkpoint" applies the remedy.
                 with pytest.raises(ExchangeError, match="use_reentrant=False"):
                     train(owner, start, ring.device, place, wrapped)
@@ -151,7 +154,15 @@ def check_streams(side: str, order: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     main, other = torch.cuda.current_stream(), torch.cuda.Stream()
 
+    def reuse_memory(_: object = None) -> None:
+        _ = [torch.ones(8, device=ring.device) for _ in range(64)]
+
     def run(start: Start, first: Any, second: Any, grad: Any) -> list[Tensor]:
+        with torch.cuda.stream(second):
+            # The backward of this runs last, and reuses what that of the exchange has freed.
+            weight = sample(0, 4, device=ring.device).requires_grad_()
+            unrelated = weight.sum()
+            unrelated.register_hook(reuse_memory)
         with torch.cuda.stream(first):
             x = sample(ring.rank, ring.size, 4, device=ring.device).requires_grad_()
             started = start(x * x)
@@ -160,10 +171,10 @@ def check_streams(side: str, order: int) -> None:
             del started
             for i in range(1, order + 1):
                 loss = torch.stack([((ring.rank + 1) * y * y).sum() for y in terms]).sum()
-                terms = list(grad(loss, x, create_graph=i < order))
-                for stream in (second, first):  # Reuse all memory that has been freed.
+                terms = grad(loss + unrelated, [x, weight], create_graph=i < order)[:1]
+                for stream in (second, first):
                     with torch.cuda.stream(stream):
-                        _ = [torch.full_like(x, -1) for _ in range(16)]
+                        reuse_memory()
         torch.cuda.synchronize()
         ring.mark_step()
         return terms

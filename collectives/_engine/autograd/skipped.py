@@ -35,6 +35,9 @@ def warn_if_skipped(call: Call, label: Label, tensors: Sequence[Any]) -> None:
         return
     if inside_backward() or forward_ad_active() or order.find_chain(label.number) is None:
         return
+    node: Any = order.token.grad_fn
+    if node is None:  # The group was first used inside torch.func, and no input requires grad.
+        return
     order.watched_runs[label.call_site] += 1
 
     @unserializable_hook  # type: ignore[untyped-decorator]
@@ -55,7 +58,6 @@ def warn_if_skipped(call: Call, label: Label, tensors: Sequence[Any]) -> None:
     for leaf in _input_leaves(sent):
         hooks.callback(leaf.register_hook(warn).remove)
     # The hooks go as soon as the exchange runs backward, or its graph is dropped.
-    node: Any = order.token.grad_fn
     node.register_prehook(weakref.finalize(node, hooks.close))
 
 
