@@ -11,7 +11,7 @@ from typing import ParamSpec, TypeVar, cast
 
 import torch
 
-from .torch_internals import hide_from_dynamo
+from .torch_internals import assert_in_graph, hide_from_dynamo
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -53,6 +53,22 @@ def specialize(value: T) -> T:
 
         return cast("T", guard_scalar(value))
     return value
+
+
+def holds(condition: bool) -> bool:  # noqa: FBT001
+    """Return whether a requirement on sizes is met.
+
+    Dynamo cannot branch on a size that is read from a tensor, as by ``counts.tolist()``. Such a
+    requirement counts as met, and the graph raises if it is not.
+    """
+    if not torch.compiler.is_dynamo_compiling():
+        return condition
+    from torch.fx.experimental.symbolic_shapes import guard_or_true  # It imports SymPy.
+
+    if not guard_or_true(condition):
+        return False
+    assert_in_graph(condition)
+    return True
 
 
 def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:

@@ -309,6 +309,11 @@ def traces_subgraph() -> bool:
     return InstructionTranslator.current_tx().output.current_tracer.parent is not None
 
 
+def assert_in_graph(condition: bool) -> None:  # noqa: FBT001
+    """Check a condition on sizes when the graph runs. ``assert`` would vanish under ``-O``."""
+    torch._check(condition)
+
+
 # ---- pytrees -------------------------------------------------------------------------------------
 
 # PyTorch has no public pytree module. Libraries register their container classes with this one.

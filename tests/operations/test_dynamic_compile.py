@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 
 import pytest
@@ -10,7 +11,7 @@ from torch import Tensor
 from torch._dynamo.testing import CompileCounterWithBackend
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh, Ring, Schedule
+from collectives import Exchange, Mesh, Ring, Schedule, functional
 from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
 from tests.support.operations import OPERATIONS, example
@@ -123,6 +124,51 @@ def test_sizes_that_change_with_each_batch_on_an_accelerator() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     assert count_graphs(exchange, route, fewest=0) <= 2
     assert count_graphs(exchange, collect, fewest=2) <= 3  # Equal parts have their own graph.
+
+
+def visit_experts(exchange: Exchange, x: Tensor, counts: Tensor) -> Tensor:
+    sizes = counts.tolist()
+    cat_sizes = functional.all_to_all(counts, shapes="same").tolist()
+    rows = functional.all_to_all(x, sizes=sizes, cat_sizes=cat_sizes)
+    return functional.all_to_all(rows.sin() + exchange.rank, sizes=cat_sizes, cat_sizes=sizes)
+
+
+def route_by_counts(exchange: Exchange, x: Tensor, counts: Tensor, cat_counts: Tensor) -> Tensor:
+    return route(exchange, x, counts.tolist(), cat_counts.tolist())
+
+
+def check_sizes_from_a_tensor(backend: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    rank = exchange.rank
+    counter = CompileCounterWithBackend(backend)
+    round_trip = torch.compile(visit_experts, fullgraph=True, backend=counter)
+    one_way = torch.compile(route_by_counts, fullgraph=True, backend=counter)
+    x = torch.randn(6, 4, dtype=torch.float64).to(exchange.device)
+    tables = torch.tensor([[[2, 4], [3, 3]], [[0, 6], [1, 5]], [[6, 0], [6, 0]]])
+    with torch._dynamo.config.patch(capture_scalar_outputs=True):  # Older releases need it.
+        for table in tables:
+            check(round_trip, visit_experts, exchange, x, table[rank].to(exchange.device))
+            check(one_way, route_by_counts, exchange, x, table[rank], table[:, rank].clone())
+        # A wrong total, a negative size, and an own part of two different sizes.
+        for lists in ([[2, 2], [2, 2]], [[-1, 7], [-1, 7]], [[3, 3], [2, 2]]):
+            with pytest.raises(RuntimeError, match=r"u\d"):  # torch's name for such a size
+                one_way(exchange, x, *torch.tensor(lists))
+        # Nothing was sent, so the group still works.
+        check(one_way, route_by_counts, exchange, x, *torch.full((2, 2), 3))
+    assert counter.frame_count == 2
+
+
+@pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
+@pytest.mark.ranks(2, timeout=240)
+def test_sizes_from_a_tensor(backend: str) -> None:
+    if backend == "inductor" and not shutil.which("c++"):
+        pytest.skip("Inductor needs a C++ compiler")
+    check_sizes_from_a_tensor(backend)
+
+
+@accelerator.ranks(2, timeout=200)
+def test_sizes_from_a_tensor_on_an_accelerator() -> None:
+    check_sizes_from_a_tensor("aot_eager")
 
 
 def convolution(exchange: Exchange) -> Call:
