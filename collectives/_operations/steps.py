@@ -117,11 +117,11 @@ class Steps:
             receives.append(Transfer(peer, 0, leaf, tree, receive_splits))
         return self._run(tuple(sends), tuple(receives), leaves, expected, collective)
 
-    def direct(self, parts: Parts, expected: PartSpecs) -> Later[Parts]:
+    def direct(self, parts: Parts, expected: PartSpecs, *, may_alias: bool = False) -> Later[Parts]:
         """Send ``parts[i]`` to participant i, and return the leaves received from each."""
         outgoing = list(enumerate(parts))
         incoming = list(enumerate(expected))
-        return self.send(outgoing, incoming)
+        return self.send(outgoing, incoming, may_alias=may_alias)
 
     def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
         """Send to the next participant, and receive from the previous one."""
@@ -153,12 +153,15 @@ class Steps:
         self,
         outgoing: Sequence[tuple[int | None, Leaves]],
         incoming: Sequence[tuple[int | None, Specs]],
+        *,
+        may_alias: bool = False,
     ) -> Later[Parts]:
         """Run one exchange, and return the leaves from each source.
 
         Args:
             outgoing: The position of each destination, and the leaves to send to it.
             incoming: The position of each source, and the specs of the leaves that it sends.
+            may_alias: See :class:`Plan`.
         """
         # The channel is the distance from sender to receiver, which both ends can compute.
         sends: list[Transfer] = []
@@ -179,7 +182,7 @@ class Steps:
             receives += self._transfers(source, channel=distance)
             expected += specs
 
-        wait = self._run(tuple(sends), tuple(receives), tensors, expected)
+        wait = self._run(tuple(sends), tuple(receives), tensors, expected, may_alias=may_alias)
 
         def by_source() -> Parts:
             received = wait()
@@ -208,6 +211,8 @@ class Steps:
         tensors: Leaves,
         expected: Specs,
         native: Native | None = None,
+        *,
+        may_alias: bool = False,
     ) -> Later[Leaves]:
         subject = self._subject
         plan = Plan(
@@ -219,6 +224,7 @@ class Steps:
             native=native,
             ranks=axis_ranks(self._group) if self.on_device_backend else (),
             inputs=self._inputs,
+            may_alias=may_alias,
         )
         endpoint = self._exchange._endpoint
         if self.is_async:

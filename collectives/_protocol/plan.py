@@ -120,6 +120,8 @@ class Plan(NamedTuple):
             travel on a communicator of these ranks, and not on that of the whole group.
         inputs: The shapes and dtypes that the user passed, if the transfers carry parts or
             converted copies of them. They appear in messages, and are not compared.
+        may_alias: Whether what this rank sends to itself may arrive without a copy, because the
+            caller copies it at once, in both passes. Compiled graphs drop this.
     """
 
     name: str
@@ -130,6 +132,7 @@ class Plan(NamedTuple):
     native: Native | None = None
     ranks: tuple[int, ...] = ()
     inputs: tuple[Spec, ...] = ()
+    may_alias: bool = False
 
     @property
     def operation(self) -> str:
@@ -156,6 +159,7 @@ class Plan(NamedTuple):
             native=self.native,
             ranks=self.ranks,
             inputs=self.inputs,
+            may_alias=self.may_alias,
         )
 
     def reverse(self) -> Plan:
@@ -174,6 +178,7 @@ class Plan(NamedTuple):
             native=native,
             ranks=self.ranks,
             inputs=self.inputs,
+            may_alias=self.may_alias,
         )
 
 

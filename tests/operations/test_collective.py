@@ -370,3 +370,30 @@ def test_ranks_may_count_a_dimension_from_either_end(name: str) -> None:
     torch.testing.assert_close(simulate(2, program, x, (0, -1)), expected)
     with pytest.raises(ExchangeMismatch, match="dim=-1"):
         simulate(2, program, [x, x.view(2, 2)], (0, -1))
+
+
+@pytest.mark.ranks(2)
+def test_all_to_all_copies_its_own_part_only_into_the_result() -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.randn(512, 512, requires_grad=True)
+    with torch.autograd.profiler.profile(record_shapes=True) as profile:
+        y = exchange.all_to_all(x, shapes="same")
+        y.backward(y.detach())
+    events = profile.function_events
+    copies = [event.input_shapes[0] for event in events if event.name == "aten::copy_"]
+    assert [256, 512] not in copies
+    assert [event.name for event in events].count("aten::cat") == 2  # One in each pass.
+    torch.testing.assert_close(x.grad, x)
+
+
+@pytest.mark.parametrize("is_inference", [False, True])
+def test_all_to_all_shares_no_memory_with_its_input(*, is_inference: bool) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        with torch.inference_mode(is_inference and exchange.rank == 1):
+            x = torch.ones(2, requires_grad=exchange.rank == 0)
+        keep_all = [2, 0] if exchange.rank == 0 else [0, 2]
+        exchange.all_to_all(x, sizes=keep_all).mul_(3).sum().backward()
+        assert x.tolist() == [1, 1]
+
+    simulate(2, program)
