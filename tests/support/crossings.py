@@ -26,7 +26,7 @@ from collectives import Exchange, Ring, functional
 from collectives.errors import ExchangeError
 from tests.support.asynchronous import NAMES, SHIFTS, call, finish, join, sample
 
-OPERATIONS: list[tuple[str, dict[str, str]]] = [
+OPERATIONS: list[tuple[str, dict[str, Any]]] = [
     *((name, {}) for name in NAMES),
     ("reduce_scatter", {"op": "mean"}),
     ("all_reduce", {"op": "max"}),
