@@ -160,3 +160,27 @@ def test_start_and_wait_on_either_side() -> None:
 @accelerator.ranks(2, timeout=120)
 def test_start_and_wait_on_two_streams(side: str, order: int) -> None:
     crossings.check_streams(side, order)
+
+
+@accelerator.ranks(2)
+def test_backward_frees_no_temporary_that_another_stream_reads(rank: int) -> None:
+    device, side = accelerator.device(), torch.cuda.Stream()
+
+    def reuse_memory(_: object) -> None:
+        _ = [torch.ones(n, device=device) for n in (2**15, 2**16) * 4]
+
+    def gradient(start: crossings.Start, stream: Any) -> Any:
+        unrelated = torch.ones(2, device=device, requires_grad=True).sum()
+        unrelated.register_hook(reuse_memory)  # This runs on the main stream, after the exchange.
+        with torch.cuda.stream(stream):
+            x = sample(rank, 2, 2**14, device=device).requires_grad_()
+            started = start(x)
+        (finish(started)[0].square().sum() + unrelated).backward()
+        torch.cuda.synchronize()
+        return x.grad
+
+    for name, options in crossings.OPERATIONS:
+        expected = gradient(partial(crossings.with_torch, name, **options), None)
+        start = partial(call, functional, name, 2, async_op=True, **options)
+        for _ in range(3):
+            assert_close(gradient(start, side), expected, msg=str(start))

@@ -154,15 +154,10 @@ def check_streams(side: str, order: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     main, other = torch.cuda.current_stream(), torch.cuda.Stream()
 
-    def reuse_memory(_: object = None) -> None:
+    def reuse_memory() -> None:
         _ = [torch.ones(8, device=ring.device) for _ in range(64)]
 
     def run(start: Start, first: Any, second: Any, grad: Any) -> list[Tensor]:
-        with torch.cuda.stream(second):
-            # The backward of this runs last, and reuses what that of the exchange has freed.
-            weight = sample(0, 4, device=ring.device).requires_grad_()
-            unrelated = weight.sum()
-            unrelated.register_hook(reuse_memory)
         with torch.cuda.stream(first):
             x = sample(ring.rank, ring.size, 4, device=ring.device).requires_grad_()
             started = start(x * x)
@@ -171,7 +166,7 @@ def check_streams(side: str, order: int) -> None:
             del started
             for i in range(1, order + 1):
                 loss = torch.stack([((ring.rank + 1) * y * y).sum() for y in terms]).sum()
-                terms = grad(loss + unrelated, [x, weight], create_graph=i < order)[:1]
+                terms = grad(loss, x, create_graph=i < order)
                 for stream in (second, first):
                     with torch.cuda.stream(stream):
                         reuse_memory()
