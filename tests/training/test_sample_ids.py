@@ -34,7 +34,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives.errors import ArgumentError
-from tests.training.test_samples import Pair, make_trainer, on_ranks, refused
+from tests.support.samples import Pair, make_trainer, on_ranks, refused
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:::lightning", "ignore:::torchdata", "ignore:This DataLoader will create"

@@ -7,7 +7,7 @@ import pickle
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import lightning
 import numpy as np
@@ -42,16 +42,12 @@ from collectives.errors import ArgumentError
 from collectives.parallel import full_tensor, shard
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.lightnings import GroupEnvironment, GroupRanks
+from tests.support.lightnings import GroupEnvironment
+from tests.support.samples import Pair, make_trainer, on_ranks, refused
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
 
 Loader = DataLoader[Any]
-
-
-class Pair(NamedTuple):
-    first: Any
-    second: Any
 
 
 def samples(count: int) -> Any:
@@ -71,22 +67,6 @@ def evaluate(loader: Any, exchange: Exchange) -> Any:
 def expect(result: Any, indices: Any) -> None:
     assert result["x"].tolist() == [[i, -i] for i in indices]
     assert result["file"] == [f"é\n{i}.png" for i in indices]
-
-
-def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
-    """Run the decorated function at once, on a simulated ring."""
-
-    def run(program: Callable[[Exchange], None]) -> None:
-        simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
-
-    return run
-
-
-def refused(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
-    """Check that this rank raises, and that the ranks can go on afterward."""
-    with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
-        gather_samples(outputs, exchange, loader=loader)
-    assert exchange.all_reduce(1) == exchange.size
 
 
 # ---- results -------------------------------------------------------------------------------------
@@ -535,21 +515,6 @@ def make_module(namespace: str, *, clears: bool = True) -> Any:
                 self.outputs.clear()
 
     return Module()
-
-
-def make_trainer(namespace: str, **options: Any) -> Any:
-    base: Any = importlib.import_module(f"{namespace}.plugins.environments").ClusterEnvironment
-    return importlib.import_module(namespace).Trainer(
-        accelerator="cpu",
-        devices=dist.get_world_size(),
-        strategy="ddp",
-        plugins=[type("Environment", (GroupRanks, base), {})()],
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        **{"max_epochs": 2, "limit_train_batches": 1, **options},
-    )
 
 
 @pytest.mark.slow_except("ranks=4-lightning.pytorch")
