@@ -20,8 +20,13 @@ from tests.support.asynchronous import NAMES, call, finish, join, make_cases, sa
 
 @pytest.mark.slow_except("ranks=2")
 @accelerator.ranks(1, 2, 3, 5)
-def test_equals_the_blocking_form(rank: int, world_size: int) -> None:
+def test_equals_the_blocking_form() -> None:
     asynchronous.check_exchange(RawDDPAdapter())
+
+
+@pytest.mark.slow_except("ranks=2")
+@accelerator.ranks(1, 2, 3, 5)
+def test_functions_equal_their_blocking_forms(rank: int, world_size: int) -> None:
     asynchronous.check_functional(rank, world_size, accelerator.device())
 
 

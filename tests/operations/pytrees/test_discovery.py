@@ -528,7 +528,9 @@ def test_two_autograd_threads_take_turns(rank: int) -> None:
 
     if rank == 0:
         assert later.grad_fn is not None
-        nodes = [node for node, _ in later.grad_fn.next_functions if node is not None]
+        wait, _ = later.grad_fn.next_functions[0]  # The other path leads to the handle's anchor.
+        assert wait is not None
+        nodes = [node for node, _ in wait.next_functions if node is not None]
         (start, *_) = (node for node in nodes if node.name() == "_StartBackward")
         start.register_prehook(wait_for_the_device_thread)
     else:
