@@ -52,7 +52,7 @@ _USE_RESULT = (
 )
 _SAME_ORDER = (
     "Keep the calls of backward() and of wait() in the same order on all ranks. If only some ranks"
-    " wait for a call, start it under torch.no_grad()."
+    " wait for a call that needs no gradient, start it under torch.no_grad()."
 )
 
 
