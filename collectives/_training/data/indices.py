@@ -51,7 +51,7 @@ def find_indices(
         may_be_reshuffled = distributed.epoch != 0 or count_batches is not None
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
-            raise SampleError(problem, f"use shuffle=False, or {PASS_IDS}")
+            raise SampleError(problem, f"{PASS_IDS}; or, for evaluation, use shuffle=False")
 
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
