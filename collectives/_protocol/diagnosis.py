@@ -198,6 +198,8 @@ def _diagnose_forward_and_backward(*, forward: Side, backward: Side) -> Diagnosi
     if is_before_join and is_same_step and not is_repeated and is_certain:
         return Diagnosis(f"only some ranks make this call: {contrast}", _ON_ALL_RANKS)
     remedy = _run_backward(backward)
+    if "async_op" in gradient.operation:
+        remedy += f" {_SAME_ORDER}"
     if is_same_step or gradient.name == FUNCTIONAL:  # A functional call knows no training step.
         remedy += f" If only some ranks make the call of {forward}, make it on all or on none."
     return Diagnosis(f"{forward} has skipped a backward exchange: {contrast}", remedy)

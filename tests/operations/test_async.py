@@ -466,6 +466,32 @@ def test_a_metric_of_one_rank_before_another_exchange() -> None:
     assert simulate(2, program, torch.no_grad) == [2, 2]
 
 
+@pytest.mark.parametrize(
+    ("name", "when"),
+    [("shift", "after join"), ("shift", "before grad"), ("all_reduce", "before grad")],
+)
+@pytest.mark.ranks(2)
+def test_one_rank_reads_what_would_have_a_backward(name: str, when: str) -> None:
+    expected = 3 if name == "shift" else 6
+
+    def train(mode: Any) -> Any:
+        ring = Exchange(Ring, RawDDPAdapter(dist.new_group()), timeout=60)
+        x = torch.ones((), requires_grad=True)
+        for _ in range(3):
+            with mode():
+                pending = getattr(ring, name)(3 * x, async_op=True)
+            if when == "before grad":
+                assert ring.rank or pending.wait() == expected
+                ring.grad(x.square(), x, retain_graph=True)
+            ring.join(2 * x).backward()
+            assert ring.rank or pending.wait() == expected
+        return x.grad
+
+    assert train(torch.no_grad) == 6
+    with pytest.raises(ExchangeMismatch, match=r"under\s+torch.no_grad"):
+        train(torch.enable_grad)
+
+
 def test_a_shift_that_one_rank_ignores_in_the_next_step() -> None:
     def program(adapter: Adapter) -> Any:
         line = Exchange(Ring(2, periodic=False), adapter)
