@@ -416,6 +416,7 @@ def sdpa_backend(query: Tensor, key: Tensor, value: Tensor) -> SDPBackend:
 # ---- dispatch modes and profiling ----------------------------------------------------------------
 
 # TorchDispatchMode has no public API at all.
+TorchDispatchMode = _python_dispatch.TorchDispatchMode
 dispatch_modes_active = torch._C._len_torch_dispatch_stack
 disable_dispatch_modes = _python_dispatch._disable_current_modes
 

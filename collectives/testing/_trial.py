@@ -1,19 +1,17 @@
-"""What each process of ``gradcheck`` does: one step, and finite differences of its loss."""
+"""What each process of ``gradcheck`` does: one step, which finite differences then repeat."""
 
 from __future__ import annotations
 
 import faulthandler
 import inspect
 import logging
-import math
 import multiprocessing
 import os
 import random
 import sys
-import time
 import traceback
 import warnings
-from contextlib import suppress
+from collections.abc import Mapping
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -23,7 +21,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch import distributed as dist
-from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -31,19 +28,16 @@ from .. import adapters
 from .._training.agreement import world_exchange
 from .._training.parts.ddp import named_tensors, needs_ddp
 from .._training.parts.state import find_parts
-from .._utils.torch_internals import ignored_by_ddp, pytree, set_ignored_by_ddp
+from .._utils.torch_internals import ignored_by_ddp, set_ignored_by_ddp
 from .._utils.values import random_like
 from ..errors import ArgumentError
+from ._batches import random_states
+from ._exact import ExactMode, assemble, convert_model, separate_rows, widen, widen_batch
+from ._slopes import ConstantsMode, FiniteDifferences, InconclusiveError, Shifts, Slopes, gather
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Sequence
     from pathlib import Path
-
-# The small steps avoid the kinks of a ReLU, and the large ones the rounding of float32.
-_STEPS = (1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2)
-_DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
-_REPORT_SECONDS = 10
-SLOPE_TOLERANCE = 0.02
 
 
 class Trial(NamedTuple):
@@ -53,18 +47,12 @@ class Trial(NamedTuple):
     loss_fn: Callable[[Any, Any], Tensor] | None
     batches: list[Any]
     timeout: float
+    datamodule: Any
+    one_process: bool
     needs_slopes: bool = False  # If not, the step is made comparable with that of one process.
-    in_float64: bool = True
     finds_unused: bool = True
-    weights: Mapping[str, list[Tensor]] = {}  # One process assembles its model from these parts.
-
-
-class Slope(NamedTuple):
-    """The derivatives of the mean loss along random directions of a parameter."""
-
-    claimed: Tensor  # By the gradient.
-    measured: Tensor  # By finite differences.
-    uncertainty: float
+    weights: Mapping[str, list[Tensor]] = {}  # One process assembles its model from these parts,
+    noise: Mapping[int, Sequence[Tensor]] = {}  # and its random tensors from these.
 
 
 class Record(NamedTuple):
@@ -72,23 +60,13 @@ class Record(NamedTuple):
 
     loss: float
     is_random: bool
+    noise: list[Tensor]
     part: int
     local: set[str]
     weights: dict[str, Tensor]
     gradients: dict[str, Tensor]
-    slopes: dict[str, Slope]
-
-
-def assemble(parts: list[Tensor], shape: torch.Size) -> Tensor | None:
-    """Return the tensor of this shape whose slices are the parts, if there is one."""
-    if [x.shape for x in parts] == [shape]:
-        return parts[0]
-    for dim in range(len(shape)):
-        with suppress(RuntimeError, ValueError):  # They may differ in another dimension.
-            whole = torch.cat(parts, dim)
-            if whole.shape == shape:
-                return whole
-    return None
+    wrong_slopes: Mapping[str, Slopes] = {}
+    doubt: str = ""  # Why finite differences do not apply.
 
 
 def run_rank(folder: Path, rank: int, size: int) -> None:
@@ -111,22 +89,24 @@ class _Rank:
         self.rank = rank
         self.size = size
         self.folder = folder
-        self.batch = trial.batches[rank]
+        self.batch = widen_batch(trial.batches[rank])
+        self.exact = ExactMode(trial.noise)
+        self.losses: list[float] = []
+        self.gradients: dict[str, Tensor] = {}  # What the optimizers were given.
+        self.computed: dict[str, Tensor] = {}  # What the backward passes of a Trainer have added.
+        self.is_manual = False
         self.restart_timer()
         # Lightning reads the ranks from these variables of torchrun.
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), GROUP_RANK="0")
         os.environ.update(WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size), TORCHELASTIC_RUN_ID="0")
         torch.set_num_threads(1)
-        torch.set_default_dtype(torch.float64 if trial.in_float64 else torch.float32)
+        torch.set_default_dtype(torch.float64)
         store = dist.FileStore(str(folder / "store"), size)  # type: ignore[attr-defined]
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
         self.restart_timer()  # From here on, the ranks time out together.
         torch.compiler.set_stance("force_eager")
         _seed(0)
         self.model: Any = trial.build().train()
-        if trial.in_float64:
-            self.model.double()
-            self.batch = pytree.tree_map_only(Tensor, _to_float64, self.batch)
 
     def restart_timer(self) -> None:
         parent = multiprocessing.parent_process()
@@ -138,43 +118,50 @@ class _Rank:
         if self.trial.loss_fn is None:
             self.run_trainer()
             return
+        convert_model(self.model)
         step: nn.Module = _ModelWithLoss(self.model, self.trial.loss_fn)
         if needs_ddp(step):
             step = DistributedDataParallel(step, find_unused_parameters=self.trial.finds_unused)
-        self.prepare(self.batch)
+        self.prepare()
+        self.remember(self.batch)
         loss = step(deepcopy(self.batch))
+        self.losses.append(loss.item())
         loss.backward()
-        self.finish(loss.item())
+        self.finish()
 
     def run_trainer(self) -> None:
         bases = [base for base in type(self.model).__mro__ if base.__name__ == "LightningModule"]
-        if not bases or not self.model.automatic_optimization:
+        if not bases:
             raise ArgumentError(
-                "gradcheck: expected a LightningModule with automatic optimization; for any other"
-                " module, pass loss_fn(model, batch), which returns one rank's loss"
+                "gradcheck: expected a LightningModule; for any other module, pass"
+                " loss_fn(model, batch), which returns one rank's loss"
             )
         # This is `lightning.pytorch` or `pytorch_lightning`, whichever the module uses.
         lightning = sys.modules[bases[-1].__module__.removesuffix(".core.module")]
-        losses: list[float] = []
+        self.is_manual = not self.model.automatic_optimization
 
         class RunningDDP(adapters.RankLocalMixin, lightning.strategies.DDPStrategy):  # type: ignore[misc,name-defined]
             launcher = None  # The ranks exist already, and Lightning refuses its own in a notebook.
 
-        def finish(_trainer: object, module: Any, optimizer: object) -> None:
-            module.on_before_optimizer_step(optimizer)  # Lightning would call this next.
-            self.finish(sum(losses))
+            def model_to_device(self) -> None:
+                convert_model(self.model)  # It is complete by now, and DDP comes next.
+                super().model_to_device()
 
         callback = lightning.callbacks.LambdaCallback(
-            on_train_batch_start=lambda _trainer, _module, batch, _index: self.prepare(batch),
-            on_before_backward=lambda _trainer, _module, loss: losses.append(loss.item()),
-            on_before_optimizer_step=finish,
+            on_train_start=lambda *_: self.prepare(),
+            on_train_batch_start=lambda _trainer, _module, batch, _index: self.remember(batch),
+            on_before_backward=self.before_backward,
+            on_after_backward=lambda *_: self.add_to_computed(1),
+            on_before_optimizer_step=self.before_optimizer_step,
+            on_train_batch_end=lambda *_: self.finish(),
         )
         trainer = lightning.Trainer(
             accelerator="cpu",
             devices=self.size,
             strategy=RunningDDP(find_unused_parameters=self.trial.finds_unused),
-            precision="64-true" if self.trial.in_float64 else "32-true",
+            precision="64-true",
             callbacks=[callback],
+            max_epochs=1000,  # Schedules read this.
             limit_val_batches=0,
             use_distributed_sampler=False,
             default_root_dir=self.folder,
@@ -182,11 +169,14 @@ class _Rank:
             enable_model_summary=False,
         )
         dataset: Any = [self.batch]
-        trainer.fit(self.model, DataLoader(dataset, collate_fn=lambda items: items[0]))
+        datamodule = self.trial.datamodule
+        if datamodule is None:
+            datamodule = lightning.LightningDataModule()
+        datamodule.train_dataloader = lambda: DataLoader(dataset, collate_fn=lambda items: items[0])
+        trainer.fit(self.model, datamodule=datamodule)
 
-    def prepare(self, batch: object) -> None:
+    def prepare(self) -> None:
         """Choose the weights and modes of the step. A Trainer has set the model up by now."""
-        self.batch = deepcopy(batch)
         for name, x in named_tensors(self.model):
             given = assemble(self.trial.weights.get(name, []), x.shape)
             if given is not None:
@@ -194,142 +184,134 @@ class _Rank:
             elif x.requires_grad and not x.any():  # A layer of zeros would hide those before it.
                 (noise,) = random_like([x], seed=0)
                 x.data.copy_(0.1 * noise)
-        self.weights = {name: x.detach().clone() for name, x in named_tensors(self.model)}
+        self.first_weights = self.copy_weights()
         if not self.trial.needs_slopes:
-            self.disable_noise()
+            separate_rows(self.model)
+        _seed(1)  # A hook may augment the batch before the step.
+        self.exact.__enter__()  # type: ignore[no-untyped-call]
+
+    def copy_weights(self) -> dict[str, Tensor]:
+        return {name: x.detach().clone() for name, x in named_tensors(self.model)}
+
+    def remember(self, batch: object) -> None:
+        """Keep what is needed to repeat the step."""
+        self.batch = deepcopy(batch)
+        self.weights = self.copy_weights()
+        self.attributes = {module: dict(vars(module)) for module in self.model.modules()}
         self.reset()
-
-    def disable_noise(self) -> None:
-        """Put the layers in eval mode whose results depend on how the batch is divided."""
-        states: list[Tensor] = []
-        noisy: list[nn.Module] = []
-
-        def enter(*_: object) -> None:
-            states.append(torch.get_rng_state())
-
-        def leave(module: nn.Module, *_: object) -> None:
-            state = states.pop()
-            is_random = not torch.equal(state, torch.get_rng_state())
-            torch.set_rng_state(state)  # The modules around this one are not to blame.
-            if is_random or isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d):
-                noisy.append(module)
-
-        # eval() for the whole model would skip a gather under `if self.training`.
-        with register_module_forward_pre_hook(enter), register_module_forward_hook(leave):
-            self.evaluate()
-        for module in noisy:
-            module.training = False
+        self.random_states = random_states()
 
     def reset(self) -> None:
-        """Undo what a pass may have changed, such as a queue of negatives."""
+        """Undo what a pass may have changed, such as a queue of negatives or a counter."""
         self.restart_timer()
         for name, x in named_tensors(self.model):
             x.data = self.weights.get(name, x).detach().clone()
-        _seed(1 + self.rank)
-        self.random_state = torch.get_rng_state()
+            x.grad = None
+        for module, attributes in self.attributes.items():
+            for name, value in attributes.items():
+                is_state = isinstance(value, Tensor) and not value.requires_grad
+                vars(module)[name] = widen(value).clone() if is_state else value
+        if self.is_manual:  # Each step of an optimizer has advanced global_step.
+            self.model.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.reset()
+        self.losses.clear()
+        _seed(2)
 
-    def evaluate(self, name: str = "", shift: Tensor | None = None) -> float:
-        """Return this rank's loss, with one parameter shifted. The loss may need grad mode."""
-        self.reset()
-        batch = deepcopy(self.batch)
-        if self.trial.loss_fn is None:
-            self.model.on_train_batch_start(batch, 0)  # It may update a teacher, or clamp a scale.
-        if shift is not None:
-            self.model.get_parameter(name).data += shift
-        with torch.enable_grad():
-            if self.trial.loss_fn is not None:
-                output: Any = self.trial.loss_fn(self.model, batch)
-            elif len(inspect.signature(self.model.training_step).parameters) > 1:
-                output = self.model.training_step(batch, 0)
-            else:
-                output = self.model.training_step(batch)
-        world_exchange(torch.device("cpu")).mark_step()  # No backward pass will free the graphs.
-        loss = output["loss"] if isinstance(output, dict) else output
-        return float(loss.item())
+    def before_backward(self, _trainer: object, _module: object, loss: Tensor) -> None:
+        self.losses.append(loss.item())
+        self.add_to_computed(-1)
 
-    def finish(self, loss: float) -> NoReturn:
-        """Write the record and exit, before the gradients would be clipped and applied."""
+    def add_to_computed(self, sign: int) -> None:
+        for name, x in self.model.named_parameters():
+            if x.grad is not None and self.trial.needs_slopes:
+                self.computed[name] = self.computed.get(name, 0) + sign * x.grad.to_dense()
+
+    def before_optimizer_step(self, _trainer: object, module: Any, optimizer: Any) -> None:
+        hook = type(module).on_before_optimizer_step
+        hook(module, optimizer)
+        module.on_before_optimizer_step = lambda *_: None  # Lightning would call it next.
+        self.take_gradients(x for group in optimizer.param_groups for x in group["params"])
+        if not self.is_manual:
+            self.finish()
+
+    def take_gradients(self, parameters: Iterable[Tensor]) -> None:
+        """Move the gradients away, so that an optimizer changes nothing."""
+        wanted = set(parameters)
+        for name, x in self.model.named_parameters():
+            if x in wanted and (x.requires_grad or x.grad is not None):
+                gradient = torch.zeros_like(x) if x.grad is None else x.grad.to_dense()
+                self.gradients[name] = self.gradients.get(name, 0) + gradient.detach()
+                x.grad = None
+
+    def finish(self) -> NoReturn:
+        """Write the record and exit, before a Trainer would clip the gradients."""
+        self.exact.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+        if not self.losses:
+            raise ArgumentError(
+                "gradcheck: cannot judge a step without a loss; call manual_backward for the first"
+                " batch, or use automatic optimization"
+            )
+        if not self.gradients:  # No optimizer has stepped.
+            self.take_gradients(self.model.parameters())
         parts = find_parts(self.model)
         # An independent replica gets the gradient of the sum of the losses, not of their mean.
         divisor = parts.run.place.parts if parts is not None and parts.independent else 1
-        gradients = {}
-        for name, x in self.model.named_parameters():
-            if x.grad is not None:
-                gradients[name] = x.grad.to_dense() / divisor
-            elif x.requires_grad:
-                gradients[name] = torch.zeros_like(x)
+        gradients = {name: self.gradient_of(name) / divisor for name in self.gradients}
         record = Record(
-            loss=loss,
-            is_random=not torch.equal(self.random_state, torch.get_rng_state()),
+            loss=sum(self.losses),
+            is_random=random_states() != self.random_states,
+            noise=list(self.exact.noise),
             part=self.rank if parts is None else parts.run.place.part,
             local=ignored_by_ddp(self.model),
-            weights=self.weights,
+            weights=self.first_weights,
             gradients=gradients,
-            slopes={},
         )
         if self.trial.needs_slopes:
-            record = record._replace(slopes=self.measure_slopes(record))
+            try:
+                record = record._replace(wrong_slopes=self.find_wrong_slopes(record))
+            except InconclusiveError as error:
+                record = record._replace(doubt=str(error))
         torch.save(record, self.folder / f"{self.rank}.pt")
         dist.barrier()
         os._exit(0)
 
-    def measure_slopes(self, record: Record) -> dict[str, Slope]:
-        """Compare each gradient with finite differences. The copies of a tensor move alike."""
-        if abs(self.evaluate() - record.loss) > 1e-6 * abs(record.loss):
-            raise ArgumentError(
-                "gradcheck: the loss changes when the step is repeated, so finite differences do"
-                " not apply; keep the state that the step changes in buffers, which are restored,"
-                " or skip finite differences with stops_gradients=True"
-            )
-        slopes: dict[str, Slope] = {}
-        own_names = list(record.gradients)
-        all_names = dict.fromkeys(name for names in _gather(own_names) for name in names)
-        last_report = time.monotonic()
-        for name in all_names:
-            if self.rank == 0 and time.monotonic() > last_report + _REPORT_SECONDS:
-                print(f"gradcheck: {len(slopes)} of {len(all_names)} tensors", flush=True)  # noqa: T201
-                last_report = time.monotonic()
-            # A rank that lacks the parameter shifts nothing, but takes part in the passes.
-            directions: list[Any] = [None] * _DIRECTIONS
-            own = {}
-            if name in own_names:
-                part = record.part if name in record.local else 0
-                directions = self.draw_directions(name, part)
-                gradient = record.gradients[name].conj()
-                own[part] = torch.stack([(gradient * x).real.sum() for x in directions])
-            by_part = {key: value for other in _gather(own) for key, value in other.items()}
-            claimed = sum(by_part.values()).double()
-            slopes[name] = self.find_slope(name, directions, claimed)
-        return slopes
+    def gradient_of(self, name: str) -> Tensor:
+        """Return the gradient to check. A slope includes those that the job has discarded."""
+        gradient = self.gradients[name]
+        may_be_discarded = self.is_manual or not gradient.any()
+        return self.computed.get(name, gradient) if may_be_discarded else gradient
 
-    def draw_directions(self, name: str, part: int) -> list[Tensor]:
-        parameter = self.model.get_parameter(name)
-        directions = torch.stack(random_like([parameter] * _DIRECTIONS, seed=1 + part))
-        for module in self.model.modules():
-            is_owner = isinstance(module, nn.Embedding) and module.weight is parameter
-            if is_owner and module.padding_idx is not None:
-                directions[:, module.padding_idx] = 0  # torch drops the gradient of this row.
-        return list(directions)
+    def find_wrong_slopes(self, record: Record) -> dict[str, Slopes]:
+        if rounded := max(gather(self.exact.rounded)):
+            raise InconclusiveError(f"{rounded} does not compute in float64. Replace it")
+        parts = dict.fromkeys(record.local, record.part)
+        check = FiniteDifferences(self.model, self.evaluate, record.loss, record.gradients, parts)
+        is_coupled = check.release_foreign_constants()
+        return check.find_wrong_slopes() if is_coupled or not self.trial.one_process else {}
 
-    def find_slope(self, name: str, directions: list[Any], claimed: Tensor) -> Slope:
-        """Return the first measurement that confirms the claim, or else the most stable one."""
-        candidates = []
-        previous = torch.zeros_like(claimed)
-        for step in _STEPS:
-            measured = torch.zeros_like(claimed)
-            for i, direction in enumerate(directions):
-                for sign in (1, -1):
-                    shift = None if direction is None else sign * step * direction
-                    measured[i] += sign * self.evaluate(name, shift) / (2 * step * self.size)
-            dist.all_reduce(measured)
-            if not measured.any():
-                continue  # This may be due to rounding.
-            if (claimed - measured).norm() <= SLOPE_TOLERANCE * measured.norm():
-                return Slope(claimed, measured, 0.0)
-            candidates.append(Slope(claimed, measured, (measured - previous).norm().item()))
-            previous = measured
-        zero = Slope(claimed, torch.zeros_like(claimed), math.inf)
-        return min(candidates, key=lambda slope: slope.uncertainty, default=zero)
+    def evaluate(self, shifts: Shifts, constants: ConstantsMode) -> float:
+        """Repeat the step with shifted parameters, and return this rank's loss."""
+        self.reset()
+        self.exact.noise.clear()
+        batch = deepcopy(self.batch)
+        with self.exact, torch.enable_grad():
+            if self.trial.loss_fn is None:
+                self.model.on_train_batch_start(batch, 0)  # It may clamp a scale.
+            for name, shift in shifts.items():
+                self.model.get_parameter(name).data += shift
+            with constants:
+                output = self.run_step(batch)
+        world_exchange(torch.device("cpu")).mark_step()  # No backward pass may free the graphs.
+        if self.is_manual:
+            return sum(self.losses)
+        loss = output["loss"] if isinstance(output, Mapping) else output
+        return float(loss.item())
+
+    def run_step(self, batch: object) -> Any:
+        if self.trial.loss_fn is not None:
+            return self.trial.loss_fn(self.model, batch)
+        if len(inspect.signature(self.model.training_step).parameters) > 1:
+            return self.model.training_step(batch, 0)
+        return self.model.training_step(batch)
 
 
 class _ModelWithLoss(nn.Module):
@@ -343,18 +325,6 @@ class _ModelWithLoss(nn.Module):
 
     def forward(self, batch: object) -> Tensor:
         return self.compute(batch)
-
-
-def _gather(value: object) -> list[Any]:
-    values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
-
-
-def _to_float64(x: Tensor) -> Tensor:
-    if not x.is_floating_point():
-        return x
-    return x.detach().double().requires_grad_(x.requires_grad)
 
 
 def _seed(seed: int) -> None:

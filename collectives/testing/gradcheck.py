@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 import multiprocessing
 import re
+import sys
 import tempfile
+import time
+import warnings
 from collections import defaultdict
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -17,18 +20,17 @@ import torch
 from torch import Tensor, nn
 
 from .._training.parts.ddp import abbreviate
-from .._utils.torch_internals import pytree
 from ..errors import ArgumentError
-from ._trial import SLOPE_TOLERANCE, Record, Trial, assemble, run_rank
+from ._batches import divide, is_datamodule
+from ._exact import assemble
+from ._trial import Record, Trial, run_rank
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
-_TOLERANCE = 1e-3  # This is far above the rounding of a loss that calls float().
-_LARGEST_NOISE = 0.2  # A larger error of a slope is never put down to rounding or to kinks.
+_TOLERANCE = 1e-3
+_REPORT_SECONDS = 10
 _GRACE_SECONDS = 5  # After one rank has ended, the others have this long to write their logs.
-# The options of a trial that are turned off if a rank raises an error with this text.
-_FALLBACKS = {"in_float64": "Error: .*([Dd]ouble|float64|dtype)", "finds_unused": "ready only once"}
 _OTHER_CODE = (
     r"-packages.(torch|lightning|pytorch_lightning|_pytest|pluggy)\W"
     r"|\W(multiprocessing|threading)\W|\Wcollectives.(_|testing)"
@@ -48,7 +50,10 @@ _DROPPED = (
     " or same_loss=True. Use collectives.functional.all_gather(x) or functional.exchange, or your"
     " library's option, such as sync_grads=True or gather_with_grad=True"
 )
-_CUT = f"{_DROPPED}. If you stop gradients on purpose, pass stops_gradients=True"
+_CUT = (
+    f"{_DROPPED}. Only if gradients stop between ranks on purpose, as in SwAV, or a custom backward"
+    " is not meant to be the derivative, pass stops_gradients=True"
+)
 _OTHER_LOSS = (
     "the ranks compute another loss. Gather all rows that the loss compares or takes a statistic"
     " of, and offset their labels by the rows of the lower ranks. Divide a sum over rows or tokens"
@@ -60,8 +65,16 @@ _AVERAGED = (
     " their gradients are averaged; name them in rank_local"
 )
 _RANDOM = (
-    "the step draws random numbers, which differ in one process. Put the noise into the batch, or"
-    " pass one_process=False"
+    f"{_OTHER_LOSS}. But the step also draws noise, and the check cannot tell whether each row got"
+    " the same in one process. To rule that out, put the noise into the batch"
+)
+_WITHOUT_ONE_PROCESS = (
+    "gradcheck: with one_process=False, it was not checked that the ranks compute the loss of one"
+    " process, or that their parts of a model are marked with rank_local"
+)
+_WITHOUT_SLOPES = (
+    "gradcheck: with stops_gradients=True, it was not checked that gathers send gradients back."
+    " One that drops them in one process too, like self.all_gather without sync_grads, passes"
 )
 
 
@@ -81,13 +94,13 @@ def gradcheck(
     The model need not use this library. The step runs under DDP in new CPU processes, each with its
     rows of the batch, and the gradients before clipping are compared with two references:
 
-    1. One process with all rows. For this, batch norm and the modules that draw random numbers,
-       such as dropout, are in eval mode.
-    2. Finite differences of the loss, in training mode. They find a gradient that one process
-       drops too. They take at least six forward passes for each parameter tensor, so keep the
-       model small.
+    1. One process with all rows, and with the noise that the ranks have drawn. For this, batch
+       norm is replaced by a norm over the channels, which does not mix rows.
+    2. Finite differences, which find a gather that drops gradients in one process too. They accept
+       a gradient that stops within its rank, as at a probe, a teacher or a quantizer.
 
-    The step runs without ``torch.compile``, and in float64 unless that raises a dtype error.
+    A healthy step runs at most ``7 + world_size`` times, however many parameters it has. It runs in
+    float64, whatever it casts to, and without dropout and ``torch.compile``.
     Parameters that start as zeros are made random, since they would hide the layers before them.
 
     Args:
@@ -95,23 +108,24 @@ def gradcheck(
             seed, after it has created the default process group. It may be a lambda, or be defined
             in a notebook. A script must call ``gradcheck`` under ``if __name__ == "__main__":``.
         batch: The batch of all ranks together: a tensor of shape ``(rows, *)``, a list with a
-            string or a number for each row, or dicts, tuples and lists of those. Scalars go to all
-            ranks.
+            string or a number for each row, a tokenizer's output, or dicts, tuples and lists of
+            those. Scalars go to all ranks. For any other batch, pass its DataLoader or its
+            LightningDataModule, whose first batch is then divided.
         loss_fn: Returns one rank's scalar loss, as ``loss_fn(model, batch)``. Without it, the model
-            must be a LightningModule with automatic optimization, and runs under a Trainer.
+            must be a LightningModule, and runs under a Trainer.
         world_size: The number of ranks. If the rows do not divide evenly, lower ranks get more.
         one_process: Pass ``False`` if the loss is meant to depend on the number of ranks, to
-            skip the first reference.
-        stops_gradients: Pass ``True`` if the step stops gradients on purpose, as SimSiam does, to
-            skip the second reference.
+            skip the first reference. A warning then says what was not checked.
+        stops_gradients: Pass ``True`` if gradients stop between ranks on purpose, as in SwAV, to
+            skip the second reference. This warns too.
         start_method: See :mod:`multiprocessing`. ``"fork"`` saves the time for the imports, but
             can fail on a machine with a GPU if this process has run a backward pass.
         timeout: The seconds that a rank may take to start, and for each pass.
 
     Raises:
-        AssertionError: A gradient is wrong by more than 0.1%, or by more than 2% and the noise of
-            the finite differences. The message has the parameters, the factor and the likely cause.
-        ArgumentError: The batch cannot be divided, or a reference does not apply to this job.
+        AssertionError: A gradient is wrong by more than 0.1%, or by about 1% in finite differences.
+            The message has the parameters, the factor and the likely cause.
+        ArgumentError: The batch cannot be divided, or the check cannot judge this job.
         RuntimeError: A rank raised, crashed or timed out. The message has its traceback.
 
     Example:
@@ -127,23 +141,18 @@ def gradcheck(
     if stops_gradients and not one_process:
         raise ArgumentError(
             "gradcheck: one_process=False with stops_gradients=True leaves nothing to compare;"
-            " remove the detach() for this check"
+            " pass only one of them"
         )
-    trial = Trial(build, loss_fn, _divide(batch, world_size), timeout)
-    while True:
-        try:
-            is_same_loss = not one_process or _compare_with_one_process(trial, batch, start_method)
-            if not stops_gradients:
-                # A loss that is scaled to make up for its gather has the right slopes only alone.
-                batches = trial.batches if is_same_loss else [batch]
-                _compare_with_slopes(trial, batches, start_method)
-            return
-        except RuntimeError as error:  # noqa: PERF203
-            found = [name for name, text in _FALLBACKS.items() if re.search(text, str(error))]
-            changes: dict[str, Any] = {name: False for name in found if getattr(trial, name)}
-            if not changes:
-                raise
-            trial = trial._replace(**changes)
+    whole, *batches = divide(batch, world_size)
+    datamodule = batch if is_datamodule(batch) else None
+    trial = Trial(build, loss_fn, batches, timeout, datamodule, one_process)
+    if one_process and not _compare_with_one_process(trial, whole, start_method):
+        # A loss that is scaled to make up for its gather has the right slopes only alone.
+        trial = trial._replace(batches=[whole])
+    if not stops_gradients:
+        _compare_with_slopes(trial, start_method)
+    if stops_gradients or not one_process:
+        warnings.warn(_WITHOUT_SLOPES if stops_gradients else _WITHOUT_ONE_PROCESS, stacklevel=2)
 
 
 def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> bool:
@@ -151,7 +160,8 @@ def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> bo
     ranks = _launch(trial, start_method)
     size = len(ranks)
     weights = _collect(ranks, "weights")
-    (alone,) = _launch(trial._replace(batches=[batch], weights=weights), start_method)
+    noise = dict(enumerate(zip(*(rank.noise for rank in ranks), strict=False)))
+    (alone,) = _launch(trial._replace(batches=[batch], weights=weights, noise=noise), start_method)
     wrong = _wrong_gradients(ranks, alone)
     loss = sum(rank.loss for rank in ranks) / size
     causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
@@ -173,57 +183,16 @@ def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> bo
     return is_same_loss
 
 
-def _compare_with_slopes(trial: Trial, batches: list[Any], start_method: str) -> None:
-    ranks = _launch(trial._replace(batches=batches, needs_slopes=True), start_method)
-    slopes = ranks[0].slopes
-    norms = [slope.claimed.norm().item() for slope in slopes.values()]
-    scale = max([abs(ranks[0].loss), *norms])
-    wrong = {}
-    unclear = []
-    for name, (claimed, measured, uncertainty) in slopes.items():
-        error = (claimed - measured).norm()
-        # The multiples of the scale are the rounding of float32, for a gradient that is near zero.
-        if error > SLOPE_TOLERANCE * measured.norm() + 10 * uncertainty + 1e-5 * scale:
-            wrong[name] = (claimed, measured)
-        elif not error <= _LARGEST_NOISE * measured.norm() + 1e-3 * scale:  # This includes NaN.
-            unclear.append(name)
-    size = len(ranks)
-    heading = f"with world_size={size}, the gradients are not those of the mean loss"
-    _report(heading, wrong, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
-    if unclear:
+def _compare_with_slopes(trial: Trial, start_method: str) -> None:
+    record = _launch(trial._replace(needs_slopes=True), start_method)[0]
+    if record.doubt:
         raise ArgumentError(
-            f"gradcheck: the loss is too noisy to confirm the gradients of {abbreviate(unclear)};"
-            " remove casts to lower precision, or skip finite differences with stops_gradients=True"
+            f"gradcheck: cannot judge whether gathers send gradients back, because {record.doubt},"
+            " or skip that question with stops_gradients=True"
         )
-
-
-def _divide(batch: Any, size: int) -> list[Any]:
-    """Return each rank's rows."""
-
-    def has_rows(node: object) -> bool:
-        if isinstance(node, list | tuple):
-            kinds = str if isinstance(node, tuple) else str | int | float
-            return bool(node) and all(isinstance(item, kinds) for item in node)
-        return isinstance(node, Tensor) and node.dim() > 0
-
-    leaves, structure = pytree.tree_flatten(batch, is_leaf=has_rows)
-    for leaf in leaves:
-        if not has_rows(leaf) and not isinstance(leaf, Tensor | str | int | float | None):
-            raise ArgumentError(
-                f"gradcheck: cannot divide the {type(leaf).__name__} in the batch; pass tensors and"
-                " lists of strings or numbers, in plain dicts, tuples and lists"
-            )
-    lengths = {len(leaf) for leaf in leaves if has_rows(leaf)}
-    if len(lengths) != 1 or not 1 < size <= min(lengths):
-        raise ArgumentError(
-            f"gradcheck: cannot divide {sorted(lengths)} rows among {size} ranks; give all fields"
-            " of the batch the same number of rows, and at least one for each of two or more ranks"
-        )
-    batches = []
-    for rows in torch.arange(lengths.pop()).tensor_split(size):
-        own = [leaf[rows[0] : rows[-1] + 1] if has_rows(leaf) else leaf for leaf in leaves]
-        batches.append(pytree.tree_unflatten(own, structure))
-    return batches
+    size = len(trial.batches)
+    heading = f"with world_size={size}, at least these gradients are not those of the mean loss"
+    _report(heading, record.wrong_slopes, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
 
 
 def _launch(trial: Trial, start_method: str) -> list[Record]:
@@ -239,10 +208,7 @@ def _launch(trial: Trial, start_method: str) -> list[Record]:
                 process = context.Process(target=run_rank, args=(folder, rank, size))
                 process.start()
                 processes.append(process)
-            sentinels = [process.sentinel for process in processes]
-            wait(sentinels, trial.timeout)
-            if (folder / "store").exists():  # The ranks have started, and have their own timers.
-                wait(sentinels)
+            _wait_for_any(trial, folder, [process.sentinel for process in processes])
             for process in processes:
                 process.join(_GRACE_SECONDS)
         finally:
@@ -251,10 +217,24 @@ def _launch(trial: Trial, start_method: str) -> list[Record]:
                 process.join()
         paths = [folder / f"{rank}.pt" for rank in range(size)]
         if not all(path.exists() for path in paths):
-            raise RuntimeError(_describe_failure(folder, [x.exitcode for x in processes]))
+            message = _describe_failure(folder, [x.exitcode for x in processes])
+            if trial.finds_unused and "ready only once" in message:  # A checkpoint is reentrant.
+                return _launch(trial._replace(finds_unused=False), start_method)
+            raise RuntimeError(message)
         ranks = [torch.load(path, weights_only=False) for path in paths]
     _check_gradients(ranks)
     return ranks
+
+
+def _wait_for_any(trial: Trial, folder: Path, sentinels: list[int]) -> None:
+    stage = "finite differences" if trial.needs_slopes else "one step"
+    start = time.monotonic()
+    while not wait(sentinels, _REPORT_SECONDS):
+        seconds = time.monotonic() - start
+        has_started = (folder / "store").exists()  # The ranks then have their own timers.
+        if not has_started and seconds > trial.timeout:
+            return
+        sys.stderr.write(f"gradcheck: {stage} with world_size={len(sentinels)}, {seconds:.0f} s\n")
 
 
 def _describe_failure(folder: Path, statuses: list[int]) -> str:
@@ -329,7 +309,10 @@ def _wrong_gradients(ranks: list[Record], alone: Record) -> dict[str, tuple[Tens
 
 
 def _report(
-    heading: str, wrong: dict[str, tuple[Tensor, Tensor]], causes: dict[float, str], otherwise: str
+    heading: str,
+    wrong: Mapping[str, tuple[Tensor, Tensor]],
+    causes: dict[float, str],
+    otherwise: str,
 ) -> None:
     """Raise if anything is wrong. ``causes`` explains some factors, ``otherwise`` the rest."""
     names = defaultdict(list)
@@ -339,7 +322,7 @@ def _report(
         error = (actual - expected).norm()
         factor = ((expected.conj() * actual).real.sum() / expected.norm() ** 2).item()
         # Noise may blur a factor that has a known cause. Any other could fit by chance.
-        known = [x for x in causes if (actual - x * expected).norm() <= SLOPE_TOLERANCE * error]
+        known = [x for x in causes if (actual - x * expected).norm() <= 0.02 * error]
         if known:
             factor = known[0]
         if known or (actual - factor * expected).norm() <= _TOLERANCE * error:

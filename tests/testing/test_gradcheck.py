@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import random
 import re
 import subprocess
 import sys
 import time
-from collections import UserDict
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -22,6 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
@@ -32,9 +35,10 @@ from collectives.testing import gradcheck
 from tests.support.docs import ROOT, blocks
 from tests.support.systems import needs_linux
 
-pytestmark = pytest.mark.slow_except(
-    "test_own_rows_put_back", "test_readme_example", "test_bad_arguments"
-)
+pytestmark = [
+    pytest.mark.slow_except("test_own_rows_put_back", "test_readme_example", "test_bad_arguments"),
+    pytest.mark.filterwarnings("ignore:gradcheck. with one_process=False"),
+]
 
 LossFunction = Callable[[Any, Any], Tensor]
 DROPPED = "Likely cause: a gather or an exchange sends no gradients back"
@@ -81,6 +85,16 @@ def similarity_loss(model: nn.Module, x: Tensor) -> Tensor:
     features = model(x)
     loss: Tensor = (features @ functional.all_gather(features).T).logsumexp(1).mean()
     return loss
+
+
+def contrast(features: Tensor, *, drops: bool = True) -> Tensor:
+    """Return a loss whose gather, if it drops gradients, does so in one process too."""
+    keys = functional.all_gather(features.detach() if drops else features)
+    return (features @ keys.T).logsumexp(1).mean()
+
+
+def dropping_loss(model: nn.Module, x: Tensor) -> Tensor:
+    return contrast(model(x))
 
 
 def linear() -> nn.Module:
@@ -279,8 +293,7 @@ def test_rounding_hides_no_dropped_gradient(check: Any, dtype: torch.dtype, scal
         loss: Tensor = (scale * model.image(x) @ keys.T).to(dtype).logsumexp(1).mean()
         return loss
 
-    with pytest.raises((AssertionError, ArgumentError), match=r"text\.weight(: 0 times|; remove)"):
-        check(Towers, ROWS, loss_fn)
+    assert "text.weight: 0 times" in failure(check, Towers, ROWS, loss_fn)
 
 
 def test_nan_in_one_process_is_no_pass(check: Any) -> None:
@@ -309,7 +322,7 @@ def test_experts_without_the_mark(check: Any) -> None:
 
 def test_float32_finds_a_dropped_gradient(check: Any) -> None:
     def loss_fn(model: Towers, x: Tensor) -> Tensor:
-        x = x.float()  # This raises in a model of float64.
+        x = x.float()
         keys = functional.all_gather(model.text(x).detach())
         loss: Tensor = (model.image(x).relu() @ keys.T).logsumexp(1).mean()
         return loss
@@ -435,13 +448,20 @@ def test_a_factor_that_makes_up_for_the_gather(check: Any) -> None:
         return loss
 
     check(linear, ROWS, loss_fn)
+    assert DROPPED in failure(check, linear, ROWS, lambda m, x: loss_fn(m, x) + dropping_loss(m, x))
 
 
-def test_a_hook_that_changes_weights(check: Any) -> None:
+def test_hooks_that_change_weights_gradients_and_rows(check: Any) -> None:
     class Clamping(Step):
         def on_train_batch_start(self, *_: object) -> None:
             assert self.logger is not None
             self.net.get_parameter("weight").data.clamp_(max=0.1)
+
+        def on_after_backward(self) -> None:
+            self.net.get_parameter("bias").grad = None  # DINO freezes its last layer like this.
+
+        def on_after_batch_transfer(self, batch: Tensor, _index: int) -> Tensor:
+            return batch + torch.randn_like(batch)
 
     check(lambda: Clamping(similarity_loss), ROWS)
 
@@ -465,7 +485,8 @@ def test_readme_example(check: Any) -> None:
     _, script = blocks("README.md")[0]
     exec(script.partition("loader =")[0], namespace)
     batch = ROWS.repeat(1, 2)
-    check(namespace["Model"], batch, one_process=False)
+    with pytest.warns(UserWarning, match="not checked that the ranks compute the loss of one"):
+        check(namespace["Model"], batch, one_process=False)
     assert "pass one_process=False" in " ".join(failure(check, namespace["Model"], batch).split())
 
 
@@ -510,23 +531,6 @@ def test_independent_replicas(check: Any) -> None:
         check(build, ROWS, similarity_loss)
 
 
-def test_stopping_gradients_on_purpose(check: Any) -> None:
-    def loss_fn(model: Towers, x: Tensor) -> Tensor:
-        loss: Tensor = (model.image(x) - model.image(x.cos()).detach()).square().mean()
-        return loss
-
-    assert "stops_gradients=True" in failure(check, Towers, ROWS, loss_fn)
-    check(Towers, ROWS, loss_fn, stops_gradients=True)
-
-
-def test_noise_in_the_step(check: Any) -> None:
-    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
-        return similarity_loss(model, x + torch.randn_like(x))
-
-    assert "the step draws random numbers" in failure(check, linear, ROWS, loss_fn)
-    check(linear, ROWS, loss_fn, one_process=False)
-
-
 def test_pytorch_lightning(check: Any) -> None:
     class Module(pytorch_lightning.LightningModule):
         def setup(self, stage: str) -> None:  # noqa: ARG002
@@ -539,6 +543,320 @@ def test_pytorch_lightning(check: Any) -> None:
             return torch.optim.Adam(self.parameters())
 
     check(Module, ROWS)
+
+
+# ---- real modules, with and without a dropped gradient -------------------------------------------
+
+
+def check_both(check: Any, build: Any, batch: Any, encode: LossFunction) -> None:
+    """Check that what precedes a gather neither raises an alarm nor hides a fault."""
+    check(build, batch, lambda model, x: contrast(encode(model, x), drops=False))
+    assert DROPPED in failure(check, build, batch, lambda model, x: contrast(encode(model, x)))
+
+
+def quantized(model: nn.Module, x: Tensor) -> Any:
+    y = model(x)
+    return y + (y.round(decimals=1) - y).detach()
+
+
+def masked(model: nn.Module, x: Tensor) -> Any:
+    kept = torch.rand_like(x).argsort(1) > 0
+    return model(x * kept) + torch.rand(()) * random.random() * torch.randn(len(x), 3)
+
+
+def by_domain(norms: nn.ModuleList, x: Tensor) -> Tensor:
+    """Rank 0 has the rows of the first domain, and calls more norms than rank 1."""
+    is_first = torch.isin(x[:, 0], ROWS[:3, 0])
+    parts = [norms[0](norms[1](x[is_first]))] if is_first.any() else []
+    parts += [] if is_first.all() else [norms[2](x[~is_first])]
+    return torch.cat(parts)
+
+
+class Counting(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(4, 3)
+        self.calls = 0
+        self.center = torch.zeros(3, dtype=torch.float32)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.calls += 1
+        self.center += 0.1
+        return self.calls * super().forward(x) - self.center
+
+
+def synchronized() -> Any:
+    layers = nn.Unflatten(1, (1, 2, 2)), nn.Conv2d(1, 3, 1), nn.SyncBatchNorm(3), nn.Flatten()
+    return nn.Sequential(*layers)
+
+
+CALL = nn.Module.__call__
+ENCODERS: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
+    "spectral norm": (lambda: nn.utils.spectral_norm(nn.Linear(4, 4)), CALL),
+    "straight-through": (linear, quantized),
+    "Gumbel": (linear, lambda model, x: nn.functional.gumbel_softmax(model(x), hard=True)),
+    "item": (linear, lambda model, x: model(x) / model.weight.norm().item()),
+    "random masks": (linear, masked),
+    "SyncBatchNorm": (synchronized, CALL),
+    "a norm for each domain": (lambda: nn.ModuleList(map(nn.BatchNorm1d, [4] * 3)), by_domain),
+    "checkpoint of noise and a norm": (
+        lambda: nn.Sequential(linear(), nn.BatchNorm1d(3)),
+        lambda model, x: checkpoint(
+            lambda x: model(x * torch.rand_like(x)), x, use_reentrant=False
+        ),
+    ),
+    "state in attributes": (Counting, CALL),
+    "a constant of float32": (linear, lambda model, x: model(x @ ROWS[:4])),
+}
+
+
+@pytest.mark.parametrize("name", ENCODERS)
+def test_encoder(check: Any, name: str) -> None:
+    build, encode = ENCODERS[name]
+    check_both(check, build, ROWS, encode)
+
+
+def test_a_probe_beside_a_gather(check: Any) -> None:
+    def build(*, sync_grads: bool) -> nn.Module:
+        def loss_fn(module: Any, x: Tensor) -> Any:
+            encoder, probe = module.net
+            features = encoder(x)
+            keys = module.all_gather(features, sync_grads=sync_grads).reshape(-1, 3)
+            return (features @ keys.T).logsumexp(1).mean() + probe(features.detach()).cos().mean()
+
+        return Step(loss_fn, lambda: nn.Sequential(linear(), nn.Linear(3, 2)))
+
+    message = failure(check, partial(build, sync_grads=False), ROWS)
+    assert "\n  net.0.weight, net.0.bias: off by" in message
+    check(partial(build, sync_grads=True), ROWS)
+    assert "stops_gradients=True" in message
+    with pytest.warns(UserWarning, match="not checked that gathers send gradients back"):
+        check(partial(build, sync_grads=False), ROWS, stops_gradients=True)
+
+
+@pytest.mark.parametrize("one_process", [True, False])
+def test_a_momentum_teacher_whose_keys_are_gathered(check: Any, one_process: bool) -> None:
+    def build() -> nn.Module:
+        student = linear()
+        return nn.Sequential(student, deepcopy(student).requires_grad_(requires_grad=False))
+
+    def loss_fn(model: Any, x: Tensor) -> Any:
+        student, teacher = model
+        teacher.weight.data.lerp_(student.weight.data, 0.5)
+        return (student(x) @ functional.all_gather(teacher(x.cos())).T).logsumexp(1).mean()
+
+    check(build, ROWS, loss_fn, one_process=one_process)
+
+
+def test_a_norm_that_the_loss_creates(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Any:
+        norm = nn.BatchNorm1d(3, affine=False)
+        correlation = norm(model(x)).T @ norm(model(x.cos())) / len(ROWS)
+        dist.all_reduce(correlation)
+        return (correlation - torch.eye(3)).square().sum()
+
+    assert f"0.5 times the right gradient\n{DROPPED}" in failure(check, linear, ROWS, loss_fn)
+
+
+class Gan(pl.LightningModule):
+    def __init__(self, *, drops: bool, toggles: bool) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+        self.generator = nn.Linear(2, 4)
+        self.critic = linear()
+        self.drops = drops
+        self.toggles = toggles
+
+    def training_step(self, x: Tensor) -> None:
+        optimizers: Any = self.optimizers()
+        for index, optimizer in enumerate(optimizers):
+            if self.toggles:
+                self.toggle_optimizer(optimizer)
+            fake = self.generator(torch.randn(len(x), 2))
+            if index == 0:
+                loss = self.critic(fake).square().mean() / (1 + self.global_step)
+            else:
+                loss = contrast(self.critic(x) - self.critic(fake.detach()).sin(), drops=self.drops)
+            optimizer.zero_grad()
+            self.manual_backward(loss)
+            optimizer.step()
+            if self.toggles:
+                self.untoggle_optimizer(optimizer)
+
+    def configure_optimizers(self) -> list[torch.optim.Optimizer]:
+        return [torch.optim.AdamW(net.parameters()) for net in (self.generator, self.critic)]
+
+
+@pytest.mark.parametrize("toggles", [False, True])
+def test_manual_optimization(check: Any, toggles: bool) -> None:
+    check(partial(Gan, drops=False, toggles=toggles), ROWS)
+    message = failure(check, partial(Gan, drops=True, toggles=toggles), ROWS)
+    assert "\n  critic.weight" in message
+    assert "generator" not in message
+
+
+def test_a_datamodule(check: Any) -> None:
+    class Data(pl.LightningDataModule):
+        def setup(self, stage: str) -> None:  # noqa: ARG002
+            self.rows: Any = ROWS
+
+        def train_dataloader(self) -> Any:
+            return {"x": DataLoader(self.rows, 4, shuffle=True, num_workers=1)}
+
+    def loss_fn(module: Any, batch: Any, *, drops: bool) -> Tensor:
+        return contrast(module(batch["x"] - module.trainer.datamodule.rows.mean()), drops=drops)
+
+    state = torch.get_rng_state()
+    check(lambda: Step(partial(loss_fn, drops=False)), Data())
+    assert DROPPED in failure(check, lambda: Step(partial(loss_fn, drops=True)), Data())
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_the_output_of_a_tokenizer(check: Any) -> None:
+    from transformers import BatchEncoding
+
+    batch = BatchEncoding({"input_ids": torch.arange(12).view(6, 2)})
+    build = partial(nn.EmbeddingBag, 12, 3)
+    check(build, batch, lambda model, x: similarity_loss(model, x.input_ids), one_process=False)
+
+
+def join_graphs(graphs: list[Tensor]) -> SimpleNamespace:
+    return SimpleNamespace(nodes=torch.cat(graphs), sizes=list(map(len, graphs)))
+
+
+COLLATED: dict[str, tuple[Any, Any]] = {
+    "detection": (lambda xs: [{"boxes": x} for x in xs], lambda batch: [x["boxes"] for x in batch]),
+    "graphs": (join_graphs, lambda batch: batch.nodes.split(batch.sizes)),
+    "random": (lambda xs: torch.stack([x[:1] + random.random() for x in xs]), list),
+}
+
+
+@pytest.mark.parametrize("name", COLLATED)
+def test_a_loader(check: Any, name: str) -> None:
+    collate, split = COLLATED[name]
+    samples: Any = ROWS.split([1, 2, 2, 1])  # type: ignore[no-untyped-call]
+
+    def encode(model: nn.Module, batch: Any) -> Tensor:
+        return torch.stack([model(x).sum(0) for x in split(batch)])
+
+    check_both(check, linear, DataLoader(samples, 4, collate_fn=collate), encode)
+
+
+@pytest.mark.skipif(not hasattr(nn.functional, "grouped_mm"), reason="This torch lacks it.")
+def test_grouped_experts(check: Any) -> None:
+    def encode(weights: Any, x: Tensor) -> Tensor:
+        offsets = torch.tensor([len(x), 2 * len(x)], dtype=torch.int32)
+        y = nn.functional.grouped_mm(x.repeat(2, 1) * weights[0], weights[1], offs=offsets)
+        return y[: len(x)] * y[len(x) :]
+
+    check_both(check, lambda: nn.ParameterList([torch.rand(4), torch.rand(2, 4, 4)]), ROWS, encode)
+
+
+@pytest.mark.parametrize("depth", [1, 20])
+def test_the_number_of_passes(check: Any, tmp_path: Path, depth: int) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        with (tmp_path / str(dist.get_rank())).open("ab") as passes:
+            passes.write(b".")
+        return similarity_loss(model, x)
+
+    check(lambda: nn.Sequential(*(nn.Linear(4, 4) for _ in range(depth))), ROWS, loss_fn)
+    assert (tmp_path / "0").stat().st_size == 9
+
+
+def test_a_large_loss_hides_no_dropped_gradient(check: Any) -> None:
+    assert DROPPED in failure(check, linear, ROWS, lambda model, x: 1e5 + dropping_loss(model, x))
+
+
+# ---- remedies ------------------------------------------------------------------------------------
+
+
+def with_counter(model: Any, x: Tensor) -> Tensor:
+    model.calls = getattr(model, "calls", 0) + 1
+    return dropping_loss(model, x * model.calls)
+
+
+def linear_with_counter() -> nn.Module:
+    model = linear()
+    model.register_buffer("calls", torch.zeros(()))
+    return model
+
+
+@torch.library.custom_op("test_gradcheck::single", mutates_args=())
+def single(x: Tensor) -> Tensor:
+    if x.dtype != torch.float32:
+        raise NotImplementedError("not implemented for 'Double'")
+    return x.clone()
+
+
+def with_ties(model: nn.Module, x: Tensor) -> Tensor:
+    return dropping_loss(model, x) + 9 * (model(x[:1]) - model(x[1:2]).detach()).abs().mean()
+
+
+def split_classes(*, is_marked: bool) -> nn.Module:
+    model = SplitClasses()
+    model.body.register_forward_hook(lambda _module, _inputs, y: y.detach())
+    if is_marked:
+        rank_local(model, Exchange(Ring, RawDDPAdapter()), "head", samples="split")
+    return model
+
+
+def times(factor: Callable[[Tensor], Any]) -> dict[str, LossFunction]:
+    return {"loss_fn": lambda model, x: dropping_loss(model, x) * factor(x)}
+
+
+class Skipping(Step):
+    automatic_optimization = False  # It never calls manual_backward.
+
+
+# For each remedy, the arguments that get it, and those that follow it. Both drop a gradient.
+REMEDIES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "Remove that factor": (times(lambda _: dist.get_world_size()), times(lambda _: 1)),
+    "Take the mean": (times(len), times(lambda _: 1)),
+    "Gather all rows": (times(torch.std), times(lambda x: functional.all_gather(x).std())),
+    "not by this rank's count": (
+        times(lambda x: 1 / x.abs().mean()),
+        times(lambda x: 1 / functional.all_reduce(x.abs().mean(), "mean")),
+    ),
+    "pass one_process=False": (times(torch.std), {"one_process": False}),
+    "Use collectives.functional.all_gather": (
+        {"loss_fn": lambda m, x: dropping_loss(m, x) + gather_as_open_clip(m(x)).var()},
+        {"loss_fn": lambda m, x: dropping_loss(m, x) + functional.all_gather(m(x)).var()},
+    ),
+    "put the noise into the batch": (
+        {"loss_fn": lambda m, x: dropping_loss(m, torch.stack([random.random() * r for r in x]))},
+        {"loss_fn": lambda m, x: dropping_loss(m, x[0] * x[1]), "batch": (ROWS, ROWS.cos())},
+    ),
+    "name them in rank_local": (
+        {"build": partial(split_classes, is_marked=False), "loss_fn": CALL},
+        {"build": partial(split_classes, is_marked=True)},
+    ),
+    "cannot judge .* in buffers": ({"loss_fn": with_counter}, {"build": linear_with_counter}),
+    "cannot judge .*single does not compute in float64": (
+        times(lambda _: torch.ops.test_gradcheck.single(torch.ones(()))),
+        times(lambda _: torch.ones(())),
+    ),
+    "cannot judge .* Avoid ties": (
+        {"loss_fn": with_ties, "batch": ROWS[:1].repeat(6, 1), "one_process": False},
+        {"batch": ROWS},
+    ),
+    "cannot judge a step without a loss": (
+        {"build": partial(Skipping, dropping_loss), "loss_fn": None},
+        {"build": partial(Step, dropping_loss)},
+    ),
+    "pass loss_fn": ({"loss_fn": None}, {"loss_fn": dropping_loss}),
+    "pass its DataLoader": ({"batch": ROWS.numpy()}, {"batch": DataLoader(ROWS.numpy(), 6)}),  # type: ignore[arg-type]
+    "pass only one": ({"one_process": False, "stops_gradients": True}, {"stops_gradients": False}),
+}
+
+
+@pytest.mark.parametrize("remedy", REMEDIES)
+def test_a_remedy_hides_no_dropped_gradient(check: Any, remedy: str) -> None:
+    """``stops_gradients=True`` does, and warns; see :func:`test_a_probe_beside_a_gather`."""
+    before, after = REMEDIES[remedy]
+    job = {"build": linear, "batch": ROWS, "loss_fn": dropping_loss, **before}
+    errors = (AssertionError, ArgumentError, RuntimeError)
+    with pytest.raises(errors, match=remedy.replace(" ", r"\s+")):
+        check(**job)
+    assert DROPPED in failure(check, **job | after)
 
 
 # ---- jobs that fail ------------------------------------------------------------------------------
@@ -570,33 +888,21 @@ def test_a_rank_fails(check: Any, action: Any, pattern: str, has_trainer: bool) 
     assert f"lightning{os.sep}pytorch" not in str(caught.value)
 
 
-def test_a_step_that_cannot_be_repeated(check: Any) -> None:
-    def loss_fn(model: Any, x: Tensor) -> Tensor:
-        model.calls = getattr(model, "calls", 0) + 1
-        return similarity_loss(model, x * model.calls)
-
-    with pytest.raises(RuntimeError, match="the loss changes when the step is repeated"):
-        check(linear, ROWS, loss_fn, one_process=False)
-
-
-def test_manual_optimization_is_refused(check: Any) -> None:
-    def build() -> nn.Module:
-        module = Step(similarity_loss)
-        module.automatic_optimization = False
-        return module
-
-    with pytest.raises(RuntimeError, match=r"with automatic optimization; .* pass loss_fn"):
-        check(build, ROWS)
-    check(build, ROWS, similarity_loss)
+def test_a_long_check_shows_progress(
+    check: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys.modules[gradcheck.__module__], "_REPORT_SECONDS", 0.01)
+    check(linear, ROWS, partial(on_rank_1, lambda: time.sleep(0.1)), one_process=False)
+    assert "gradcheck: finite differences with world_size=2, " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
         ({"build": linear()}, "pass lambda: model"),
-        ({"batch": UserDict(x=ROWS)}, "cannot divide the UserDict"),
+        ({"batch": SimpleNamespace(x=ROWS)}, "cannot divide the SimpleNamespace"),
         ({"batch": (ROWS, ROWS[:4])}, r"cannot divide \[4, 6\] rows"),
-        ({"world_size": 7}, r"cannot divide \[6\] rows among 7 ranks"),
+        ({"world_size": 7}, "cannot divide 6 rows among 7 ranks"),
         ({"world_size": 1}, "two or more ranks"),
         ({"one_process": False, "stops_gradients": True}, "nothing to compare"),
     ],

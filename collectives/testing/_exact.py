@@ -1,0 +1,159 @@
+"""Makes a step so exact that it can be compared with another run. Only ``gradcheck``'s ranks do."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from .._training.parts.ddp import named_tensors
+from .._utils.torch_internals import TorchDispatchMode, pytree
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+_WIDER = {
+    torch.float16: torch.float64,
+    torch.bfloat16: torch.float64,
+    torch.float32: torch.float64,
+    torch.complex64: torch.complex128,
+}
+
+
+class ExactMode(TorchDispatchMode):
+    """Computes in float64 and without dropout, and gives one process the noise of the ranks.
+
+    Args:
+        given: What each rank has drawn, by the number of the draw.
+
+    Attributes:
+        noise: What this process has drawn.
+        rounded: The name of an operator that had to run in float32, if any.
+    """
+
+    def __init__(self, given: Mapping[int, Sequence[Tensor]]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.given = given
+        self.noise: list[Tensor] = []
+        self.rounded = ""
+
+    def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if kwargs.get("dtype") in _WIDER:
+            kwargs["dtype"] = _WIDER[kwargs["dtype"]]
+        if op is torch.ops.aten.lift_fresh.default:  # This is torch.tensor or torch.from_numpy.
+            return widen(args[0])
+        if op is torch.ops.aten.bernoulli_.float and args[0].is_floating_point():
+            return args[0].fill_(args[1] if args[1:] else 0.5)  # A dropout's mask becomes its mean.
+        if op.name() == "aten::_grouped_mm":
+            return _grouped_mm(*args)
+        if torch.Tag.nondeterministic_seeded in op.tags:
+            return self._draw(op, args, kwargs)
+        if op.is_view or is_in_place(op) or op.namespace == "c10d":
+            return op(*args, **kwargs)
+        try:
+            return op(*map(widen, args), **kwargs)
+        except RuntimeError as error:
+            if not re.search("[Dd]ouble|float64", str(error)):
+                raise
+        self.rounded = op.name()
+        args = pytree.tree_map_only(Tensor, _narrow, args)
+        return pytree.tree_map(widen, op(*args, **kwargs))
+
+    def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        if "generator" in kwargs:
+            kwargs["generator"] = None  # Only the default one is reset for each pass.
+        next_seed = int(torch.randint(2**31, ()))
+        result = op(*args, **kwargs)
+        # Later draws must not depend on the size of this one, which is larger in one process.
+        torch.default_generator.manual_seed(next_seed)
+        if isinstance(result, Tensor):
+            given = assemble(self.given.get(len(self.noise), []), result.shape)
+            if given is not None and "randperm" not in op.name():
+                result.copy_(given)
+            self.noise.append(result.clone())
+        return result
+
+
+def is_in_place(op: Any) -> bool:
+    """Return whether an operator writes into its first argument."""
+    return bool(op.overloadpacket.__name__.endswith("_"))
+
+
+def assemble(parts: Sequence[Tensor], shape: torch.Size) -> Tensor | None:
+    """Return the tensor of this shape whose slices are the parts, if there is one."""
+    if [x.shape for x in parts] == [shape]:
+        return parts[0]
+    for dim in range(len(shape)):
+        with suppress(RuntimeError, ValueError, IndexError):  # They differ in another dimension.
+            whole = torch.cat(list(parts), dim)
+            if whole.shape == shape:
+                return whole
+    return None
+
+
+def widen(x: Any) -> Any:
+    """Return a tensor of lower precision in double precision, and anything else as it is."""
+    if isinstance(x, Tensor) and x.dtype in _WIDER:
+        return x.detach().to(_WIDER[x.dtype]).requires_grad_(x.requires_grad)
+    return x
+
+
+def widen_batch(batch: Any) -> Any:
+    """Return a copy in double precision, whatever classes hold the tensors."""
+    copies: dict[int, Any] = {}
+    deepcopy(batch, copies)
+    return deepcopy(batch, {key: widen(x) for key, x in copies.items() if isinstance(x, Tensor)})
+
+
+def convert_model(model: nn.Module) -> None:
+    """Convert a model to double precision, and to layers that DDP accepts on CPUs."""
+    for _, x in named_tensors(model):
+        x.data = widen(x.data)
+    for module in model.modules():
+        if isinstance(module, nn.SyncBatchNorm):
+            module.__class__ = _LocalBatchNorm  # type: ignore[assignment]
+
+
+def separate_rows(model: nn.Module) -> None:
+    """Make every batch norm of this process independent of how the rows are divided.
+
+    Eval mode alone would miss a norm that the loss creates, and let deep networks overflow.
+    Synchronizing would require the same calls on all ranks.
+    """
+    # A torch function mode would be off while a checkpoint recomputes.
+    vars(torch)["batch_norm"] = _normalize_channels
+    for module in model.modules():
+        if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d):
+            module.training = False  # A subclass may compute its statistics by itself.
+
+
+def _normalize_channels(x: Tensor, weight: Tensor | None, bias: Tensor | None, *_: Any) -> Tensor:
+    y = nn.functional.rms_norm(x.movedim(1, -1), [x.shape[1]], weight, eps=0.01)
+    return (y if bias is None else y + bias).movedim(-1, 1).contiguous()
+
+
+class _LocalBatchNorm(nn.BatchNorm1d):
+    """Takes the place of a ``SyncBatchNorm``, whose input may have any number of dimensions."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x.unsqueeze(-1).flatten(2)).view_as(x)
+
+
+def _narrow(x: Tensor) -> Tensor:
+    return x.float() if x.is_floating_point() else x
+
+
+def _grouped_mm(a: Tensor, b: Tensor, offsets: Tensor) -> Tensor:
+    """Compute the operator of mixtures of experts, which has no kernel for float64."""
+    ends = offsets.tolist()
+    groups = list(map(slice, [0, *ends], ends))
+    if b.dim() == 2:
+        return torch.stack([a[:, rows] @ b[rows] for rows in groups])
+    result = a.new_zeros(len(a), b.shape[-1])
+    for rows, weight in zip(groups, b, strict=True):
+        result[rows] = a[rows] @ weight
+    return result

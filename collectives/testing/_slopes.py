@@ -1,0 +1,202 @@
+"""Finds gradients that stop between ranks, by finite differences.
+
+One process cannot show these if the gather drops its gradient there too. But plain finite
+differences would also report each ``detach()`` within a rank. So while the parameters shift, the
+values that autograd takes for constants are held, unless they follow another rank's parameters::
+
+    probe(features.detach())                        held: the slope is that of autograd
+    queries @ all_gather(keys.detach()).T           not held: the slope shows what autograd misses
+
+One pass records the constants, one for each rank finds those that follow it, and three shift all
+parameters at once. Only after a fault, bisection names some of them.
+"""
+
+from __future__ import annotations
+
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch import distributed as dist
+
+from .._utils.torch_internals import TorchDispatchMode, pytree
+from ._exact import is_in_place
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large enough for float64.
+_DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
+_TOLERANCE = 0.005
+_MOST_NAMES = 3
+
+Shifts = dict[str, Tensor]
+Slopes = tuple[Tensor, Tensor]  # Along random directions: by the gradient, and by differences.
+
+
+class InconclusiveError(Exception):
+    """Finite differences do not apply to the step. All ranks raise this together."""
+
+
+class ConstantsMode(TorchDispatchMode):
+    """Holds the constants of a step at their values in its first pass.
+
+    They are what enters the autograd graph without a gradient, and are known by their order.
+    """
+
+    def __init__(self, trained: set[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._trained = trained
+        self._values: dict[object, Tensor] = {}
+        self._released: set[object] = set()
+
+    def begin_pass(self, *, releases: bool) -> None:
+        """With ``releases``, a constant that changes in this pass is never held again."""
+        self._releases = releases
+        self._numbers = count()
+
+    def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
+        for x in tensors:
+            if isinstance(x, nn.Parameter) and x not in self._trained:
+                x.copy_(self._hold(x, may_release=False))  # A teacher must not follow its student.
+        is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+        # A second derivative accounts for the statistics that a backward operator is given.
+        if is_recorded and op.namespace == "aten" and "backward" not in op.name():
+            first = int(is_in_place(op))
+            args = args[:first] + pytree.tree_map_only((Tensor, float), self._input, args[first:])
+        return op(*args, **kwargs)
+
+    def _input(self, x: Tensor | float) -> Tensor | float:
+        if isinstance(x, float):  # It may come from item().
+            return self._hold(torch.tensor(x)).item()
+        return x if x.requires_grad or x.layout != torch.strided else self._hold(x)
+
+    def _hold(self, x: Tensor, *, may_release: bool = True) -> Tensor:
+        key = (next(self._numbers), x.shape)
+        if key not in self._values:
+            self._values[key] = x.clone()
+        if torch.equal(x, self._values[key]):
+            return x
+        if self._releases and may_release:
+            self._released.add(key)
+        return x if key in self._released else self._values[key].clone()
+
+
+class FiniteDifferences:
+    """Compares the gradients of a step with the slopes of the ranks' mean loss.
+
+    Args:
+        model: The model of this rank.
+        evaluate: Repeats the step with shifted parameters and under a mode, and returns the loss.
+        loss: This rank's loss in the step itself.
+        gradients: The gradients to check.
+        parts: Which part each rank-local parameter is. The copies of a part move alike.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        evaluate: Callable[[Shifts, ConstantsMode], float],
+        loss: float,
+        gradients: dict[str, Tensor],
+        parts: dict[str, int],
+    ) -> None:
+        self._model = model
+        self._evaluate = evaluate
+        self._gradients = gradients
+        self._parts = parts
+        self._constants = ConstantsMode(set(map(model.get_parameter, gradients)))
+        self._loss = self._loss_with({})
+        if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
+            raise InconclusiveError(
+                "the loss changes when the step is repeated. Keep the state that the step changes"
+                " in buffers, which are restored"
+            )
+        norms = _merge({name: x.norm().item() for name, x in gradients.items()})
+        largest = max(norms.values()) or 1.0
+        self._change = _STEP * max(largest, *gather(abs(loss)))
+        # Each tensor changes the loss by about as much, so that none hides behind another.
+        self._lengths = {name: self._change / max(x, largest / 100) for name, x in norms.items()}
+
+    def release_foreign_constants(self) -> bool:
+        """Shift one rank at a time, and return whether that changes the loss of any other.
+
+        One process cannot tell which constants would come from other ranks, so it holds none.
+        """
+        is_changed = False
+        for source in range(dist.get_world_size()):
+            is_source = source == dist.get_rank()
+            watches = not is_source or dist.get_world_size() == 1
+            shifts = self._draw_shifts(list(self._lengths) if is_source else [], 0)
+            loss = self._loss_with(shifts, releases=watches)
+            is_changed |= watches and loss != self._loss
+        return any(gather(is_changed))
+
+    def find_wrong_slopes(self) -> dict[str, Slopes]:
+        """Return the slopes of a few parameters whose gradients are wrong, if there are any."""
+        names = list(self._lengths)
+        claimed, measured = self._measure(names)
+        if self._agree(claimed, measured):
+            return {}
+        _, opposite = self._measure(names, scale=-3)
+        is_smooth = (opposite - measured).abs().median() < (claimed - measured).abs().median() / 10
+        if is_smooth and (wrong := dict(islice(self._bisect(names), _MOST_NAMES))):
+            return wrong
+        raise InconclusiveError(
+            "the loss is not smooth at these weights and this batch. Avoid ties, as of equal rows"
+        )
+
+    def _bisect(self, names: list[str]) -> Iterator[tuple[str, Slopes]]:
+        middle = len(names) // 2
+        for half in filter(None, (names[:middle], names[middle:])):
+            slopes = self._measure(half)
+            if not self._agree(*slopes):
+                yield from self._bisect(half) if len(half) > 1 else [(half[0], slopes)]
+
+    def _agree(self, claimed: Tensor, measured: Tensor) -> bool:
+        # The median ignores a direction that crosses a kink.
+        return bool((claimed - measured).abs().median() <= _TOLERANCE * self._change)
+
+    def _measure(self, names: list[str], scale: float = 1) -> Slopes:
+        claimed, measured = torch.zeros(2, _DIRECTIONS)
+        for direction in range(_DIRECTIONS):
+            shifts = self._draw_shifts(names, direction, scale)
+            claims = {
+                (name, self._parts.get(name)): self._gradients[name].flatten().vdot(x.flatten())
+                for name, x in shifts.items()
+            }
+            claimed[direction] = sum(_merge(claims).values()).real
+            changes = gather(self._loss_with(shifts) - self._loss)
+            measured[direction] = sum(changes) / len(changes)
+        return claimed / scale, measured / scale
+
+    def _loss_with(self, shifts: Shifts, *, releases: bool = False) -> float:
+        self._constants.begin_pass(releases=releases)
+        return self._evaluate(shifts, self._constants)
+
+    def _draw_shifts(self, names: list[str], direction: int, scale: float = 1) -> Shifts:
+        shifts = {}
+        for index, (name, length) in enumerate(self._lengths.items()):
+            if name in names and name in self._gradients:
+                torch.default_generator.manual_seed(
+                    hash((direction, index, self._parts.get(name, 0)))
+                )
+                shift = torch.empty_like(self._gradients[name]).uniform_(-2, 2)
+                owner = self._model.get_submodule(name.rpartition(".")[0])
+                if isinstance(owner, nn.Embedding) and owner.padding_idx is not None:
+                    shift[owner.padding_idx] = 0  # torch drops the gradient of this row.
+                shifts[name] = shift.mul_(scale * length)
+        return shifts
+
+
+def gather(value: object) -> list[Any]:
+    """Return the value of each rank."""
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
+
+
+def _merge(own: dict[Any, Any]) -> dict[Any, Any]:
+    return {key: value for other in gather(own) for key, value in other.items()}
