@@ -184,8 +184,8 @@ class _Rank:
             elif x.requires_grad and not x.any():  # A layer of zeros would hide those before it.
                 (noise,) = random_like([x], seed=0)
                 x.data.copy_(0.1 * noise)
-        self.first_weights = self.copy_weights()
         if not self.trial.needs_slopes:
+            self.weights = self.copy_weights() if self.size > 1 else {}
             separate_rows(self.model)
         _seed(1)  # A hook may augment the batch before the step.
         self.exact.__enter__()  # type: ignore[no-untyped-call]
@@ -196,17 +196,15 @@ class _Rank:
     def remember(self, batch: object) -> None:
         """Keep what is needed to repeat the step."""
         self.batch = deepcopy(batch)
-        self.weights = self.copy_weights()
+        if self.trial.needs_slopes:
+            self.weights = self.copy_weights()
         self.attributes = {module: dict(vars(module)) for module in self.model.modules()}
         self.reset()
         self.random_states = random_states()
 
     def reset(self) -> None:
-        """Undo what a pass may have changed, such as a queue of negatives or a counter."""
+        """Undo what a pass may have changed outside of parameters and buffers."""
         self.restart_timer()
-        for name, x in named_tensors(self.model):
-            x.data = self.weights.get(name, x).detach().clone()
-            x.grad = None
         for module, attributes in self.attributes.items():
             for name, value in attributes.items():
                 is_state = isinstance(value, Tensor) and not value.requires_grad
@@ -223,7 +221,7 @@ class _Rank:
     def add_to_computed(self, sign: int) -> None:
         for name, x in self.model.named_parameters():
             if x.grad is not None and self.trial.needs_slopes:
-                self.computed[name] = self.computed.get(name, 0) + sign * x.grad.to_dense()
+                _accumulate(self.computed, name, sign * x.grad.to_dense())
 
     def before_optimizer_step(self, _trainer: object, module: Any, optimizer: Any) -> None:
         hook = type(module).on_before_optimizer_step
@@ -239,7 +237,7 @@ class _Rank:
         for name, x in self.model.named_parameters():
             if x in wanted and (x.requires_grad or x.grad is not None):
                 gradient = torch.zeros_like(x) if x.grad is None else x.grad.to_dense()
-                self.gradients[name] = self.gradients.get(name, 0) + gradient.detach()
+                _accumulate(self.gradients, name, gradient.detach())
                 x.grad = None
 
     def finish(self) -> NoReturn:
@@ -255,14 +253,14 @@ class _Rank:
         parts = find_parts(self.model)
         # An independent replica gets the gradient of the sum of the losses, not of their mean.
         divisor = parts.run.place.parts if parts is not None and parts.independent else 1
-        gradients = {name: self.gradient_of(name) / divisor for name in self.gradients}
+        gradients = {name: self.gradient_of(name).div_(divisor) for name in self.gradients}
         record = Record(
             loss=sum(self.losses),
             is_random=random_states() != self.random_states,
             noise=list(self.exact.noise),
             part=self.rank if parts is None else parts.run.place.part,
             local=ignored_by_ddp(self.model),
-            weights=self.first_weights,
+            weights={} if self.trial.needs_slopes else self.weights,
             gradients=gradients,
         )
         if self.trial.needs_slopes:
@@ -291,6 +289,12 @@ class _Rank:
     def evaluate(self, shifts: Shifts, constants: ConstantsMode) -> float:
         """Repeat the step with shifted parameters, and return this rank's loss."""
         self.reset()
+        for name, x in named_tensors(self.model):
+            x.grad = None
+            if name in self.gradients:
+                x.data.copy_(self.weights[name])
+            else:  # The step may have replaced it, like a queue of negatives.
+                x.data = self.weights.get(name, x).detach().clone()
         self.exact.noise.clear()
         batch = deepcopy(self.batch)
         with self.exact, torch.enable_grad():
@@ -325,6 +329,10 @@ class _ModelWithLoss(nn.Module):
 
     def forward(self, batch: object) -> Tensor:
         return self.compute(batch)
+
+
+def _accumulate(totals: dict[str, Tensor], name: str, x: Tensor) -> None:
+    totals[name] = totals[name] + x if name in totals else x
 
 
 def _seed(seed: int) -> None:

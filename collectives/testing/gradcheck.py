@@ -281,7 +281,7 @@ def _check_gradients(ranks: list[Record]) -> None:
     for name in [name for name in gradients if name not in local]:
         if any(name not in rank.gradients for rank in ranks):
             raise AssertionError(f"gradcheck: only some ranks have {name}, {_AVERAGED}")
-        if not all(torch.allclose(rank.gradients[name], gradients[name][0]) for rank in ranks):
+        if not all(torch.allclose(rank.gradients[name], gradients[name][0]) for rank in ranks[1:]):
             raise AssertionError(
                 f"gradcheck: the ranks' copies of {name} get different gradients, so they would"
                 " drift apart; do not change gradients after DDP has averaged them"
