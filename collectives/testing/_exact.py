@@ -5,16 +5,17 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch import distributed as dist
 
 from .._training.parts.ddp import named_tensors
 from .._utils.torch_internals import TorchDispatchMode, pytree
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
 _WIDER = {
     torch.float16: torch.float64,
@@ -24,33 +25,56 @@ _WIDER = {
 }
 
 
-class ExactMode(TorchDispatchMode):
-    """Computes in float64 and without dropout, and gives one process the noise of the ranks.
+class InconclusiveError(Exception):
+    """Ends a check without a verdict. The message continues "cannot judge"."""
 
-    Args:
-        given: What each rank has drawn, by the number of the draw.
+
+class Noise(NamedTuple):
+    """Where the random tensors of a step come from. They are numbered in the order of their draws.
 
     Attributes:
-        noise: What this process has drawn.
+        shared: Those that are the same on all ranks, as single numbers always are.
+        given: The parts from which they are assembled.
+        rows: If a tensor holds several views of the batch one after another, the rows of each.
+    """
+
+    shared: Collection[int] = ()
+    given: Mapping[int, Sequence[Tensor]] = {}
+    rows: int = 0
+
+
+class ExactMode(TorchDispatchMode):
+    """Computes in float64, and controls the noise.
+
+    Attributes:
+        drawn: The random tensors so far.
         rounded: The name of an operator that had to run in float32, if any.
     """
 
-    def __init__(self, given: Mapping[int, Sequence[Tensor]]) -> None:
+    def __init__(self, noise: Noise, *, keeps_dropout: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.given = given
-        self.noise: list[Tensor] = []
+        self.noise = noise
+        self.drawn: list[Tensor] = []
         self.rounded = ""
+        self._keeps_dropout = keeps_dropout
+        self._mask: Tensor | None = None
+        self._state_before_draw = torch.get_rng_state()
 
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if kwargs.get("dtype") in _WIDER:
             kwargs["dtype"] = _WIDER[kwargs["dtype"]]
         if op is torch.ops.aten.lift_fresh.default:  # This is torch.tensor or torch.from_numpy.
             return widen(args[0])
-        if op is torch.ops.aten.bernoulli_.float and args[0].is_floating_point():
-            return args[0].fill_(args[1] if args[1:] else 0.5)  # A dropout's mask becomes its mean.
+        mask = self._mask
+        self._mask = args[0] if op is torch.ops.aten.bernoulli_.float else None
+        # Only a dropout rescales its mask at once. Any other mask is noise.
+        if op.overloadpacket is torch.ops.aten.div_ and args[0] is mask and not self._keeps_dropout:
+            self.drawn.pop()
+            torch.set_rng_state(self._state_before_draw)
+            return args[0].fill_(1)
         if op.name() == "aten::_grouped_mm":
             return _grouped_mm(*args)
-        if torch.Tag.nondeterministic_seeded in op.tags:
+        if torch.Tag.nondeterministic_seeded in op.tags and "attention" not in op.name():
             return self._draw(op, args, kwargs)
         if op.is_view or is_in_place(op) or op.namespace == "c10d":
             return op(*args, **kwargs)
@@ -64,18 +88,30 @@ class ExactMode(TorchDispatchMode):
         return pytree.tree_map(widen, op(*args, **kwargs))
 
     def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        if "generator" in kwargs:
-            kwargs["generator"] = None  # Only the default one is reset for each pass.
-        next_seed = int(torch.randint(2**31, ()))
+        number = len(self.drawn)
+        self._state_before_draw = torch.get_rng_state()
+        seed = int(torch.randint(2**31, ()))
         result = op(*args, **kwargs)
+        if not isinstance(result, Tensor):
+            return result
+        if result.numel() > 1 and number not in self.noise.shared:
+            # With equal noise, a rank's own count or statistic would pass for that of all ranks.
+            torch.default_generator.manual_seed(seed + 1 + dist.get_rank())
+            result = op(*args, **kwargs)
         # Later draws must not depend on the size of this one, which is larger in one process.
-        torch.default_generator.manual_seed(next_seed)
-        if isinstance(result, Tensor):
-            given = assemble(self.given.get(len(self.noise), []), result.shape)
-            if given is not None and "randperm" not in op.name():
-                result.copy_(given)
-            self.noise.append(result.clone())
+        torch.default_generator.manual_seed(seed)
+        given = assemble(self._given_parts(number, result), result.shape)
+        if given is not None and not re.search("randperm|rrelu", op.name()):
+            result.copy_(given)
+        self.drawn.append(result.clone())
         return result
+
+    def _given_parts(self, number: int, whole: Tensor) -> Sequence[Tensor]:
+        parts = self.noise.given.get(number, [])
+        if not self.noise.rows or not all(x.dim() for x in (whole, *parts)):
+            return parts
+        views = max(len(whole) // self.noise.rows, 1)
+        return [x.tensor_split(views)[view] for view in range(views) for x in parts]
 
 
 def is_in_place(op: Any) -> bool:
@@ -102,19 +138,29 @@ def widen(x: Any) -> Any:
     return x
 
 
-def widen_batch(batch: Any) -> Any:
-    """Return a copy in double precision, whatever classes hold the tensors."""
+def find_tensors(batch: object) -> dict[int, Tensor]:
+    """Return a copy of each tensor by the id of the original, whatever classes hold them."""
     copies: dict[int, Any] = {}
     deepcopy(batch, copies)
-    return deepcopy(batch, {key: widen(x) for key, x in copies.items() if isinstance(x, Tensor)})
+    return {key: x for key, x in copies.items() if isinstance(x, Tensor)}
+
+
+def widen_batch(batch: Any) -> Any:
+    """Return a copy in double precision."""
+    return deepcopy(batch, {key: widen(x) for key, x in find_tensors(batch).items()})
 
 
 def convert_model(model: nn.Module) -> None:
     """Convert a model to double precision, and to layers that DDP accepts on CPUs."""
     for _, x in named_tensors(model):
+        if hasattr(x, "placements"):
+            raise InconclusiveError("a sharded model; build it without fully_shard")
         x.data = widen(x.data)
     for module in model.modules():
-        if isinstance(module, nn.SyncBatchNorm):
+        if (
+            isinstance(module, nn.SyncBatchNorm)
+            and type(module).forward is nn.SyncBatchNorm.forward
+        ):
             module.__class__ = _LocalBatchNorm  # type: ignore[assignment]
 
 

@@ -13,6 +13,7 @@ parameters at once. Only after a fault, bisection names some of them.
 
 from __future__ import annotations
 
+import re
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,7 @@ from torch import Tensor, nn
 from torch import distributed as dist
 
 from .._utils.torch_internals import TorchDispatchMode, pytree
-from ._exact import is_in_place
+from ._exact import InconclusiveError, is_in_place
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -35,8 +36,12 @@ Shifts = dict[str, Tensor]
 Slopes = tuple[Tensor, Tensor]  # Along random directions: by the gradient, and by differences.
 
 
-class InconclusiveError(Exception):
-    """Finite differences do not apply to the step. All ranks raise this together."""
+def without_slopes(problem: str, remedy: str) -> InconclusiveError:
+    """Return the error for a step to which finite differences do not apply."""
+    return InconclusiveError(
+        f"whether gathers send gradients back, because {problem}; {remedy}, or skip that question"
+        " with stops_gradients=True"
+    )
 
 
 class ConstantsMode(TorchDispatchMode):
@@ -60,7 +65,11 @@ class ConstantsMode(TorchDispatchMode):
         tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
         for x in tensors:
             if isinstance(x, nn.Parameter) and x not in self._trained:
-                x.copy_(self._hold(x, may_release=False))  # A teacher must not follow its student.
+                # A teacher must not follow its student.
+                x.data.copy_(self._hold(x.data, may_release=False))
+        if self._releases and re.match("c10d::_?(alltoall|allgather)", op.name()):
+            # A rank's own rows may come back to it, and no other rank's shift would change them.
+            args = (args[0], pytree.tree_map(_disturb, args[1]), *args[2:])
         is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         # A second derivative accounts for the statistics that a backward operator is given.
         if is_recorded and op.namespace == "aten" and "backward" not in op.name():
@@ -110,15 +119,16 @@ class FiniteDifferences:
         self._constants = ConstantsMode(set(map(model.get_parameter, gradients)))
         self._loss = self._loss_with({})
         if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
-            raise InconclusiveError(
-                "the loss changes when the step is repeated. Keep the state that the step changes"
-                " in buffers, which are restored"
-            )
+            problem = "the loss changes when the step is repeated"
+            raise without_slopes(problem, "keep its state in buffers, which are restored")
         norms = _merge({name: x.norm().item() for name, x in gradients.items()})
         largest = max(norms.values()) or 1.0
         self._change = _STEP * max(largest, *gather(abs(loss)))
         # Each tensor changes the loss by about as much, so that none hides behind another.
-        self._lengths = {name: self._change / max(x, largest / 100) for name, x in norms.items()}
+        self._lengths = {
+            name: self._change / (max(norm, largest / 100) if norm else largest / 1000)
+            for name, norm in norms.items()
+        }
 
     def release_foreign_constants(self) -> bool:
         """Shift one rank at a time, and return whether that changes the loss of any other.
@@ -137,29 +147,29 @@ class FiniteDifferences:
     def find_wrong_slopes(self) -> dict[str, Slopes]:
         """Return the slopes of a few parameters whose gradients are wrong, if there are any."""
         names = list(self._lengths)
-        claimed, measured = self._measure(names)
-        if self._agree(claimed, measured):
-            return {}
-        _, opposite = self._measure(names, scale=-3)
-        is_smooth = (opposite - measured).abs().median() < (claimed - measured).abs().median() / 10
-        if is_smooth and (wrong := dict(islice(self._bisect(names), _MOST_NAMES))):
-            return wrong
-        raise InconclusiveError(
-            "the loss is not smooth at these weights and this batch. Avoid ties, as of equal rows"
-        )
+        for scale in (1, 1e5):  # The square root of a distance near 0 magnifies rounding.
+            claimed, measured = self._measure(names, scale)
+            error = self._distance(claimed, measured)
+            if error <= _TOLERANCE:
+                return {}
+            _, opposite = self._measure(names, -3 * scale)
+            is_smooth = self._distance(opposite, measured) < error / 10
+            if is_smooth and (wrong := dict(islice(self._bisect(names, scale), _MOST_NAMES))):
+                return wrong
+        raise without_slopes("the loss is not smooth here", "avoid ties, as of equal rows")
 
-    def _bisect(self, names: list[str]) -> Iterator[tuple[str, Slopes]]:
+    def _bisect(self, names: list[str], scale: float) -> Iterator[tuple[str, Slopes]]:
         middle = len(names) // 2
         for half in filter(None, (names[:middle], names[middle:])):
-            slopes = self._measure(half)
-            if not self._agree(*slopes):
-                yield from self._bisect(half) if len(half) > 1 else [(half[0], slopes)]
+            slopes = self._measure(half, scale)
+            if self._distance(*slopes) > _TOLERANCE / 4:  # Several tensors may share the error.
+                yield from self._bisect(half, scale) if len(half) > 1 else [(half[0], slopes)]
 
-    def _agree(self, claimed: Tensor, measured: Tensor) -> bool:
+    def _distance(self, slopes: Tensor, others: Tensor) -> float:
         # The median ignores a direction that crosses a kink.
-        return bool((claimed - measured).abs().median() <= _TOLERANCE * self._change)
+        return float((slopes - others).abs().median() / self._change)
 
-    def _measure(self, names: list[str], scale: float = 1) -> Slopes:
+    def _measure(self, names: list[str], scale: float) -> Slopes:
         claimed, measured = torch.zeros(2, _DIRECTIONS)
         for direction in range(_DIRECTIONS):
             shifts = self._draw_shifts(names, direction, scale)
@@ -180,9 +190,8 @@ class FiniteDifferences:
         shifts = {}
         for index, (name, length) in enumerate(self._lengths.items()):
             if name in names and name in self._gradients:
-                torch.default_generator.manual_seed(
-                    hash((direction, index, self._parts.get(name, 0)))
-                )
+                part = self._parts.get(name, 0)
+                torch.default_generator.manual_seed(hash((direction, index, part)))
                 shift = torch.empty_like(self._gradients[name]).uniform_(-2, 2)
                 owner = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(owner, nn.Embedding) and owner.padding_idx is not None:
@@ -196,6 +205,11 @@ def gather(value: object) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
+
+
+def _disturb(x: Tensor) -> Tensor:
+    # Whole numbers may be labels or sizes.
+    return x + _STEP * x.frac() if x.is_floating_point() and x.isfinite().all() else x
 
 
 def _merge(own: dict[Any, Any]) -> dict[Any, Any]:

@@ -30,13 +30,21 @@ from .._training.parts.ddp import named_tensors, needs_ddp
 from .._training.parts.state import find_parts
 from .._utils.torch_internals import ignored_by_ddp, set_ignored_by_ddp
 from .._utils.values import random_like
-from ..errors import ArgumentError
 from ._batches import random_states
-from ._exact import ExactMode, assemble, convert_model, separate_rows, widen, widen_batch
-from ._slopes import ConstantsMode, FiniteDifferences, InconclusiveError, Shifts, Slopes, gather
+from ._exact import (
+    ExactMode,
+    InconclusiveError,
+    Noise,
+    assemble,
+    convert_model,
+    separate_rows,
+    widen,
+    widen_batch,
+)
+from ._slopes import ConstantsMode, FiniteDifferences, Shifts, Slopes, gather, without_slopes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable
     from pathlib import Path
 
 
@@ -47,12 +55,14 @@ class Trial(NamedTuple):
     loss_fn: Callable[[Any, Any], Tensor] | None
     batches: list[Any]
     timeout: float
+    start_method: str
     datamodule: Any
     one_process: bool
     needs_slopes: bool = False  # If not, the step is made comparable with that of one process.
     finds_unused: bool = True
-    weights: Mapping[str, list[Tensor]] = {}  # One process assembles its model from these parts,
-    noise: Mapping[int, Sequence[Tensor]] = {}  # and its random tensors from these.
+    weights: Mapping[str, list[Tensor]] = {}  # One process assembles its model from these parts.
+    noise: Noise = Noise()
+    edits_gradients: bool = False  # Whether one process clips or discards some.
 
 
 class Record(NamedTuple):
@@ -60,13 +70,13 @@ class Record(NamedTuple):
 
     loss: float
     is_random: bool
-    noise: list[Tensor]
+    drawn: list[Tensor]
     part: int
     local: set[str]
     weights: dict[str, Tensor]
     gradients: dict[str, Tensor]
+    unedited: dict[str, Tensor]  # What backward computed, if an optimizer got something else.
     wrong_slopes: Mapping[str, Slopes] = {}
-    doubt: str = ""  # Why finite differences do not apply.
 
 
 def run_rank(folder: Path, rank: int, size: int) -> None:
@@ -78,6 +88,8 @@ def run_rank(folder: Path, rank: int, size: int) -> None:
         try:
             trial = cloudpickle.loads((folder / "trial").read_bytes())
             _Rank(trial, folder, rank, size).run()
+        except InconclusiveError as error:
+            (folder / f"{rank}.doubt").write_text(str(error), encoding="utf-8")
         except BaseException:  # noqa: BLE001
             traceback.print_exc(file=log)
     os._exit(1)  # An orderly exit could wait for the other ranks.
@@ -90,10 +102,11 @@ class _Rank:
         self.size = size
         self.folder = folder
         self.batch = widen_batch(trial.batches[rank])
-        self.exact = ExactMode(trial.noise)
+        self.exact = ExactMode(trial.noise, keeps_dropout=trial.needs_slopes)
         self.losses: list[float] = []
         self.gradients: dict[str, Tensor] = {}  # What the optimizers were given.
         self.computed: dict[str, Tensor] = {}  # What the backward passes of a Trainer have added.
+        self.stepped: set[object] = set()
         self.is_manual = False
         self.restart_timer()
         # Lightning reads the ranks from these variables of torchrun.
@@ -132,9 +145,9 @@ class _Rank:
     def run_trainer(self) -> None:
         bases = [base for base in type(self.model).__mro__ if base.__name__ == "LightningModule"]
         if not bases:
-            raise ArgumentError(
-                "gradcheck: expected a LightningModule; for any other module, pass"
-                " loss_fn(model, batch), which returns one rank's loss"
+            raise InconclusiveError(
+                "a model that is not a LightningModule; pass loss_fn(model, batch), which returns"
+                " one rank's loss"
             )
         # This is `lightning.pytorch` or `pytorch_lightning`, whichever the module uses.
         lightning = sys.modules[bases[-1].__module__.removesuffix(".core.module")]
@@ -201,6 +214,7 @@ class _Rank:
         self.attributes = {module: dict(vars(module)) for module in self.model.modules()}
         self.reset()
         self.random_states = random_states()
+        self.draws_before_step = len(self.exact.drawn)
 
     def reset(self) -> None:
         """Undo what a pass may have changed outside of parameters and buffers."""
@@ -220,10 +234,11 @@ class _Rank:
 
     def add_to_computed(self, sign: int) -> None:
         for name, x in self.model.named_parameters():
-            if x.grad is not None and self.trial.needs_slopes:
-                _accumulate(self.computed, name, sign * x.grad.to_dense())
+            if x.grad is not None:
+                _accumulate(self.computed, name, sign * x.grad.detach().to_dense())
 
     def before_optimizer_step(self, _trainer: object, module: Any, optimizer: Any) -> None:
+        self.stepped.add(optimizer)
         hook = type(module).on_before_optimizer_step
         hook(module, optimizer)
         module.on_before_optimizer_step = lambda *_: None  # Lightning would call it next.
@@ -244,45 +259,49 @@ class _Rank:
         """Write the record and exit, before a Trainer would clip the gradients."""
         self.exact.__exit__(None, None, None)  # type: ignore[no-untyped-call]
         if not self.losses:
-            raise ArgumentError(
-                "gradcheck: cannot judge a step without a loss; call manual_backward for the first"
-                " batch, or use automatic optimization"
-            )
-        if not self.gradients:  # No optimizer has stepped.
+            raise InconclusiveError("a step without a loss; call manual_backward in the first one")
+        if not self.stepped:
             self.take_gradients(self.model.parameters())
+            self.gradients |= self.computed
+        elif len(self.stepped) < len(self.model.trainer.optimizers):
+            raise InconclusiveError("an idle optimizer; let all of them step for the first batch")
         parts = find_parts(self.model)
         # An independent replica gets the gradient of the sum of the losses, not of their mean.
         divisor = parts.run.place.parts if parts is not None and parts.independent else 1
-        gradients = {name: self.gradient_of(name).div_(divisor) for name in self.gradients}
+        unedited = {
+            name: x / divisor
+            for name, x in self.computed.items()
+            if name in self.gradients and not torch.equal(x, self.gradients[name])
+        }
         record = Record(
             loss=sum(self.losses),
             is_random=random_states() != self.random_states,
-            noise=list(self.exact.noise),
+            drawn=list(self.exact.drawn),
             part=self.rank if parts is None else parts.run.place.part,
             local=ignored_by_ddp(self.model),
             weights={} if self.trial.needs_slopes else self.weights,
-            gradients=gradients,
+            gradients={name: x.div_(divisor) for name, x in self.gradients.items()},
+            unedited=unedited,
         )
         if self.trial.needs_slopes:
-            try:
-                record = record._replace(wrong_slopes=self.find_wrong_slopes(record))
-            except InconclusiveError as error:
-                record = record._replace(doubt=str(error))
+            record = record._replace(wrong_slopes=self.find_wrong_slopes(record))
         torch.save(record, self.folder / f"{self.rank}.pt")
         dist.barrier()
         os._exit(0)
 
-    def gradient_of(self, name: str) -> Tensor:
-        """Return the gradient to check. A slope includes those that the job has discarded."""
-        gradient = self.gradients[name]
-        may_be_discarded = self.is_manual or not gradient.any()
-        return self.computed.get(name, gradient) if may_be_discarded else gradient
-
     def find_wrong_slopes(self, record: Record) -> dict[str, Slopes]:
         if rounded := max(gather(self.exact.rounded)):
-            raise InconclusiveError(f"{rounded} does not compute in float64. Replace it")
+            raise without_slopes(f"{rounded} does not compute in float64", "replace it")
+        gradients = dict(record.gradients)
+        for name, x in record.unedited.items():
+            # Any other edit may depend on the ranks, like a second sum.
+            if self.trial.edits_gradients or self.is_manual or not gradients[name].any():
+                gradients[name] = x
+        # A generator of the job's own is not reset.
+        given = {number: [x] for number, x in enumerate(record.drawn)}
+        self.exact.noise = self.trial.noise._replace(given=given)
         parts = dict.fromkeys(record.local, record.part)
-        check = FiniteDifferences(self.model, self.evaluate, record.loss, record.gradients, parts)
+        check = FiniteDifferences(self.model, self.evaluate, record.loss, gradients, parts)
         is_coupled = check.release_foreign_constants()
         return check.find_wrong_slopes() if is_coupled or not self.trial.one_process else {}
 
@@ -295,7 +314,7 @@ class _Rank:
                 x.data.copy_(self.weights[name])
             else:  # The step may have replaced it, like a queue of negatives.
                 x.data = self.weights.get(name, x).detach().clone()
-        self.exact.noise.clear()
+        del self.exact.drawn[self.draws_before_step :]
         batch = deepcopy(self.batch)
         with self.exact, torch.enable_grad():
             if self.trial.loss_fn is None:

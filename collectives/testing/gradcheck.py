@@ -12,6 +12,7 @@ import warnings
 from collections import defaultdict
 from multiprocessing.connection import wait
 from pathlib import Path
+from statistics import fmean
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -22,7 +23,7 @@ from torch import Tensor, nn
 from .._training.parts.ddp import abbreviate
 from ..errors import ArgumentError
 from ._batches import divide, is_datamodule
-from ._exact import assemble
+from ._exact import Noise, assemble
 from ._trial import Record, Trial, run_rank
 
 if TYPE_CHECKING:
@@ -46,13 +47,13 @@ _TOO_LARGE = (
 )
 _SUMMED = "the loss is a sum over rows, but DDP averages the ranks. Take the mean over the rows"
 _DROPPED = (
-    "a gather or an exchange sends no gradients back, as with dist.all_gather, isend, detach()"
-    " or same_loss=True. Use collectives.functional.all_gather(x) or functional.exchange, or your"
-    " library's option, such as sync_grads=True or gather_with_grad=True"
+    "a gather or an exchange sends no gradients back, as with dist.all_gather, dist.all_reduce,"
+    " isend, detach() or same_loss=True. Use collectives.functional.all_gather(x), all_reduce or"
+    " exchange, or your library's option, such as sync_grads=True or gather_with_grad=True"
 )
 _CUT = (
-    f"{_DROPPED}. Only if gradients stop between ranks on purpose, as in SwAV, or a custom backward"
-    " is not meant to be the derivative, pass stops_gradients=True"
+    f"{_DROPPED}. Only if values from other ranks are meant to be constants, as in SwAV, or a"
+    " custom backward is not meant to be the derivative, pass stops_gradients=True"
 )
 _OTHER_LOSS = (
     "the ranks compute another loss. Gather all rows that the loss compares or takes a statistic"
@@ -65,8 +66,13 @@ _AVERAGED = (
     " their gradients are averaged; name them in rank_local"
 )
 _RANDOM = (
-    f"{_OTHER_LOSS}. But the step also draws noise, and the check cannot tell whether each row got"
-    " the same in one process. To rule that out, put the noise into the batch"
+    "gradcheck: cannot judge why the loss differs from that of one process. The step draws noise,"
+    " which may have reached other rows there; to rule that out, put the noise into the batch, or"
+    f" turn it off. Otherwise, {_OTHER_LOSS}."
+)
+_ONLY_GRADIENTS = (
+    "gradcheck: the ranks have the gradients of one process, but another loss. That is harmless if"
+    " a factor makes up for a gather, but a term that only several ranks compute was not checked"
 )
 _WITHOUT_ONE_PROCESS = (
     "gradcheck: with one_process=False, it was not checked that the ranks compute the loss of one"
@@ -94,13 +100,13 @@ def gradcheck(
     The model need not use this library. The step runs under DDP in new CPU processes, each with its
     rows of the batch, and the gradients before clipping are compared with two references:
 
-    1. One process with all rows, and with the noise that the ranks have drawn. For this, batch
-       norm is replaced by a norm over the channels, which does not mix rows.
+    1. One process with all rows, and with the noise that the ranks have drawn. For this, dropout is
+       off, and batch norm is replaced by a norm over the channels, which does not mix rows.
     2. Finite differences, which find a gather that drops gradients in one process too. They accept
-       a gradient that stops within its rank, as at a probe, a teacher or a quantizer.
+       a ``detach()`` of a rank's own values, as for a probe or a quantizer, and a frozen teacher.
 
-    A healthy step runs at most ``7 + world_size`` times, however many parameters it has. It runs in
-    float64, whatever it casts to, and without dropout and ``torch.compile``.
+    A healthy step runs about ten times, however many parameters it has. It runs in float64,
+    whatever it casts to, and without ``torch.compile``.
     Parameters that start as zeros are made random, since they would hide the layers before them.
 
     Args:
@@ -143,62 +149,85 @@ def gradcheck(
             "gradcheck: one_process=False with stops_gradients=True leaves nothing to compare;"
             " pass only one of them"
         )
-    whole, *batches = divide(batch, world_size)
+    rows, (whole, *batches) = divide(batch, world_size)
     datamodule = batch if is_datamodule(batch) else None
-    trial = Trial(build, loss_fn, batches, timeout, datamodule, one_process)
-    if one_process and not _compare_with_one_process(trial, whole, start_method):
-        # A loss that is scaled to make up for its gather has the right slopes only alone.
-        trial = trial._replace(batches=[whole])
-    if not stops_gradients:
-        _compare_with_slopes(trial, start_method)
-    if stops_gradients or not one_process:
-        warnings.warn(_WITHOUT_SLOPES if stops_gradients else _WITHOUT_ONE_PROCESS, stacklevel=2)
-
-
-def _compare_with_one_process(trial: Trial, batch: Any, start_method: str) -> bool:
-    """Raise if the gradients differ, and return whether the losses agree too."""
-    ranks = _launch(trial, start_method)
-    size = len(ranks)
-    weights = _collect(ranks, "weights")
-    noise = dict(enumerate(zip(*(rank.noise for rank in ranks), strict=False)))
-    (alone,) = _launch(trial._replace(batches=[batch], weights=weights, noise=noise), start_method)
-    wrong = _wrong_gradients(ranks, alone)
-    loss = sum(rank.loss for rank in ranks) / size
-    causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
-    is_same_loss = math.isclose(loss, alone.loss, rel_tol=1e-6)
-    if is_same_loss:
-        otherwise = _DROPPED
-    elif math.isclose(loss / size, alone.loss, rel_tol=1e-6):
-        otherwise = _TOO_LARGE
-    elif math.isclose(loss * size, alone.loss, rel_tol=1e-6):
-        causes[1 / size] = _SUMMED
-        otherwise = _OTHER_LOSS
+    trial = Trial(build, loss_fn, batches, timeout, start_method, datamodule, one_process)
+    unchecked = [_WITHOUT_SLOPES] if stops_gradients else []
+    if one_process:
+        ranks, alone = _run_ranks_and_one_process(trial, whole, rows)
+        _compare_with_one_process(ranks, alone)
+        trial = trial._replace(edits_gradients=bool(alone.unedited))
+        if not _has_loss(ranks, alone.loss):
+            # A loss that is scaled to make up for its gather has the right slopes only alone.
+            trial = trial._replace(batches=[whole])
+            unchecked.append(_ONLY_GRADIENTS)
     else:
-        otherwise = _RANDOM if alone.is_random else _OTHER_LOSS
+        unchecked.append(_WITHOUT_ONE_PROCESS)
+    if not stops_gradients:
+        _compare_with_slopes(trial)
+    for message in unchecked:
+        warnings.warn(message, stacklevel=2)
+
+
+def _run_ranks_and_one_process(trial: Trial, whole: Any, rows: int) -> tuple[list[Record], Record]:
+    """If the losses differ, try the other ways in which the noise can belong to the rows."""
+    ranks = _launch(trial)
+    given = dict(enumerate(zip(*(rank.drawn for rank in ranks), strict=False)))
+    noise = trial.noise._replace(given=given)
+    single = trial._replace(batches=[whole], weights=_collect(ranks, "weights"), noise=noise)
+    (alone,) = _launch(single)
+    if _has_loss(ranks, alone.loss):
+        return ranks, alone
+    tensors = {i: x for i, x in enumerate(alone.drawn) if x.numel() > 1 and i in given}
+    shared = {i for i, x in tensors.items() if x.shape == given[i][0].shape}
+    if shared and not trial.noise.shared:  # Noise that does not grow belongs to no row.
+        return _run_ranks_and_one_process(trial._replace(noise=Noise(shared)), whole, rows)
+    if any(len(x) >= 2 * rows for x in tensors.values()):
+        (with_views,) = _launch(single._replace(noise=noise._replace(rows=rows)))
+        if _has_loss(ranks, with_views.loss):
+            return ranks, with_views
+    return ranks, alone
+
+
+def _has_loss(ranks: list[Record], loss: float) -> bool:
+    return math.isclose(fmean(rank.loss for rank in ranks), loss, rel_tol=1e-6)
+
+
+def _compare_with_one_process(ranks: list[Record], alone: Record) -> None:
+    size = len(ranks)
+    wrong = _wrong_gradients(ranks, alone)
+    if alone.unedited and not wrong:  # Clipping hides a wrong factor.
+        alone, *ranks = [x._replace(gradients=x.gradients | x.unedited) for x in (alone, *ranks)]
+        wrong = _wrong_gradients(ranks, alone)
+    causes: dict[float, str] = {size: _TOO_LARGE, 1 / size: _DROPPED, 0: _DROPPED}
+    otherwise = _OTHER_LOSS
+    if _has_loss(ranks, alone.loss):
+        otherwise = _DROPPED
+    elif _has_loss(ranks, alone.loss * size):
+        otherwise = _TOO_LARGE
+    elif _has_loss(ranks, alone.loss / size):
+        causes[1 / size] = _SUMMED
+    elif wrong and alone.is_random:
+        raise ArgumentError(fill(_RANDOM, 100))
+    loss = fmean(rank.loss for rank in ranks)
     heading = (
         f"the gradients on {size} ranks differ from those of one process. The mean of the ranks'"
         f" losses is {loss:.6g}, and the loss of one process is {alone.loss:.6g}"
     )
     _report(heading, wrong, causes, otherwise)
-    return is_same_loss
 
 
-def _compare_with_slopes(trial: Trial, start_method: str) -> None:
-    record = _launch(trial._replace(needs_slopes=True), start_method)[0]
-    if record.doubt:
-        raise ArgumentError(
-            f"gradcheck: cannot judge whether gathers send gradients back, because {record.doubt},"
-            " or skip that question with stops_gradients=True"
-        )
+def _compare_with_slopes(trial: Trial) -> None:
+    record = _launch(trial._replace(needs_slopes=True))[0]
     size = len(trial.batches)
     heading = f"with world_size={size}, at least these gradients are not those of the mean loss"
     _report(heading, record.wrong_slopes, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
 
 
-def _launch(trial: Trial, start_method: str) -> list[Record]:
+def _launch(trial: Trial) -> list[Record]:
     """Run a process for each batch, and return their records. No process outlives this call."""
     size = len(trial.batches)
-    context: Any = multiprocessing.get_context(start_method)
+    context: Any = multiprocessing.get_context(trial.start_method)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "trial").write_bytes(cloudpickle.dumps(trial))
@@ -215,11 +244,13 @@ def _launch(trial: Trial, start_method: str) -> list[Record]:
             for process in processes:
                 process.kill()
                 process.join()
+        for doubt in folder.glob("*.doubt"):
+            raise ArgumentError(f"gradcheck: cannot judge {doubt.read_text('utf-8')}")
         paths = [folder / f"{rank}.pt" for rank in range(size)]
         if not all(path.exists() for path in paths):
             message = _describe_failure(folder, [x.exitcode for x in processes])
             if trial.finds_unused and "ready only once" in message:  # A checkpoint is reentrant.
-                return _launch(trial._replace(finds_unused=False), start_method)
+                return _launch(trial._replace(finds_unused=False))
             raise RuntimeError(message)
         ranks = [torch.load(path, weights_only=False) for path in paths]
     _check_gradients(ranks)
@@ -284,7 +315,7 @@ def _check_gradients(ranks: list[Record]) -> None:
         if not all(torch.allclose(rank.gradients[name], gradients[name][0]) for rank in ranks[1:]):
             raise AssertionError(
                 f"gradcheck: the ranks' copies of {name} get different gradients, so they would"
-                " drift apart; do not change gradients after DDP has averaged them"
+                " drift apart; let DDP average them, without no_sync, and do not change them later"
             )
 
 

@@ -22,6 +22,8 @@ import pytorch_lightning
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
@@ -330,16 +332,6 @@ def test_float32_finds_a_dropped_gradient(check: Any) -> None:
     assert "text.weight: 0 times" in failure(check, Towers, ROWS, loss_fn)
 
 
-def test_copies_that_drift_apart(check: Any) -> None:
-    class Rescaling(Step):
-        def on_after_backward(self) -> None:
-            for parameter in self.parameters():
-                assert parameter.grad is not None
-                parameter.grad *= 1 + self.global_rank
-
-    assert "drift apart" in failure(check, lambda: Rescaling(similarity_loss), ROWS)
-
-
 @pytest.mark.parametrize(("factor", "finding"), [(0, "are zero"), (torch.nan, "get NaN or inf")])
 def test_gradients_that_tell_nothing(check: Any, factor: float, finding: str) -> None:
     assert finding in failure(check, linear, ROWS, lambda model, x: factor * model(x).sum())
@@ -447,7 +439,8 @@ def test_a_factor_that_makes_up_for_the_gather(check: Any) -> None:
         loss: Tensor = contrastive * dist.get_world_size() + model(x).square().mean()
         return loss
 
-    check(linear, ROWS, loss_fn)
+    with pytest.warns(UserWarning, match="gradients of one process, but another loss"):
+        check(linear, ROWS, loss_fn)
     assert DROPPED in failure(check, linear, ROWS, lambda m, x: loss_fn(m, x) + dropping_loss(m, x))
 
 
@@ -521,14 +514,7 @@ def test_same_rows_on_all_ranks(check: Any) -> None:
 
 
 def test_independent_replicas(check: Any) -> None:
-    def build() -> nn.Module:
-        model = linear()
-        independent_replicas(model, Exchange(Ring, RawDDPAdapter()))
-        return model
-
-    check(build, ROWS, similarity_loss, one_process=False)
-    with pytest.raises(ArgumentError, match="pass one_process=False"):
-        check(build, ROWS, similarity_loss)
+    check(independent, ROWS, similarity_loss, one_process=False)
 
 
 def test_pytorch_lightning(check: Any) -> None:
@@ -596,6 +582,8 @@ ENCODERS: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
     "Gumbel": (linear, lambda model, x: nn.functional.gumbel_softmax(model(x), hard=True)),
     "item": (linear, lambda model, x: model(x) / model.weight.norm().item()),
     "random masks": (linear, masked),
+    "noise for two views": (linear, lambda model, x: masked(model, torch.cat([x, x.cos()]))),
+    "noise for no row": (linear, lambda model, x: masked(model, x) @ torch.randn(3, 3)),
     "SyncBatchNorm": (synchronized, CALL),
     "a norm for each domain": (lambda: nn.ModuleList(map(nn.BatchNorm1d, [4] * 3)), by_domain),
     "checkpoint of noise and a norm": (
@@ -644,7 +632,11 @@ def test_a_momentum_teacher_whose_keys_are_gathered(check: Any, one_process: boo
         teacher.weight.data.lerp_(student.weight.data, 0.5)
         return (student(x) @ functional.all_gather(teacher(x.cos())).T).logsumexp(1).mean()
 
+    def with_fault(model: Any, x: Tensor) -> Any:
+        return loss_fn(model, x) + dropping_loss(model[0], x)
+
     check(build, ROWS, loss_fn, one_process=one_process)
+    assert DROPPED in failure(check, build, ROWS, with_fault, one_process=one_process)
 
 
 def test_a_norm_that_the_loss_creates(check: Any) -> None:
@@ -694,13 +686,81 @@ def test_manual_optimization(check: Any, toggles: bool) -> None:
     assert "generator" not in message
 
 
+class Clipping(Step):
+    """Clips by hand, and updates a target network in grad mode, as agents often do."""
+
+    automatic_optimization = False
+
+    def __init__(self, loss_fn: LossFunction, steps: int = 2) -> None:
+        super().__init__(loss_fn)
+        self.target = nn.Linear(4, 3)
+        self.steps = steps
+
+    def training_step(self, x: Tensor, _index: int) -> Any:
+        self.manual_backward(self.loss_fn(self, x))
+        nn.utils.clip_grad_norm_(self.parameters(), 0.01)
+        optimizers: Any = self.optimizers()
+        for optimizer in optimizers[: self.steps]:
+            optimizer.step()
+        self.target.bias.data.copy_((self.target.bias + self.net.get_parameter("bias")) / 2)
+
+    def configure_optimizers(self) -> Any:
+        return [torch.optim.SGD([x], lr=0.1) for x in self.net.parameters()]
+
+
+def test_clipping_hides_no_factor(check: Any) -> None:
+    check(partial(Clipping, similarity_loss), ROWS)
+    assert "0.5 times" in failure(check, partial(Clipping, lambda m, x: m(x).square().sum()), ROWS)
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_a_mean_over_own_random_tokens(check: Any, has_generator: bool) -> None:
+    def loss_fn(model: Any, x: Tensor, *, is_global: bool) -> Any:
+        if has_generator and not hasattr(model, "generator"):
+            model.generator = torch.Generator().manual_seed(dist.get_rank())
+        mask = torch.empty(len(x), 999).bernoulli_(0.01, generator=vars(model).get("generator"))
+        count = functional.all_reduce(mask.sum(), "mean") if is_global else mask.sum()
+        return (model(x)[:, :1] * mask.bool()).square().sum() / count
+
+    check(linear, ROWS, partial(loss_fn, is_global=True))
+    with pytest.raises(ArgumentError, match=r"this\s+rank's\s+count"):
+        check(linear, ROWS, partial(loss_fn, is_global=False))
+
+
+def test_own_rows_that_come_back_without_gradients(check: Any) -> None:
+    def send(x: Tensor) -> Tensor:
+        received = torch.empty_like(x)
+        dist.all_to_all_single(received, x)
+        return received
+
+    def loss_fn(model: Towers, x: Tensor) -> Any:
+        return (model.image(x) * send(send(model.text(x).detach()).tanh())).mean()
+
+    assert "text.weight: 0 times" in failure(check, Towers, ROWS[:4], loss_fn)
+
+
+def test_a_term_that_vanishes_without_dropout(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Any:
+        y = model(x)
+        return y.mean() + gather_as_open_clip(nn.functional.dropout(y) - y).square().mean()
+
+    assert DROPPED in failure(check, linear, ROWS, loss_fn)
+
+
+def test_distances_of_rows_from_themselves(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        return torch.cdist(model(x), functional.all_gather(model(x))).mean()
+
+    check(linear, torch.cat([ROWS + i for i in range(6)]), loss_fn)
+
+
 def test_a_datamodule(check: Any) -> None:
     class Data(pl.LightningDataModule):
         def setup(self, stage: str) -> None:  # noqa: ARG002
             self.rows: Any = ROWS
 
         def train_dataloader(self) -> Any:
-            return {"x": DataLoader(self.rows, 4, shuffle=True, num_workers=1)}
+            return {"x": DataLoader(self.rows, 4, shuffle=True, num_workers=1, timeout=9)}
 
     def loss_fn(module: Any, batch: Any, *, drops: bool) -> Tensor:
         return contrast(module(batch["x"] - module.trainer.datamodule.rows.mean()), drops=drops)
@@ -714,9 +774,10 @@ def test_a_datamodule(check: Any) -> None:
 def test_the_output_of_a_tokenizer(check: Any) -> None:
     from transformers import BatchEncoding
 
-    batch = BatchEncoding({"input_ids": torch.arange(12).view(6, 2)})
-    build = partial(nn.EmbeddingBag, 12, 3)
-    check(build, batch, lambda model, x: similarity_loss(model, x.input_ids), one_process=False)
+    ids = torch.arange(12).view(6, 2)
+    batch = BatchEncoding({"input_ids": ids, "lists": ids.tolist()})
+    build = partial(nn.EmbeddingBag, 24, 3)
+    check(build, batch, lambda m, x: similarity_loss(m, x.input_ids + torch.tensor(x.lists)))
 
 
 def join_graphs(graphs: list[Tensor]) -> SimpleNamespace:
@@ -733,7 +794,7 @@ COLLATED: dict[str, tuple[Any, Any]] = {
 @pytest.mark.parametrize("name", COLLATED)
 def test_a_loader(check: Any, name: str) -> None:
     collate, split = COLLATED[name]
-    samples: Any = ROWS.split([1, 2, 2, 1])  # type: ignore[no-untyped-call]
+    samples: Any = ROWS.split([1, 2, 2, 1])
 
     def encode(model: nn.Module, batch: Any) -> Tensor:
         return torch.stack([model(x).sum(0) for x in split(batch)])
@@ -787,7 +848,11 @@ def single(x: Tensor) -> Tensor:
     return x.clone()
 
 
-def with_ties(model: nn.Module, x: Tensor) -> Tensor:
+def single_one(_: Tensor) -> Any:
+    return single(torch.ones(()))
+
+
+def with_ties(model: nn.Module, x: Tensor) -> Any:
     return dropping_loss(model, x) + 9 * (model(x[:1]) - model(x[1:2]).detach()).abs().mean()
 
 
@@ -805,6 +870,31 @@ def times(factor: Callable[[Tensor], Any]) -> dict[str, LossFunction]:
 
 class Skipping(Step):
     automatic_optimization = False  # It never calls manual_backward.
+
+
+class Drifting(Step):
+    def on_after_backward(self) -> None:
+        self.net.get_parameter("bias").grad = torch.full([3], 1.0 + self.global_rank)
+
+
+class DividedData(pl.LightningDataModule):
+    def train_dataloader(self) -> Any:
+        return DataLoader(ROWS, 6 // dist.get_world_size())  # type: ignore[arg-type]
+
+
+def independent() -> nn.Module:
+    model = linear()
+    independent_replicas(model, Exchange(Ring, RawDDPAdapter()))
+    return model
+
+
+def slow_one(_: Tensor) -> int:
+    time.sleep(0.05)
+    return 1
+
+
+def sharded() -> Any:
+    return fully_shard(linear(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
 # For each remedy, the arguments that get it, and those that follow it. Both drop a gradient.
@@ -831,18 +921,39 @@ REMEDIES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     ),
     "cannot judge .* in buffers": ({"loss_fn": with_counter}, {"build": linear_with_counter}),
     "cannot judge .*single does not compute in float64": (
-        times(lambda _: torch.ops.test_gradcheck.single(torch.ones(()))),
+        times(single_one),
         times(lambda _: torch.ones(())),
     ),
-    "cannot judge .* Avoid ties": (
+    "cannot judge .* avoid ties": (
         {"loss_fn": with_ties, "batch": ROWS[:1].repeat(6, 1), "one_process": False},
         {"batch": ROWS},
     ),
     "cannot judge a step without a loss": (
         {"build": partial(Skipping, dropping_loss), "loss_fn": None},
+        {"build": partial(Clipping, dropping_loss, steps=0)},
+    ),
+    "cannot judge an idle optimizer": (
+        {"build": partial(Clipping, dropping_loss, steps=1), "loss_fn": None},
+        {"build": partial(Clipping, dropping_loss)},
+    ),
+    "cannot judge a sharded model": ({"build": sharded}, {"build": linear}),
+    "drift apart; let DDP average": (
+        {"build": partial(Drifting, dropping_loss), "loss_fn": None},
         {"build": partial(Step, dropping_loss)},
     ),
-    "pass loss_fn": ({"loss_fn": None}, {"loss_fn": dropping_loss}),
+    "if the model depends on the ranks": ({"build": independent}, {"one_process": False}),
+    "If the job needs several ranks": (
+        times(lambda _: 1 / (dist.get_world_size() - 1)),
+        {"one_process": False},
+    ),
+    "timeout": ({"timeout": 0.01, **times(slow_one)}, {"timeout": 120}),
+    "pass lambda: model": ({"build": linear()}, {"build": linear}),
+    "the same number of rows": (
+        {"batch": (ROWS, ROWS[:1]), "loss_fn": lambda m, x: dropping_loss(m, x[0] * x[1])},
+        {"batch": (ROWS, ROWS[:1].repeat(6, 1))},
+    ),
+    "pass a batch instead": ({"batch": DividedData()}, {"batch": ROWS}),
+    "cannot judge .* pass loss_fn": ({"loss_fn": None}, {"loss_fn": dropping_loss}),
     "pass its DataLoader": ({"batch": ROWS.numpy()}, {"batch": DataLoader(ROWS.numpy(), 6)}),  # type: ignore[arg-type]
     "pass only one": ({"one_process": False, "stops_gradients": True}, {"stops_gradients": False}),
 }
@@ -853,7 +964,7 @@ def test_a_remedy_hides_no_dropped_gradient(check: Any, remedy: str) -> None:
     """``stops_gradients=True`` does, and warns; see :func:`test_a_probe_beside_a_gather`."""
     before, after = REMEDIES[remedy]
     job = {"build": linear, "batch": ROWS, "loss_fn": dropping_loss, **before}
-    errors = (AssertionError, ArgumentError, RuntimeError)
+    errors = ArgumentError if "cannot judge" in remedy else Exception
     with pytest.raises(errors, match=remedy.replace(" ", r"\s+")):
         check(**job)
     assert DROPPED in failure(check, **job | after)
