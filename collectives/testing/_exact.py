@@ -49,6 +49,7 @@ class ExactMode(TorchDispatchMode):
     Attributes:
         drawn: The random tensors so far.
         rounded: The name of an operator that had to run in float32, if any.
+        reads_float32: Whether an array of lower precision has come from outside of torch.
     """
 
     def __init__(self, noise: Noise, *, keeps_dropout: bool) -> None:
@@ -56,6 +57,7 @@ class ExactMode(TorchDispatchMode):
         self.noise = noise
         self.drawn: list[Tensor] = []
         self.rounded = ""
+        self.reads_float32 = False
         self._keeps_dropout = keeps_dropout
         self._mask: Tensor | None = None
         self._state_before_draw = torch.get_rng_state()
@@ -64,8 +66,9 @@ class ExactMode(TorchDispatchMode):
         if kwargs.get("dtype") in _WIDER:
             kwargs["dtype"] = _WIDER[kwargs["dtype"]]
         if op is torch.ops.aten.lift_fresh.default:  # This is torch.tensor or torch.from_numpy.
+            self.reads_float32 |= args[0].dtype in _WIDER and args[0].dim() > 0
             return widen(args[0])
-        mask = self._mask
+        mask: Any = self._mask
         self._mask = args[0] if op is torch.ops.aten.bernoulli_.float else None
         # Only a dropout rescales its mask at once. Any other mask is noise.
         if op.overloadpacket is torch.ops.aten.div_ and args[0] is mask and not self._keeps_dropout:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large enough for float64.
+_COARSE = 1e5  # This many steps outweigh float32, and the rounding of a distance near 0.
 _DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
 _TOLERANCE = 0.005
 _MOST_NAMES = 3
@@ -102,6 +103,7 @@ class FiniteDifferences:
         loss: This rank's loss in the step itself.
         gradients: The gradients to check.
         parts: Which part each rank-local parameter is. The copies of a part move alike.
+        may_round: Whether the step may round a small shift away.
     """
 
     def __init__(
@@ -111,11 +113,14 @@ class FiniteDifferences:
         loss: float,
         gradients: dict[str, Tensor],
         parts: dict[str, int],
+        *,
+        may_round: bool,
     ) -> None:
         self._model = model
         self._evaluate = evaluate
         self._gradients = gradients
         self._parts = parts
+        self._scales = (_COARSE, 1) if any(gather(may_round)) else (1, _COARSE)
         self._constants = ConstantsMode(set(map(model.get_parameter, gradients)))
         self._loss = self._loss_with({})
         if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
@@ -131,23 +136,24 @@ class FiniteDifferences:
         }
 
     def release_foreign_constants(self) -> bool:
-        """Shift one rank at a time, and return whether that changes the loss of any other.
+        """Shift one rank at a time, and return whether the loss of any other may depend on it.
 
         One process cannot tell which constants would come from other ranks, so it holds none.
         """
-        is_changed = False
+        is_coupled = False
         for source in range(dist.get_world_size()):
             is_source = source == dist.get_rank()
             watches = not is_source or dist.get_world_size() == 1
-            shifts = self._draw_shifts(list(self._lengths) if is_source else [], 0)
+            shifts = self._draw_shifts(list(self._lengths) if is_source else [], 0, self._scales[0])
             loss = self._loss_with(shifts, releases=watches)
-            is_changed |= watches and loss != self._loss
-        return any(gather(is_changed))
+            is_coupled |= watches and loss != self._loss
+            is_coupled |= is_source and loss == self._loss  # A step function hides the answer.
+        return any(gather(is_coupled))
 
     def find_wrong_slopes(self) -> dict[str, Slopes]:
         """Return the slopes of a few parameters whose gradients are wrong, if there are any."""
         names = list(self._lengths)
-        for scale in (1, 1e5):  # The square root of a distance near 0 magnifies rounding.
+        for scale in self._scales:
             claimed, measured = self._measure(names, scale)
             error = self._distance(claimed, measured)
             if error <= _TOLERANCE:
@@ -186,7 +192,7 @@ class FiniteDifferences:
         self._constants.begin_pass(releases=releases)
         return self._evaluate(shifts, self._constants)
 
-    def _draw_shifts(self, names: list[str], direction: int, scale: float = 1) -> Shifts:
+    def _draw_shifts(self, names: list[str], direction: int, scale: float) -> Shifts:
         shifts = {}
         for index, (name, length) in enumerate(self._lengths.items()):
             if name in names and name in self._gradients:

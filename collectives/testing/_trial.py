@@ -301,7 +301,14 @@ class _Rank:
         given = {number: [x] for number, x in enumerate(record.drawn)}
         self.exact.noise = self.trial.noise._replace(given=given)
         parts = dict.fromkeys(record.local, record.part)
-        check = FiniteDifferences(self.model, self.evaluate, record.loss, gradients, parts)
+        check = FiniteDifferences(
+            self.model,
+            self.evaluate,
+            record.loss,
+            gradients,
+            parts,
+            may_round=self.exact.reads_float32,
+        )
         is_coupled = check.release_foreign_constants()
         return check.find_wrong_slopes() if is_coupled or not self.trial.one_process else {}
 

@@ -52,8 +52,9 @@ _DROPPED = (
     " exchange, or your library's option, such as sync_grads=True or gather_with_grad=True"
 )
 _CUT = (
-    f"{_DROPPED}. Only if values from other ranks are meant to be constants, as in SwAV, or a"
-    " custom backward is not meant to be the derivative, pass stops_gradients=True"
+    f"{_DROPPED}. If the values come from a teacher, freeze it with requires_grad_(False). Only if"
+    " other values that cross ranks are meant to be constants, as in SwAV, or a custom backward is"
+    " not meant to be the derivative, pass stops_gradients=True"
 )
 _OTHER_LOSS = (
     "the ranks compute another loss. Gather all rows that the loss compares or takes a statistic"

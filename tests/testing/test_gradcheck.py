@@ -593,7 +593,10 @@ ENCODERS: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
         ),
     ),
     "state in attributes": (Counting, CALL),
-    "a constant of float32": (linear, lambda model, x: model(x @ ROWS[:4])),
+    "a constant of float32": (
+        linear,
+        lambda model, x: model(x @ ROWS[:4] + torch.tensor([0.5], dtype=torch.float32)),
+    ),
 }
 
 
@@ -737,6 +740,23 @@ def test_own_rows_that_come_back_without_gradients(check: Any) -> None:
         return (model.image(x) * send(send(model.text(x).detach()).tanh())).mean()
 
     assert "text.weight: 0 times" in failure(check, Towers, ROWS[:4], loss_fn)
+
+
+def test_a_gather_of_float32_arrays(check: Any) -> None:
+    def loss_fn(model: Towers, x: Tensor) -> Any:
+        keys = torch.from_numpy(model.text(x).detach().numpy().astype("float32"))
+        return (model.image(x) @ functional.all_gather(keys).T).logsumexp(1).mean()
+
+    assert "text.weight: 0 times" in failure(check, Towers, ROWS, loss_fn)
+
+
+def test_a_step_function_is_no_pass(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor) -> Tensor:
+        codes = model(x)
+        codes.data.sign_()
+        return contrast(codes)
+
+    assert DROPPED in failure(check, linear, ROWS, loss_fn)
 
 
 def test_a_term_that_vanishes_without_dropout(check: Any) -> None:
@@ -893,6 +913,12 @@ def slow_one(_: Tensor) -> int:
     return 1
 
 
+def with_frozen_text() -> nn.Module:
+    model = Towers()
+    model.text.weight.requires_grad = False
+    return model
+
+
 def sharded() -> Any:
     return fully_shard(linear(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
@@ -905,6 +931,10 @@ REMEDIES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "not by this rank's count": (
         times(lambda x: 1 / x.abs().mean()),
         times(lambda x: 1 / functional.all_reduce(x.abs().mean(), "mean")),
+    ),
+    "teacher, freeze it": (
+        {"build": Towers, "loss_fn": lambda m, x: contrast(m.image(x)) + contrast(m.text(x))},
+        {"build": with_frozen_text},
     ),
     "pass one_process=False": (times(torch.std), {"one_process": False}),
     "Use collectives.functional.all_gather": (
