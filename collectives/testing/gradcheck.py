@@ -68,8 +68,8 @@ _AVERAGED = (
 )
 _RANDOM = (
     "gradcheck: cannot judge why the loss differs from that of one process. The step draws noise,"
-    " which may have reached other rows there; to rule that out, put the noise into the batch, or"
-    f" turn it off. Otherwise, {_OTHER_LOSS}."
+    " which may have reached other rows there; to rule that out, put the noise into the batch."
+    f" Otherwise, {_OTHER_LOSS}."
 )
 _ONLY_GRADIENTS = (
     "gradcheck: the ranks have the gradients of one process, but another loss. That is harmless if"
