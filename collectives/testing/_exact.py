@@ -47,7 +47,7 @@ class ExactMode(TorchDispatchMode):
     """Computes in float64, and controls the noise.
 
     Attributes:
-        drawn: The random tensors so far.
+        drawn: The random tensors so far. One that a checkpoint draws again is listed once.
         rounded: The name of an operator that had to run in float32, if any.
         reads_float32: Whether an array of lower precision has come from outside of torch.
     """
@@ -55,12 +55,11 @@ class ExactMode(TorchDispatchMode):
     def __init__(self, noise: Noise, *, keeps_dropout: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.noise = noise
-        self.drawn: list[Tensor] = []
+        self.drawn: dict[object, Tensor] = {}
         self.rounded = ""
         self.reads_float32 = False
         self._keeps_dropout = keeps_dropout
         self._mask: Tensor | None = None
-        self._state_before_draw = torch.get_rng_state()
 
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if kwargs.get("dtype") in _WIDER:
@@ -72,7 +71,7 @@ class ExactMode(TorchDispatchMode):
         self._mask = args[0] if op is torch.ops.aten.bernoulli_.float else None
         # Only a dropout rescales its mask at once. Any other mask is noise.
         if op.overloadpacket is torch.ops.aten.div_ and args[0] is mask and not self._keeps_dropout:
-            self.drawn.pop()
+            self.drawn = self._drawn_before_draw
             torch.set_rng_state(self._state_before_draw)
             return args[0].fill_(1)
         if op.name() == "aten::_grouped_mm":
@@ -91,12 +90,14 @@ class ExactMode(TorchDispatchMode):
         return pytree.tree_map(widen, op(*args, **kwargs))
 
     def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        number = len(self.drawn)
+        self._drawn_before_draw = dict(self.drawn)
         self._state_before_draw = torch.get_rng_state()
         seed = int(torch.randint(2**31, ()))
         result = op(*args, **kwargs)
         if not isinstance(result, Tensor):
             return result
+        key = (op, seed, result.shape)
+        number = [*self.drawn, key].index(key)
         if result.numel() > 1 and number not in self.noise.shared:
             # With equal noise, a rank's own count or statistic would pass for that of all ranks.
             torch.default_generator.manual_seed(seed + 1 + dist.get_rank())
@@ -106,7 +107,7 @@ class ExactMode(TorchDispatchMode):
         given = assemble(self._given_parts(number, result), result.shape)
         if given is not None and not re.search("randperm|rrelu", op.name()):
             result.copy_(given)
-        self.drawn.append(result.clone())
+        self.drawn.setdefault(key, result.clone())
         return result
 
     def _given_parts(self, number: int, whole: Tensor) -> Sequence[Tensor]:
@@ -168,7 +169,10 @@ def convert_model(model: nn.Module) -> None:
 
 
 def separate_rows(model: nn.Module) -> None:
-    """Make every batch norm of this process independent of how the rows are divided.
+    """Make every batch norm layer of this process independent of how the rows are divided.
+
+    A layer is known by its running statistics. A direct call without any stays as it is, since it
+    is a statistic of the loss, like ``x.mean(0)``.
 
     Eval mode alone would miss a norm that the loss creates, and let deep networks overflow.
     Synchronizing would require the same calls on all ranks.
@@ -178,9 +182,13 @@ def separate_rows(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d):
             module.training = False  # A subclass may compute its statistics by itself.
+            if module.running_mean is None:
+                module.running_mean = torch.zeros(module.num_features)
 
 
-def _normalize_channels(x: Tensor, weight: Tensor | None, bias: Tensor | None, *_: Any) -> Tensor:
+def _normalize_channels(x: Tensor, weight: Any, bias: Any, running_mean: Any, *others: Any) -> Any:
+    if running_mean is None:
+        return torch.ops.aten.batch_norm(x, weight, bias, running_mean, *others)
     y = nn.functional.rms_norm(x.movedim(1, -1), [x.shape[1]], weight, eps=0.01)
     return (y if bias is None else y + bias).movedim(-1, 1).contiguous()
 

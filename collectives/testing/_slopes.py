@@ -7,6 +7,9 @@ values that autograd takes for constants are held, unless they follow another ra
     probe(features.detach())                        held: the slope is that of autograd
     queries @ all_gather(keys.detach()).T           not held: the slope shows what autograd misses
 
+A rank's own rows may also come back to it, as from experts, and then follow no other rank. So
+while it looks for such values, a rank slightly changes all that it sends.
+
 One pass records the constants, one for each rank finds those that follow it, and three shift all
 parameters at once. Only after a fault, bisection names some of them.
 """
@@ -14,24 +17,30 @@ parameters at once. Only after a fault, bisection names some of them.
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
 from torch import distributed as dist
 
+from .._engine import request
 from .._utils.torch_internals import TorchDispatchMode, pytree
 from ._exact import InconclusiveError, is_in_place
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 _STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large enough for float64.
 _COARSE = 1e5  # This many steps outweigh float32, and the rounding of a distance near 0.
 _DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
 _TOLERANCE = 0.005
 _MOST_NAMES = 3
+# These operators of torch.distributed move the values of their first or their second argument.
+_SENDS_FIRST = re.compile("c10d::send|_c10d_functional::all_(to_all|gather)")
+_SENDS_SECOND = re.compile("c10d::_?(alltoall|allgather)")
 
 Shifts = dict[str, Tensor]
 Slopes = tuple[Tensor, Tensor]  # Along random directions: by the gradient, and by differences.
@@ -68,9 +77,10 @@ class ConstantsMode(TorchDispatchMode):
             if isinstance(x, nn.Parameter) and x not in self._trained:
                 # A teacher must not follow its student.
                 x.data.copy_(self._hold(x.data, may_release=False))
-        if self._releases and re.match("c10d::_?(alltoall|allgather)", op.name()):
-            # A rank's own rows may come back to it, and no other rank's shift would change them.
-            args = (args[0], pytree.tree_map(_disturb, args[1]), *args[2:])
+        if self._releases and _SENDS_FIRST.match(op.name()):
+            args = (_disturb(args[0]), *args[1:])
+        if self._releases and _SENDS_SECOND.match(op.name()):
+            args = (args[0], _disturb(args[1]), *args[2:])
         is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         # A second derivative accounts for the statistics that a backward operator is given.
         if is_recorded and op.namespace == "aten" and "backward" not in op.name():
@@ -92,6 +102,13 @@ class ConstantsMode(TorchDispatchMode):
         if self._releases and may_release:
             self._released.add(key)
         return x if key in self._released else self._values[key].clone()
+
+
+class _DisturbedRequest(request.Request):
+    """An exchange of this library, whose transports bypass the operators of torch.distributed."""
+
+    def _prepare_inputs(self, tensors: Sequence[Tensor | None]) -> list[Tensor]:
+        return super()._prepare_inputs(_disturb(tensors))
 
 
 class FiniteDifferences:
@@ -190,7 +207,8 @@ class FiniteDifferences:
 
     def _loss_with(self, shifts: Shifts, *, releases: bool = False) -> float:
         self._constants.begin_pass(releases=releases)
-        return self._evaluate(shifts, self._constants)
+        with patch.object(request, "Request", _DisturbedRequest) if releases else nullcontext():
+            return self._evaluate(shifts, self._constants)
 
     def _draw_shifts(self, names: list[str], direction: int, scale: float) -> Shifts:
         shifts = {}
@@ -213,9 +231,13 @@ def gather(value: object) -> list[Any]:
     return values
 
 
-def _disturb(x: Tensor) -> Tensor:
-    # Whole numbers may be labels or sizes.
-    return x + _STEP * x.frac() if x.is_floating_point() and x.isfinite().all() else x
+@torch.no_grad()
+def _disturb(x: Any) -> Any:
+    if isinstance(x, list | tuple):
+        return list(map(_disturb, x))
+    if type(x) is not Tensor or not x.is_floating_point():
+        return x
+    return x + _STEP * x.frac().nan_to_num()  # Whole numbers may be labels or sizes.
 
 
 def _merge(own: dict[Any, Any]) -> dict[Any, Any]:

@@ -214,7 +214,6 @@ class _Rank:
         self.attributes = {module: dict(vars(module)) for module in self.model.modules()}
         self.reset()
         self.random_states = random_states()
-        self.draws_before_step = len(self.exact.drawn)
 
     def reset(self) -> None:
         """Undo what a pass may have changed outside of parameters and buffers."""
@@ -276,7 +275,7 @@ class _Rank:
         record = Record(
             loss=sum(self.losses),
             is_random=random_states() != self.random_states,
-            drawn=list(self.exact.drawn),
+            drawn=list(self.exact.drawn.values()),
             part=self.rank if parts is None else parts.run.place.part,
             local=ignored_by_ddp(self.model),
             weights={} if self.trial.needs_slopes else self.weights,
@@ -321,7 +320,6 @@ class _Rank:
                 x.data.copy_(self.weights[name])
             else:  # The step may have replaced it, like a queue of negatives.
                 x.data = self.weights.get(name, x).detach().clone()
-        del self.exact.drawn[self.draws_before_step :]
         batch = deepcopy(self.batch)
         with self.exact, torch.enable_grad():
             if self.trial.loss_fn is None:

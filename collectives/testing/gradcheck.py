@@ -102,7 +102,7 @@ def gradcheck(
     rows of the batch, and the gradients before clipping are compared with two references:
 
     1. One process with all rows, and with the noise that the ranks have drawn. For this, dropout is
-       off, and batch norm is replaced by a norm over the channels, which does not mix rows.
+       off, and batch norm layers become norms over the channels, which do not mix rows.
     2. Finite differences, which find a gather that drops gradients in one process too. They accept
        a ``detach()`` of a rank's own values, as for a probe or a quantizer, and a frozen teacher.
 
@@ -179,6 +179,11 @@ def _run_ranks_and_one_process(trial: Trial, whole: Any, rows: int) -> tuple[lis
     (alone,) = _launch(single)
     if _has_loss(ranks, alone.loss):
         return ranks, alone
+    in_turn = [[x] for rank in ranks for x in rank.drawn]
+    if in_turn and len(in_turn) == len(alone.drawn):  # Each row or chunk may draw by itself.
+        (in_chunks,) = _launch(single._replace(noise=Noise(given=dict(enumerate(in_turn)))))
+        if _has_loss(ranks, in_chunks.loss):
+            return ranks, in_chunks
     tensors = {i: x for i, x in enumerate(alone.drawn) if x.numel() > 1 and i in given}
     shared = {i for i, x in tensors.items() if x.shape == given[i][0].shape}
     if shared and not trial.noise.shared:  # Noise that does not grow belongs to no row.

@@ -22,6 +22,7 @@ import pytorch_lightning
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed import _functional_collectives
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
@@ -32,7 +33,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional, independent_replicas, rank_local
 from collectives.errors import ArgumentError
-from collectives.nn import ClipLoss
+from collectives.nn import ClipLoss, gradient_cache
 from collectives.testing import gradcheck
 from tests.support.docs import ROOT, blocks
 from tests.support.systems import needs_linux
@@ -322,7 +323,7 @@ def test_experts_without_the_mark(check: Any) -> None:
     assert re.search(r"only some ranks have 0\.weight.* rank_local", message)
 
 
-def test_float32_finds_a_dropped_gradient(check: Any) -> None:
+def test_a_cast_of_the_input_hides_no_dropped_gradient(check: Any) -> None:
     def loss_fn(model: Towers, x: Tensor) -> Tensor:
         x = x.float()
         keys = functional.all_gather(model.text(x).detach())
@@ -353,13 +354,9 @@ def test_nan_from_an_unused_result(check: Any) -> None:
         loss: Tensor = exchange.join(model(x).mean())
         return loss
 
-    def with_remedy() -> nn.Module:
-        torch.autograd.set_detect_anomaly(True)
-        return linear()
-
     assert "weight, bias get NaN" in failure(check, linear, ROWS, loss_fn)
     with pytest.raises(RuntimeError, match=r"SqrtBackward0. returned nan"):
-        check(with_remedy, ROWS, loss_fn)
+        check(detecting_anomalies, ROWS, loss_fn)
 
 
 # ---- healthy jobs --------------------------------------------------------------------------------
@@ -575,6 +572,10 @@ def synchronized() -> Any:
     return nn.Sequential(*layers)
 
 
+def drop_path(model: nn.Module, x: Tensor) -> Any:
+    return model(x) * (0.7 + torch.rand(len(x), 1)).floor() / 0.7
+
+
 CALL = nn.Module.__call__
 ENCODERS: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
     "spectral norm": (lambda: nn.utils.spectral_norm(nn.Linear(4, 4)), CALL),
@@ -591,6 +592,14 @@ ENCODERS: dict[str, tuple[Callable[[], nn.Module], LossFunction]] = {
         lambda model, x: checkpoint(
             lambda x: model(x * torch.rand_like(x)), x, use_reentrant=False
         ),
+    ),
+    "a norm without running statistics": (
+        lambda: nn.Sequential(linear(), nn.BatchNorm1d(3, track_running_stats=False)),
+        CALL,
+    ),
+    "noise in a gradient cache": (
+        linear,
+        lambda model, x: gradient_cache(partial(drop_path, model), x, chunk_size=1),
     ),
     "state in attributes": (Counting, CALL),
     "a constant of float32": (
@@ -650,6 +659,15 @@ def test_a_norm_that_the_loss_creates(check: Any) -> None:
         return (correlation - torch.eye(3)).square().sum()
 
     assert f"0.5 times the right gradient\n{DROPPED}" in failure(check, linear, ROWS, loss_fn)
+
+
+def test_a_direct_batch_norm_is_a_statistic_of_the_loss(check: Any) -> None:
+    def loss_fn(model: nn.Module, x: Tensor, *, gathers: bool) -> Tensor:
+        rows = functional.all_gather(model(x)) if gathers else model(x)
+        return nn.functional.batch_norm(rows, None, None, training=True).exp().mean()
+
+    assert OTHER_LOSS in failure(check, linear, ROWS, partial(loss_fn, gathers=False))
+    check(linear, ROWS, partial(loss_fn, gathers=True))
 
 
 class Gan(pl.LightningModule):
@@ -730,16 +748,46 @@ def test_a_mean_over_own_random_tokens(check: Any, has_generator: bool) -> None:
         check(linear, ROWS, partial(loss_fn, is_global=False))
 
 
-def test_own_rows_that_come_back_without_gradients(check: Any) -> None:
-    def send(x: Tensor) -> Tensor:
-        received = torch.empty_like(x)
-        dist.all_to_all_single(received, x)
-        return received
+def all_to_all_single(x: Tensor) -> Tensor:
+    received = torch.empty_like(x)
+    dist.all_to_all_single(received, x)
+    return received
 
-    def loss_fn(model: Towers, x: Tensor) -> Any:
-        return (model.image(x) * send(send(model.text(x).detach()).tanh())).mean()
 
+def isend_and_recv(x: Tensor) -> Tensor:
+    if dist.get_world_size() == 1:
+        return x
+    received = torch.empty_like(x)
+    work: Any = dist.isend(x, 1 - dist.get_rank())
+    dist.recv(received, 1 - dist.get_rank())
+    work.wait()
+    return received
+
+
+def functional_of_torch(x: Tensor) -> Any:
+    group: Any = dist.group.WORLD
+    return _functional_collectives.all_to_all_single(x, None, None, group)
+
+
+def round_trip(send: Callable[[Tensor], Tensor], model: Towers, x: Tensor, *, drops: bool) -> Any:
+    rows = model.text(x).detach() if drops else model.text(x)
+    return (model.image(x) * send(send(rows).tanh())).mean()
+
+
+OUR_SENDS = [functional.all_to_all, functional.shift]
+
+
+@pytest.mark.parametrize(
+    "send", [all_to_all_single, isend_and_recv, functional_of_torch, *OUR_SENDS]
+)
+def test_own_rows_that_come_back_without_gradients(check: Any, send: Any) -> None:
+    loss_fn = partial(round_trip, send, drops=True)
     assert "text.weight: 0 times" in failure(check, Towers, ROWS[:4], loss_fn)
+
+
+@pytest.mark.parametrize("send", OUR_SENDS)
+def test_own_rows_that_come_back_with_gradients(check: Any, send: Any) -> None:
+    check(Towers, ROWS[:4], partial(round_trip, send, drops=False))
 
 
 def test_a_gather_of_float32_arrays(check: Any) -> None:
@@ -923,6 +971,22 @@ def sharded() -> Any:
     return fully_shard(linear(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
+def detecting_anomalies() -> nn.Module:
+    torch.autograd.set_detect_anomaly(True)
+    return linear()
+
+
+def with_labels(model: nn.Module, x: Tensor, *, has_offset: bool) -> Tensor:
+    logits = model(x) @ functional.all_gather(model(x).detach()).T
+    return cross_entropy(logits, torch.arange(len(x)) + has_offset * dist.get_rank() * len(x))
+
+
+def with_barrier(model: nn.Module, x: Tensor, *, ranks: list[int]) -> Tensor:
+    if dist.get_rank() in ranks:
+        dist.barrier()
+    return dropping_loss(model, x)
+
+
 # For each remedy, the arguments that get it, and those that follow it. Both drop a gradient.
 REMEDIES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "Remove that factor": (times(lambda _: dist.get_world_size()), times(lambda _: 1)),
@@ -932,6 +996,19 @@ REMEDIES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         times(lambda x: 1 / x.abs().mean()),
         times(lambda x: 1 / functional.all_reduce(x.abs().mean(), "mean")),
     ),
+    "offset their labels": (
+        {"loss_fn": partial(with_labels, has_offset=False)},
+        {"loss_fn": partial(with_labels, has_offset=True)},
+    ),
+    "set_detect_anomaly": (
+        times(lambda _: torch.nan),
+        {"build": detecting_anomalies, "loss_fn": dropping_loss},
+    ),
+    "Make the same calls": (
+        {"loss_fn": partial(with_barrier, ranks=[1]), "timeout": 20},
+        {"loss_fn": partial(with_barrier, ranks=[0, 1]), "timeout": 120},
+    ),
+    "at least one for each": ({"batch": ROWS[:1]}, {"batch": ROWS[:2]}),
     "teacher, freeze it": (
         {"build": Towers, "loss_fn": lambda m, x: contrast(m.image(x)) + contrast(m.text(x))},
         {"build": with_frozen_text},
@@ -1116,3 +1193,5 @@ def test_script_without_a_main_guard(tmp_path: Path) -> None:
     script = tmp_path / "check.py"
     script.write_text(f"{SCRIPT}\nmain()", encoding="utf-8")
     assert 'call it under if __name__ == "__main__"' in run_python(script).splitlines()[-1]
+    script.write_text(f'{SCRIPT}\nif __name__ == "__main__":\n    main()', encoding="utf-8")
+    assert DROPPED in run_python(script)
