@@ -44,7 +44,7 @@ class Noise(NamedTuple):
 
 
 class ExactMode(TorchDispatchMode):
-    """Computes in float64, and controls the noise.
+    """Computes in float64 on the CPU, and controls the noise.
 
     Attributes:
         drawn: The random tensors so far. One that a checkpoint draws again is listed once.
@@ -64,6 +64,8 @@ class ExactMode(TorchDispatchMode):
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if kwargs.get("dtype") in _WIDER:
             kwargs["dtype"] = _WIDER[kwargs["dtype"]]
+        if kwargs.get("device") and kwargs["device"].type == "cuda":
+            kwargs["device"] = torch.device("cpu")  # A GPU has its own generator and dropout.
         if op is torch.ops.aten.lift_fresh.default:  # This is torch.tensor or torch.from_numpy.
             self.reads_float32 |= args[0].dtype in _WIDER and args[0].dim() > 0
             return widen(args[0])
@@ -136,9 +138,9 @@ def assemble(parts: Sequence[Tensor], shape: torch.Size) -> Tensor | None:
 
 
 def widen(x: Any) -> Any:
-    """Return a tensor of lower precision in double precision, and anything else as it is."""
-    if isinstance(x, Tensor) and x.dtype in _WIDER:
-        return x.detach().to(_WIDER[x.dtype]).requires_grad_(x.requires_grad)
+    """Return a tensor on the CPU with its floats in double precision, and anything else as is."""
+    if isinstance(x, Tensor) and (x.dtype in _WIDER or x.is_cuda):
+        return x.detach().to("cpu", _WIDER.get(x.dtype)).requires_grad_(x.requires_grad)
     return x
 
 

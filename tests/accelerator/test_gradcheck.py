@@ -1,0 +1,38 @@
+"""Tests ``gradcheck`` on a step that was written for a GPU."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from collectives import functional
+from collectives.testing import gradcheck
+from tests.support import accelerator
+
+
+def build() -> nn.Module:
+    return nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3)).cuda()
+
+
+def contrastive_loss(model: nn.Module, x: Tensor, *, drops_gradients: bool) -> Tensor:
+    """Put tensors on the GPU in each of the usual ways."""
+    queries = model(x.cuda()) * torch.tensor([1, 2, 3], device="cuda")
+    queries = queries + torch.randn(queries.shape, device="cuda")
+    keys = functional.all_gather(queries.detach() if drops_gradients else queries)
+    labels = torch.arange(len(x)).to("cuda") + dist.get_rank() * len(x)
+    return nn.functional.cross_entropy(queries @ keys.T, labels)
+
+
+@pytest.mark.parametrize("drops_gradients", [False, True])
+@accelerator.ranks(1, group=False, timeout=240)
+def test_a_noisy_step_for_a_gpu_gets_a_verdict(drops_gradients: bool) -> None:
+    """On the GPU itself, one process would draw other noise than the ranks."""
+    batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(0)).cuda()
+    finding = pytest.raises(AssertionError, match="sends no gradients back")
+    with finding if drops_gradients else nullcontext():
+        gradcheck(build, batch, partial(contrastive_loss, drops_gradients=drops_gradients))
