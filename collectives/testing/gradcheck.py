@@ -106,8 +106,8 @@ def gradcheck(
     2. Finite differences, which find a gather that drops gradients in one process too. They accept
        a ``detach()`` of a rank's own values, as for a probe or a quantizer, and a frozen teacher.
 
-    A healthy step runs about ten times, however many parameters it has. It runs in float64 on
-    CPUs, whatever it casts or moves to, and without ``torch.compile``.
+    A healthy step runs about ten times, however many parameters it has. It runs in float64,
+    whatever it casts to, on CPUs in place of CUDA devices, and without ``torch.compile``.
     Parameters that start as zeros are made random, since they would hide the layers before them.
 
     Args:
