@@ -129,6 +129,31 @@ def test_a_fork_ends_like_an_interpreter(
         assert Path(directory).exists()
 
 
+def test_teardown_excludes_exit_handlers_and_blocked_destructors() -> None:
+    """The deadlines for failed ranks leave the teardown out, and must still see such delays."""
+
+    def spin() -> None:
+        deadline = time.monotonic() + 1
+        while time.monotonic() < deadline:
+            pass
+
+    class Blocks:
+        def __del__(self, sleep: Callable[[float], None] = time.sleep) -> None:
+            sleep(1)
+
+    def program() -> None:
+        atexit.register(spin)
+        vars(sys)["blocks"] = Blocks()
+
+    with Cluster(1) as cluster:
+        started = time.monotonic()
+        job = cluster.start(0, program)
+        job.check()
+        (process,) = job.processes
+        assert process.exit_time is not None
+        assert 0 < process.teardown_seconds < process.exit_time - started - 2
+
+
 def test_a_fork_cannot_write_into_the_pipes_of_its_caller() -> None:
     reader, writer = os.pipe()
     with Cluster(1) as cluster:

@@ -7,6 +7,7 @@ import ctypes
 import faulthandler
 import gc
 import logging
+import mmap
 import os
 import signal
 import sys
@@ -32,6 +33,11 @@ class Process:
         log: The file that receives the standard output and error.
         foreign_descriptors: The file descriptors that the fork must not use, such as the pipes of
             pytest.
+
+    Attributes:
+        teardown_seconds: How long the fork has used a core, or has waited for one, after the exit
+            handlers of the function. Python then unloads all that pytest has imported, which takes
+            seconds if the hosts share a few cores. Time in which the fork is blocked is not in it.
     """
 
     def __init__(
@@ -39,7 +45,9 @@ class Process:
     ) -> None:
         self.log = log
         self.exit_time: float | None = None
+        self.teardown_seconds = 0.0
         self._exit_code: int | None = None
+        self._busy_before_teardown = ctypes.c_double.from_buffer(mmap.mmap(-1, 8))  # It is shared.
         log.touch()
         sys.stdout.flush()
         sys.stderr.flush()
@@ -47,6 +55,7 @@ class Process:
             warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads.
             self.pid = os.fork()
         if self.pid == 0:
+            atexit.register(self._begin_teardown)  # Those that are registered later run earlier.
             _run_fork(main, log, foreign_descriptors)
 
     def poll(self) -> int | None:
@@ -61,12 +70,17 @@ class Process:
             os.kill(self.pid, number)
 
     def _reap(self, flags: int) -> int | None:
-        if self._exit_code is None:
-            pid, status = os.waitpid(self.pid, flags)
-            if pid != 0:
-                self.exit_time = time.monotonic()
-                self._exit_code = os.waitstatus_to_exitcode(status)
+        flags |= os.WEXITED | os.WNOWAIT  # The fork stays in /proc until waitpid.
+        if self._exit_code is None and os.waitid(os.P_PID, self.pid, flags):
+            self.exit_time = time.monotonic()
+            if self._busy_before_teardown.value:
+                self.teardown_seconds = _busy_seconds(self.pid) - self._busy_before_teardown.value
+            _, status = os.waitpid(self.pid, 0)
+            self._exit_code = os.waitstatus_to_exitcode(status)
         return self._exit_code
+
+    def _begin_teardown(self) -> None:
+        self._busy_before_teardown.value = _busy_seconds(os.getpid())
 
 
 class Job:
@@ -131,6 +145,12 @@ def open_descriptors() -> set[int]:
     paths = list(Path("/proc/self/fd").iterdir())
     # The listing includes the descriptor that was used to read it.
     return {int(path.name) for path in paths if path.is_symlink()} - {0, 1, 2}
+
+
+def _busy_seconds(pid: int) -> float:
+    """Return how long the main thread of a process has used a core, or has waited for one."""
+    running, runnable, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
+    return (int(running) + int(runnable)) / 1e9
 
 
 # ---- in the fork ---------------------------------------------------------------------------------
