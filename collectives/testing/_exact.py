@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from contextlib import suppress
 from copy import deepcopy
@@ -92,6 +93,10 @@ class ExactMode(TorchDispatchMode):
         return pytree.tree_map(widen, op(*args, **kwargs))
 
     def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        generator = kwargs.get("generator")
+        if generator is not None and generator.device.type == "cuda":
+            value = torch.randint(2**31, (), generator=generator, device=generator.device)
+            kwargs["generator"] = torch.Generator().manual_seed(int(value))
         self._drawn_before_draw = dict(self.drawn)
         self._state_before_draw = torch.get_rng_state()
         seed = int(torch.randint(2**31, ()))
@@ -162,12 +167,26 @@ def convert_model(model: nn.Module) -> None:
         if hasattr(x, "placements"):
             raise InconclusiveError("a sharded model; build it without fully_shard")
         x.data = widen(x.data)
+    _widen_other_tensors()
     for module in model.modules():
         if (
             isinstance(module, nn.SyncBatchNorm)
             and type(module).forward is nn.SyncBatchNorm.forward
         ):
             module.__class__ = _LocalBatchNorm  # type: ignore[assignment]
+
+
+def _widen_other_tensors() -> None:
+    """Convert what a step may find outside of its model, such as a teacher in a closure.
+
+    The mode converts only copies, which is not enough for a tensor that gets a gradient, or for one
+    on a GPU that is written to.
+    """
+    can_use_cuda = torch.cuda.is_initialized()  # A fork cannot use the tensors of its parent.
+    for x in gc.get_objects():
+        is_tensor = type(x) is Tensor or type(x) is nn.Parameter  # isinstance would run proxies.
+        if is_tensor and ((x.is_cpu and x.requires_grad) or (x.is_cuda and can_use_cuda)):
+            x.data = widen(x.data)
 
 
 def separate_rows(model: nn.Module) -> None:

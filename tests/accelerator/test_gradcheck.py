@@ -36,3 +36,26 @@ def test_a_noisy_step_for_a_gpu_gets_a_verdict(drops_gradients: bool) -> None:
     finding = pytest.raises(AssertionError, match="sends no gradients back")
     with finding if drops_gradients else nullcontext():
         gradcheck(build, batch, partial(contrastive_loss, drops_gradients=drops_gradients))
+
+
+@pytest.mark.parametrize("drops_gradients", [False, True])
+@accelerator.ranks(1, group=False, timeout=240)
+def test_a_step_may_keep_tensors_and_a_generator_on_the_gpu(drops_gradients: bool) -> None:
+    teacher = nn.Linear(4, 4).cuda()
+    negatives = torch.randn(5, 3, device="cuda")
+    columns = torch.tensor([2, 0, 1], device="cuda")
+    total = torch.zeros(3, device="cuda")
+
+    def loss(model: nn.Module, x: Tensor) -> Tensor:
+        generator = torch.Generator("cuda").manual_seed(0)
+        queries = model(teacher(x))[:, columns]
+        queries += negatives[0] + torch.randn(3, generator=generator, device="cuda")
+        total.add_(queries.detach().sum(0))
+        keys = functional.all_gather(queries.detach() if drops_gradients else queries)
+        labels = torch.arange(len(x), device="cuda") + dist.get_rank() * len(x)
+        return nn.functional.cross_entropy(queries @ torch.cat([keys, negatives]).T, labels)
+
+    batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
+    finding = pytest.raises(AssertionError, match="sends no gradients back")
+    with finding if drops_gradients else nullcontext():
+        gradcheck(build, batch, loss)

@@ -1195,3 +1195,18 @@ def test_script_without_a_main_guard(tmp_path: Path) -> None:
     assert 'call it under if __name__ == "__main__"' in run_python(script).splitlines()[-1]
     script.write_text(f'{SCRIPT}\nif __name__ == "__main__":\n    main()', encoding="utf-8")
     assert DROPPED in run_python(script)
+
+
+@pytest.mark.parametrize("drops", [False, True])
+def test_a_loss_may_use_an_unfrozen_network_outside_the_model(
+    check: Callable[..., None], drops: bool
+) -> None:
+    critic = nn.Linear(3, 3)
+
+    def loss(model: nn.Module, x: Tensor) -> Tensor:
+        return contrast(critic(model(x)), drops=drops)
+
+    if drops:
+        assert DROPPED in failure(check, linear, ROWS, loss)
+    else:
+        check(linear, ROWS, loss)
