@@ -167,7 +167,6 @@ def convert_model(model: nn.Module) -> None:
         if hasattr(x, "placements"):
             raise InconclusiveError("a sharded model; build it without fully_shard")
         x.data = widen(x.data)
-    _widen_other_tensors()
     for module in model.modules():
         if (
             isinstance(module, nn.SyncBatchNorm)
@@ -176,17 +175,22 @@ def convert_model(model: nn.Module) -> None:
             module.__class__ = _LocalBatchNorm  # type: ignore[assignment]
 
 
-def _widen_other_tensors() -> None:
-    """Convert what a step may find outside of its model, such as a teacher in a closure.
+def convert_other_tensors() -> set[Tensor]:
+    """Convert what a step may find outside of its model, and return all trainable tensors.
 
     The mode converts only copies, which is not enough for a tensor that gets a gradient, or for one
     on a GPU that is written to.
     """
+    trainable = set()
     can_use_cuda = torch.cuda.is_initialized()  # A fork cannot use the tensors of its parent.
     for x in gc.get_objects():
         is_tensor = type(x) is Tensor or type(x) is nn.Parameter  # isinstance would run proxies.
         if is_tensor and ((x.is_cpu and x.requires_grad) or (x.is_cuda and can_use_cuda)):
             x.data = widen(x.data)
+            if x.requires_grad and x.is_leaf:
+                x.grad = None  # A fork inherits gradients.
+                trainable.add(x)
+    return trainable
 
 
 def separate_rows(model: nn.Module) -> None:

@@ -37,6 +37,7 @@ from ._exact import (
     Noise,
     assemble,
     convert_model,
+    convert_other_tensors,
     separate_rows,
     widen,
     widen_batch,
@@ -76,6 +77,7 @@ class Record(NamedTuple):
     weights: dict[str, Tensor]
     gradients: dict[str, Tensor]
     unedited: dict[str, Tensor]  # What backward computed, if an optimizer got something else.
+    has_gradients_outside: bool  # Whether a tensor that is not in the model got one.
     wrong_slopes: Mapping[str, Slopes] = {}
 
 
@@ -190,6 +192,7 @@ class _Rank:
 
     def prepare(self) -> None:
         """Choose the weights and modes of the step. A Trainer has set the model up by now."""
+        self.outside = convert_other_tensors() - set(self.model.parameters())
         for name, x in named_tensors(self.model):
             given = assemble(self.trial.weights.get(name, []), x.shape)
             if given is not None:
@@ -281,6 +284,7 @@ class _Rank:
             weights={} if self.trial.needs_slopes else self.weights,
             gradients={name: x.div_(divisor) for name, x in self.gradients.items()},
             unedited=unedited,
+            has_gradients_outside=any(x.grad is not None for x in self.outside),
         )
         if self.trial.needs_slopes:
             record = record._replace(wrong_slopes=self.find_wrong_slopes(record))

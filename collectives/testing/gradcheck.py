@@ -75,6 +75,11 @@ _ONLY_GRADIENTS = (
     "gradcheck: the ranks have the gradients of one process, but another loss. That is harmless if"
     " a factor makes up for a gather, but a term that only several ranks compute was not checked"
 )
+_OUTSIDE = (
+    "gradcheck: a tensor that is not a parameter of the model gets a gradient, which was not"
+    " checked, and which DDP does not average. If it is trained, make it a parameter of the model."
+    " Otherwise, freeze it with requires_grad_(False)"
+)
 _WITHOUT_ONE_PROCESS = (
     "gradcheck: with one_process=False, it was not checked that the ranks compute the loss of one"
     " process, or that their parts of a model are marked with rank_local"
@@ -154,6 +159,7 @@ def gradcheck(
     datamodule = batch if is_datamodule(batch) else None
     trial = Trial(build, loss_fn, batches, timeout, start_method, datamodule, one_process)
     unchecked = [_WITHOUT_SLOPES] if stops_gradients else []
+    ranks: list[Record] = []
     if one_process:
         ranks, alone = _run_ranks_and_one_process(trial, whole, rows)
         _compare_with_one_process(ranks, alone)
@@ -165,7 +171,9 @@ def gradcheck(
     else:
         unchecked.append(_WITHOUT_ONE_PROCESS)
     if not stops_gradients:
-        _compare_with_slopes(trial)
+        ranks = _compare_with_slopes(trial)
+    if any(rank.has_gradients_outside for rank in ranks):
+        unchecked.append(_OUTSIDE)
     for message in unchecked:
         warnings.warn(message, stacklevel=2)
 
@@ -223,11 +231,12 @@ def _compare_with_one_process(ranks: list[Record], alone: Record) -> None:
     _report(heading, wrong, causes, otherwise)
 
 
-def _compare_with_slopes(trial: Trial) -> None:
-    record = _launch(trial._replace(needs_slopes=True))[0]
+def _compare_with_slopes(trial: Trial) -> list[Record]:
+    ranks = _launch(trial._replace(needs_slopes=True))
     size = len(trial.batches)
     heading = f"with world_size={size}, at least these gradients are not those of the mean loss"
-    _report(heading, record.wrong_slopes, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
+    _report(heading, ranks[0].wrong_slopes, {size: _TOO_LARGE, 1 / size: _CUT}, _CUT)
+    return ranks
 
 
 def _launch(trial: Trial) -> list[Record]:

@@ -57,5 +57,6 @@ def test_a_step_may_keep_tensors_and_a_generator_on_the_gpu(drops_gradients: boo
 
     batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
     finding = pytest.raises(AssertionError, match="sends no gradients back")
-    with finding if drops_gradients else nullcontext():
+    warning = pytest.warns(UserWarning, match="not a parameter of the model")  # The teacher.
+    with finding if drops_gradients else warning:
         gradcheck(build, batch, loss)

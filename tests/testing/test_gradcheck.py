@@ -1198,15 +1198,25 @@ def test_script_without_a_main_guard(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("drops", [False, True])
-def test_a_loss_may_use_an_unfrozen_network_outside_the_model(
-    check: Callable[..., None], drops: bool
+@pytest.mark.parametrize("remedy", [None, "freeze", "make it a parameter"])
+def test_a_network_outside_the_model_gets_a_warning_whose_remedies_hide_nothing(
+    check: Callable[..., None], remedy: str | None, drops: bool
 ) -> None:
-    critic = nn.Linear(3, 3)
+    critic = nn.Linear(3, 3).requires_grad_(remedy != "freeze")
+
+    def build() -> nn.Module:
+        model = linear()
+        if remedy == "make it a parameter":
+            model.critic = critic
+        return model
 
     def loss(model: nn.Module, x: Tensor) -> Tensor:
         return contrast(critic(model(x)), drops=drops)
 
     if drops:
-        assert DROPPED in failure(check, linear, ROWS, loss)
+        assert DROPPED in failure(check, build, ROWS, loss)
+    elif remedy:
+        check(build, ROWS, loss)
     else:
-        check(linear, ROWS, loss)
+        with pytest.warns(UserWarning, match="not a parameter of the model gets a gradient"):
+            check(build, ROWS, loss)
